@@ -306,7 +306,7 @@ settings! {
     "service.keepalive", Kind::Duration(Duration::from_secs(1), NEVER), Default("\"60s\""), Reload,
         "After this time without data, TCP asks clients and backends whether they are still there. After twice this time, the connections of those that have disappeared are closed. Has no effect where `timeout` is shorter.";
     "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
-        "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. If that node stops: for 30 s at most. Only for services that listen on all addresses, such as `0.0.0.0:80`; others lose their connections at once.";
+        "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. If that node stops: for 30 s at most.";
     "service.log", Kind::Word(&["none", "connections", "tcplog"], &[]), Default("\"none\""), Reload,
         "Log each finished connection. connections: client, backend, times, bytes, retries and how it ended, as named fields. tcplog: the same in HAProxy's format, for tools that read it.";
     "service.timeout", Kind::Inline, Optional(""), Reload,

@@ -80,8 +80,7 @@ impl Core {
             if vip.hold_until().is_some() {
                 let until = now + hold_time(self.interval);
                 let until = self.grants(index, now).map_or(until, |grants| until.min(grants.until));
-                let old_holder = self.members.draining(vip.id(), now);
-                self.outputs.push_back(Output::Hold { vip: vip.id(), until, term: vip.term(), old_holder });
+                self.outputs.push_back(Output::Hold { vip: vip.id(), until, term: vip.term() });
             }
         }
     }

@@ -229,8 +229,6 @@ pub enum Output {
         until: Time,
         /// The term of the hold, for a resignation by the guard.
         term: u32,
-        /// The member that held the VIP before and still has open connections through it.
-        old_holder: Option<MemberId>,
     },
     /// The guard should remove a VIP's addresses.
     Release {

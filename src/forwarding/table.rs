@@ -16,12 +16,12 @@
 //! The backend answers to the VIP, so its answer reaches the node that holds the VIP at that time.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use crate::config::Transport;
-use crate::netlink::Attributes;
 use crate::netlink::nf_tables::{Batch, Family, Operation, element};
 use crate::netlink::rule::{Header, Meta, Rule, Tracked, Translate, Verdict};
+use crate::netlink::{Attributes, octets};
 
 use super::protocol::Entrance;
 
@@ -316,10 +316,7 @@ fn begins(traffic: Traffic) -> Rule {
 
 /// Address and port as in a packet, each padded to four bytes.
 fn bytes(address: SocketAddr) -> Vec<u8> {
-    let mut bytes = match address.ip() {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
+    let mut bytes = octets(address.ip());
     bytes.extend(address.port().to_be_bytes());
     bytes.extend([0; 2]);
     bytes

@@ -1,6 +1,6 @@
 //! Open connections at a planned move of a VIP: the old holder keeps them until they end.
 //!
-//! The clients' packets reach the new holder. It does not know these connections, and passes their packets on. The answers leave
+//! The clients' packets reach the new holder. It does not have these connections, and passes their packets on. The answers leave
 //! the old holder directly. Meanwhile the VIP is *draining* on the old holder: its kernel has the addresses on the loopback interface.
 //!
 //! ```text
@@ -13,9 +13,13 @@
 //! No other machine may learn that the old holder still has an IPv4 address. So the kernel drops its ARP replies for it, and
 //! its own ARP requests name another sender. IPv6 addresses of the loopback interface are not announced anyway.
 //!
+//! After several moves a VIP can have several old holders. Each gets a copy of the packet, and those without the connection drop it.
+//! A very low time to live marks the copies, so that none is passed on twice.
+//!
+//! The rules recognize the proxy's sockets by the option `IP_TRANSPARENT`, which `Launcher::bind` sets.
+//!
 //! There are tables for ARP, IPv4 and IPv6. If the guard dies, their elements expire after some seconds.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -23,12 +27,12 @@ use std::time::Duration;
 use rustix::net::netlink::NETFILTER;
 
 use super::address::LOOPBACK;
-use super::protocol::OldHolder;
+use super::protocol::OldHolders;
 use super::requests::{PendingAnswer, Requests};
 use crate::core::Mac;
-use crate::netlink::Attributes;
 use crate::netlink::nf_tables::{Batch, Family, Operation, element};
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::{Attributes, octets};
 
 /// How long the kernel follows the rules without a renewal.
 const LIFETIME: Duration = Duration::from_secs(5);
@@ -37,7 +41,6 @@ const NFT_SET_TIMEOUT: u32 = 0x10;
 /// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
 const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
-const TYPE_MAC: u32 = 9;
 const TYPE_INTERFACE: u32 = 20;
 
 /// The places in the way of a packet: before the search for a route, and ARP from this machine.
@@ -52,23 +55,28 @@ const ARP_SENDER: u32 = 14;
 const TCP: [u8; 1] = [6];
 const SYN: [u8; 1] = [0x02];
 
-/// What the rules have to know.
+/// The time to live with which a copy arrives if it is the only one. A node without the connection answers with a reset.
+const ONLY_COPY: u8 = 2;
+/// The same for one of several copies. A node without the connection drops it.
+const ONE_OF_SEVERAL: u8 = 1;
+/// One of these bits is set in the time to live of a client's own packet.
+const NOT_A_COPY: [u8; 1] = [0xfc];
+/// A TCP port without a service. The nodes use this number for UDP.
+const UNUSED_PORT: u16 = 7780;
+
+/// The content of the rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Moves {
     /// The IPv4 addresses that drain here, each with the sender that ARP requests name instead.
     pub(super) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
-    /// The addresses of VIPs that have moved here.
-    pub(super) passed_on: Vec<PassedOn>,
-    /// The link-layer addresses of all nodes. What they have passed on is not passed on again, nor is what comes from this machine
-    /// itself.
-    pub(super) nodes: BTreeSet<Mac>,
+    pub(super) addresses: Vec<MovedAddress>,
 }
 
-/// An address for which packets of unknown connections go to the old holder.
+/// An address of a VIP that drains, here or on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PassedOn {
+pub(super) struct MovedAddress {
     pub(super) vip: IpAddr,
-    pub(super) old_holder: OldHolder,
+    pub(super) old_holders: OldHolders,
     /// The number of the VIP's interface on this node.
     pub(super) interface: u32,
 }
@@ -91,12 +99,11 @@ impl MoveRules {
     /// Fails if the kernel lacks something that the rules need. It may have to load modules, which would delay a takeover.
     pub(super) async fn try_out(&mut self) -> io::Result<()> {
         let nowhere = Ipv4Addr::UNSPECIFIED;
-        let old_holder = OldHolder { address: nowhere.into(), mac: Mac::default() };
-        let passed_on = [nowhere.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let old_holders = OldHolders::new(&[Mac::default(); 2]);
+        let addresses = [nowhere.into(), Ipv6Addr::UNSPECIFIED.into()];
         let example = Moves {
             draining: vec![(nowhere, nowhere)],
-            passed_on: passed_on.map(|vip| PassedOn { vip, old_holder, interface: LOOPBACK }).into(),
-            nodes: BTreeSet::new(),
+            addresses: addresses.map(|vip| MovedAddress { vip, old_holders, interface: LOOPBACK }).into(),
         };
         self.replace(example).await?;
         self.replace(Moves::default()).await
@@ -116,7 +123,7 @@ impl MoveRules {
         if !moves.draining.is_empty() {
             arp?.accepted()?;
         }
-        if !moves.passed_on.is_empty() {
+        if !moves.addresses.is_empty() {
             ipv4?.accepted()?;
         }
         self.installed = Some(moves);
@@ -161,58 +168,78 @@ fn arp_table(table: &str, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
 
 /// The table that passes packets on to the old holders of VIPs.
 fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
-    let (vip, old_holder, offset) = match family {
-        Family::Ipv6 => ((TYPE_IPV6, 16), (TYPE_IPV6 << 6 | TYPE_INTERFACE, 20), 24),
-        _ => ((TYPE_IPV4, 4), (TYPE_IPV4, 4), 16),
-    };
-    let of_family = |passed: &&PassedOn| passed.vip.is_ipv6() == (family == Family::Ipv6);
-    let elements: Vec<Attributes> =
-        moves.passed_on.iter().filter(of_family).filter_map(PassedOn::element).collect();
-    if elements.is_empty() {
+    let is_ipv6 = family == Family::Ipv6;
+    let addresses = || moves.addresses.iter().filter(|moved| moved.vip.is_ipv6() == is_ipv6);
+    let Some(most_copies) = addresses().map(|moved| moved.old_holders.macs().count()).max() else {
         return Batch::removal(family, table);
-    }
+    };
+    let (number, kind, length, target_offset, ttl_offset) =
+        if is_ipv6 { (10, TYPE_IPV6, 16, 24, 7) } else { (2, TYPE_IPV4, 4, 16, 8) };
+    let target = || Rule::new().load(Header::Network, target_offset, length, 0);
+    let tcp = || Rule::new().meta_is(Meta::IpProtocol, &TCP);
+    // The kernel subtracts one when it sends a copy.
+    let mark = |rule: Rule, ttl: u8| rule.load_bytes(&[ttl + 1]).store(Header::Network, ttl_offset, 1);
+    let old_holder = |copy: usize| format!("old_holder{copy}");
+
     let mut batch = Batch::replacement(family, table);
-    batch.add_set("passed_on", NFT_SET_TIMEOUT, vip, Some(old_holder));
-    batch.change_elements(Operation::AddElements, "passed_on", &elements);
-    batch.add_set("nodes", 0, (TYPE_MAC, 6), None);
-    let nodes: Vec<Attributes> = moves.nodes.iter().map(|mac| element(&mac.0)).collect();
-    batch.change_elements(Operation::AddElements, "nodes", &nodes);
+    batch.add_set("moved", NFT_SET_TIMEOUT, (kind, length), None);
+    let moved: Vec<_> = addresses().map(|moved| element(&octets(moved.vip)).duration(4, LIFETIME)).collect();
+    batch.change_elements(Operation::AddElements, "moved", &moved);
+    for copy in 0..most_copies.max(2) {
+        let hops: Vec<_> = addresses().filter_map(|moved| moved.old_holder(copy)).collect();
+        let hop = (kind << 6 | TYPE_INTERFACE, length + 4);
+        batch.add_set(&old_holder(copy), NFT_SET_TIMEOUT, (kind, length), Some(hop));
+        batch.change_elements(Operation::AddElements, &old_holder(copy), &hops);
+    }
+
+    batch.add_chain("pass_on");
+    batch.add_rule("pass_on", &mark(Rule::new(), ONLY_COPY));
+    batch.add_rule("pass_on", &mark(target().in_set(&old_holder(1)), ONE_OF_SEVERAL));
+    for copy in 0..most_copies {
+        batch.add_rule("pass_on", &target().look_up(&old_holder(copy)).copy_to_neighbour(length / 4));
+    }
+    batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Drop));
+
+    batch.add_chain("sort");
+    batch.add_rule(
+        "sort",
+        &tcp().only_to_transparent_connection(number, UNUSED_PORT).verdict(Verdict::Accept),
+    );
+    let for_another_node = Rule::new().bytes_are(Header::Network, ttl_offset, &[ONE_OF_SEVERAL]);
+    batch.add_rule("sort", &for_another_node.verdict(Verdict::Drop));
+    let from_client =
+        target().in_set(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
+    batch.add_rule("sort", &from_client.only_to_transparent_socket().verdict(Verdict::Jump("pass_on")));
+
     batch.add_base_chain("arrival", "filter", &place(ARRIVAL, BEFORE_TRACKING));
-    let old_holder = |rule: Rule| rule.load(Header::Network, offset, vip.1, 0).look_up("passed_on");
     // A packet with SYN begins a connection, which belongs to this node.
-    let unknown = old_holder(Rule::new().meta_is(Meta::IpProtocol, &TCP))
-        .load(Header::Transport, 13, 1, 0)
-        .has_none(&SYN)
-        .load(Header::Link, 6, 6, 0)
-        .not_in_set("nodes")
-        .only_without_connection();
-    // The interface is in the register behind the IPv6 address.
-    let interface = (family == Family::Ipv6).then_some(4);
-    batch.add_rule("arrival", &old_holder(unknown).copy_to_neighbour(interface).verdict(Verdict::Drop));
+    let to_vip = target().in_set("moved").meta_is(Meta::IpProtocol, &TCP);
+    batch.add_rule(
+        "arrival",
+        &to_vip.load(Header::Transport, 13, 1, 0).has_none(&SYN).verdict(Verdict::Jump("sort")),
+    );
     batch
 }
 
-impl PassedOn {
-    /// The element of the map. `None` if the old holder's address of this IP version is unknown.
-    fn element(&self) -> Option<Attributes> {
-        match (self.vip, self.old_holder.address) {
-            (IpAddr::V4(vip), IpAddr::V4(to)) => Some(pair(&vip.octets(), &to.octets())),
-            (IpAddr::V4(_), IpAddr::V6(_)) => None,
-            (IpAddr::V6(vip), _) => {
-                let to = link_local(self.old_holder.mac).octets();
-                Some(pair(&vip.octets(), &[&to[..], &self.interface.to_ne_bytes()].concat()))
-            }
-        }
+impl MovedAddress {
+    /// The element of a map that leads to one of the old holders, if there are that many.
+    fn old_holder(&self, index: usize) -> Option<Attributes> {
+        let mut hop = octets(next_hop(self.vip, self.old_holders.macs().nth(index)?));
+        hop.extend(self.interface.to_ne_bytes());
+        Some(pair(&octets(self.vip), &hop))
     }
 }
 
-/// A link-local address for a machine: the one that follows from its link-layer address (RFC 4291 appendix A). The guard tells the
-/// kernel where it is, because the machine may use another one.
-pub(super) fn link_local(Mac(mac): Mac) -> Ipv6Addr {
-    let word = |at: usize| u16::from_be_bytes([mac[at], mac[at + 1]]);
-    let (vendor, device) = (mac[2], mac[3]);
-    let middle = [u16::from_be_bytes([vendor, 0xff]), u16::from_be_bytes([0xfe, device])];
-    Ipv6Addr::new(0xfe80, 0, 0, 0, word(0) ^ 0x200, middle[0], middle[1], word(4))
+/// An address of the IP version of `vip` that stands for a machine. The rules need one, and the machine may have none on the VIP's
+/// network. It is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and never appears in a packet.
+pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
+    match vip {
+        IpAddr::V4(_) => [254, mac[0] ^ mac[3], mac[1] ^ mac[4], mac[2] ^ mac[5]].into(),
+        IpAddr::V6(_) => {
+            [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, mac[3], mac[4], mac[5]]
+                .into()
+        }
+    }
 }
 
 fn place(hook: u32, priority: i32) -> Attributes {

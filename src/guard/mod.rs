@@ -49,7 +49,7 @@ use crate::wire::seal::Sealer;
 use self::protocol::{Order, VipOrder};
 
 pub(crate) use self::instance::Instance;
-pub(crate) use self::protocol::{GuardConfig, GuardVip, InheritedHold, OldHolder, Report, VipReport};
+pub(crate) use self::protocol::{GuardConfig, GuardVip, InheritedHold, OldHolders, Report, VipReport};
 
 /// How long the daemon waits for the guard's answer during its own start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,15 +129,15 @@ impl Guard {
         self.add(&Order::SetSealer(sealer))
     }
 
-    /// Starts or renews a hold. The guard answers [`VipReport::Held`]. `old_holder` still has open connections through the VIP.
+    /// Starts or renews a hold. The guard answers [`VipReport::Held`]. `old_holders` still have open connections through the VIP.
     pub(crate) fn hold(
         &self,
         vip: VipId,
         until: Time,
         term: u32,
-        old_holder: Option<OldHolder>,
+        old_holders: OldHolders,
     ) -> Result<(), GuardError> {
-        self.add(&Order::Vip(vip, VipOrder::Hold { until, term, old_holder }))
+        self.add(&Order::Vip(vip, VipOrder::Hold { until, term, old_holders }))
     }
 
     /// Ends a hold. The guard answers [`VipReport::Released`]. With `drain`, open connections continue until the next call.

@@ -52,7 +52,7 @@ pub(crate) struct InheritedHold {
     /// The term of the election that the hold belongs to.
     pub(crate) term: u32,
     /// See [`VipOrder::Hold`].
-    pub(crate) old_holder: Option<OldHolder>,
+    pub(crate) old_holders: OldHolders,
 }
 
 /// A message from the daemon.
@@ -78,8 +78,8 @@ pub(super) enum VipOrder {
         #[serde(with = "time_format")]
         until: Time,
         term: u32,
-        /// Set while it has open connections through the VIP. It gets their packets.
-        old_holder: Option<OldHolder>,
+        /// They get the packets of connections that this node does not have.
+        old_holders: OldHolders,
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
     Release { drain: bool },
@@ -92,14 +92,20 @@ pub(super) enum VipOrder {
     TryNeighbour { address: IpAddr },
 }
 
-/// The node that held a VIP before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OldHolder {
-    /// The node's own address.
-    pub(crate) address: IpAddr,
-    /// The link-layer address of the VIP's interface on that node.
-    #[serde(with = "MacFormat")]
-    pub(crate) mac: Mac,
+/// The nodes that held a VIP before and still have open connections through it, by their link-layer addresses. Each one gets a copy
+/// of the packets, so there are four at most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OldHolders([Option<[u8; 6]>; 4]);
+
+impl OldHolders {
+    /// The first four of these nodes.
+    pub(crate) fn new(nodes: &[Mac]) -> Self {
+        Self(std::array::from_fn(|index| nodes.get(index).map(|mac| mac.0)))
+    }
+
+    pub(super) fn macs(self) -> impl Iterator<Item = Mac> {
+        self.0.into_iter().flatten().map(Mac)
+    }
 }
 
 /// A message from the guard.
@@ -257,7 +263,7 @@ mod tests {
             inherited: Some(InheritedHold {
                 until: Time::from_nanos(u64::MAX),
                 term: u32::MAX,
-                old_holder: Some(OldHolder { address, mac: Mac::default() }),
+                old_holders: OldHolders::new(&[Mac::default(); 4]),
             }),
         };
         let keyring = Keyring::new(&[7; 32], "c");

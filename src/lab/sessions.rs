@@ -166,7 +166,8 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
         if kind != Kind::Idle {
             shared.progress[index].store(shared.began.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
-        if kind != Kind::Download {
+        // A receiver that pauses would read from its buffer long after the connection is lost.
+        if !matches!(kind, Kind::Download | Kind::Push) {
             sleep(pause).await;
         }
     }

@@ -66,6 +66,12 @@ enum Request {
     Open(PathBuf),
 }
 
+/// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted connections inherit it. After a planned
+/// move of a VIP, the guard's rules recognize the proxy's sockets by it.
+fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
+    socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
+}
+
 /// The answer to `Bind` and `Open`: the number of the system's error, if there was one. An opened file is attached.
 #[derive(Debug, Serialize, Deserialize)]
 struct Answer(Result<(), i32>);
@@ -101,9 +107,18 @@ impl Launcher {
         self.with_channel(|channel| channel.send(&Request::Kill(role), None))
     }
 
-    /// Binds a socket to a port for which the daemon has no permission. A service has to listen on it.
+    /// Binds the socket of a service and makes it [transparent](make_transparent). Without the permission, the launcher does it.
     pub(crate) fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
-        self.request(&Request::Bind(address), Some(socket)).map(drop)
+        let bind = || Ok(rustix::net::bind(socket, &address)?);
+        match make_transparent(socket).and_then(|()| bind()) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            bound => return bound,
+        }
+        match self.request(&Request::Bind(address), Some(socket)) {
+            // The file has changed again, so the launcher does not find the address in it.
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
+            bound => bound.map(drop),
+        }
     }
 
     /// Opens a file. Without the permission for the configuration file, or for a file that it names, the launcher does it.

@@ -187,6 +187,8 @@ impl LauncherProcess {
             return Err(denied());
         }
         let socket = socket.ok_or_else(denied)?;
+        // A node without the privilege has no VIP.
+        let _ = super::make_transparent(socket.as_fd());
         Ok(rustix::net::bind(&socket, &address)?)
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod rule;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
@@ -95,6 +96,14 @@ pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Answer> {
         Ok(answer)
     } else {
         Err(io::Error::other("the kernel did not answer"))
+    }
+}
+
+/// An address as in a packet.
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
     }
 }
 

@@ -88,6 +88,8 @@ pub(crate) enum Translate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict<'a> {
     Drop,
+    /// Skip the other rules of this table.
+    Accept,
     /// Continue in this chain, and after it with the next rule.
     Jump(&'a str),
 }
@@ -96,6 +98,7 @@ pub(crate) enum Verdict<'a> {
 const NFT_REG32_00: u32 = 8;
 const NFT_REG_VERDICT: u32 = 0;
 const NF_DROP: u32 = 0;
+const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
@@ -104,8 +107,7 @@ const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
 const RTN_LOCAL: u32 = 2;
-/// Whether the socket that gets the packet is bound to all addresses.
-const NFT_SOCKET_WILDCARD: u32 = 2;
+const NFT_SOCKET_TRANSPARENT: u32 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 
@@ -151,19 +153,23 @@ impl Rule {
         self.expression("payload", &store.number(5, NFT_REG32_00))
     }
 
-    /// Continues if the packet belongs to no connection of this machine, not even to a half-open one, but to a port at which a program
-    /// listens on all addresses.
-    pub(crate) fn only_without_connection(self) -> Self {
-        let load = Attributes::new().number(1, NFT_SOCKET_WILDCARD).number(2, NFT_REG32_00);
+    /// Continues if the packet is for a connection or a listener with the option `IP_TRANSPARENT`.
+    pub(crate) fn only_to_transparent_socket(self) -> Self {
+        let load = Attributes::new().number(1, NFT_SOCKET_TRANSPARENT).number(2, NFT_REG32_00);
         self.expression("socket", &load).compare(&[1])
     }
 
+    /// The same, but only for connections, including half-open and ended ones. The expression `tproxy` looks for the connection first,
+    /// and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
+    pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
+        let lookup = Attributes::new().number(1, family).number(3, NFT_REG32_00);
+        self.load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
+    }
+
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
-    /// `interface` is the register with the number of the interface to that network, if the address alone doesn't show it.
-    pub(crate) fn copy_to_neighbour(self, interface: Option<u32>) -> Self {
-        let copy = Attributes::new().number(1, NFT_REG32_00);
-        let copy = interface.map_or(copy.clone(), |register| copy.number(2, NFT_REG32_00 + register));
-        self.expression("dup", &copy)
+    /// `interface` is the register with the number of the interface to that network.
+    pub(crate) fn copy_to_neighbour(self, interface: u32) -> Self {
+        self.expression("dup", &Attributes::new().number(1, NFT_REG32_00).number(2, NFT_REG32_00 + interface))
     }
 
     /// Copies what is known of the connection into the registers from number `register` on.
@@ -252,7 +258,12 @@ impl Rule {
 
     /// Loads a number.
     pub(crate) fn load_number(self, number: u32) -> Self {
-        let value = Attributes::new().bytes(1, &number.to_ne_bytes());
+        self.load_bytes(&number.to_ne_bytes())
+    }
+
+    /// Loads up to 16 bytes.
+    pub(crate) fn load_bytes(self, bytes: &[u8]) -> Self {
+        let value = Attributes::new().bytes(1, bytes);
         self.expression("immediate", &Attributes::new().number(1, NFT_REG32_00).nested(2, &value))
     }
 
@@ -287,6 +298,7 @@ impl Rule {
     pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {
         let code = match verdict {
             Verdict::Drop => Attributes::new().number(1, NF_DROP),
+            Verdict::Accept => Attributes::new().number(1, NF_ACCEPT),
             Verdict::Jump(chain) => Attributes::new().number(1, NFT_JUMP.cast_unsigned()).name(2, chain),
         };
         let data = Attributes::new().nested(2, &code);

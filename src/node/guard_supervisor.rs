@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::config::{ADDRESS_OWNER, Config, Identity, Secret, VipAddress};
 use crate::core::{Cause, Core, Incarnation, Input, Mac, MemberId, Members, Time, VipId, VipInstance};
 use crate::guard::{
-    Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolder, Report, VipReport, clock,
+    Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, VipReport, clock,
 };
 use crate::launcher::Launcher;
 use crate::telemetry::{Event, Metrics};
@@ -166,11 +166,11 @@ impl GuardSupervisor {
         (config, incarnation)
     }
 
-    /// `old_holder` still has open connections through the VIP.
-    pub(super) fn hold(&mut self, vip: VipId, until: Time, term: u32, old_holder: Option<OldHolder>) {
+    /// `old_holders` still have open connections through the VIP.
+    pub(super) fn hold(&mut self, vip: VipId, until: Time, term: u32, old_holders: OldHolders) {
         self.set_draining(vip, false);
         self.expect_answer(clock::now());
-        self.order(|guard| guard.hold(vip, until, term, old_holder));
+        self.order(|guard| guard.hold(vip, until, term, old_holders));
     }
 
     /// With `drain`, open connections continue until the next call.
@@ -445,8 +445,8 @@ impl GuardSupervisor {
         }
         let holds = core.vips().iter().filter_map(|vip| {
             let until = vip.hold_until().filter(|until| now < *until)?;
-            let old_holder = old_holder(core.members(), vip.id(), core.members().draining(vip.id(), now));
-            Some((vip.id(), InheritedHold { until, term: vip.term(), old_holder }))
+            let old_holders = OldHolders::new(&core.members().draining(vip.id(), now));
+            Some((vip.id(), InheritedHold { until, term: vip.term(), old_holders }))
         });
         holds.collect()
     }
@@ -496,12 +496,6 @@ impl GuardSupervisor {
             guard.stop();
         }
     }
-}
-
-/// Where the guard finds the node that held a VIP before.
-pub(super) fn old_holder(members: &Members, vip: VipId, id: Option<MemberId>) -> Option<OldHolder> {
-    let member = members.get(id?)?;
-    Some(OldHolder { address: member.address(), mac: member.advertised(vip)?.mac })
 }
 
 impl GuardedVip {
@@ -588,7 +582,7 @@ mod tests {
         supervisor.schedule_restart(now);
         let holds = supervisor.inherited_holds(&mut core, now);
         let until = now + HOLD_WITHOUT_GUARD;
-        let hold = InheritedHold { until, term: core.vips()[0].term(), old_holder: None };
+        let hold = InheritedHold { until, term: core.vips()[0].term(), old_holders: OldHolders::default() };
         assert_eq!(holds, [(core.vips()[0].id(), hold)].into());
         assert_eq!(core.vips()[0].hold_until(), Some(hold.until));
         assert!(supervisor.inherited_holds(&mut core, hold.until).is_empty(), "the hold has expired");

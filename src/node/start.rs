@@ -199,12 +199,7 @@ fn open(
 ) -> Result<Vec<Vec<(ServiceId, TcpListener)>>, RunError> {
     let config::Proxy { workers, backlog, congestion_control, .. } = &config.proxy;
     let workers = workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let bind = |socket: &socket2::Socket, address: SocketAddr| match socket.bind(&address.into()) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            launcher.bind(socket.as_fd(), address)
-        }
-        bound => bound,
-    };
+    let bind = |socket: &socket2::Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
     let mut all = Vec::new();
     for _worker in 0..workers {
         let mut listeners = Vec::new();

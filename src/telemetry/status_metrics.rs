@@ -105,6 +105,8 @@ fn add_vip(families: &mut Families, vip: &Vip) {
         "Whether this node holds the VIP or could hold it.");
     families.add("chinthe_vip_address_present", &[name], vip.address_present,
         "Whether the kernel has all of the VIP's addresses on this node.");
+    families.add("chinthe_vip_draining", &[name], vip.draining_connections.is_some(),
+        "Whether this node keeps the VIP's addresses, hidden from the network, for connections from before a planned move.");
     families.add("chinthe_vip_draining_connections", &[name], vip.draining_connections.unwrap_or(0),
         "Open connections that continue on this node although another one holds the VIP now.");
     if let Some(holder) = &vip.holder {

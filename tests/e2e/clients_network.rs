@@ -19,13 +19,13 @@ pub(crate) const TESTS: &[Test] = &[
     ),
 ];
 
-const VIP: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 100);
+pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 100);
 const INTERFACE: &str = "eth2";
 /// The longest gap for a client.
 const LIMIT: Duration = Duration::from_secs(3);
 
 /// Starts two nodes. Returns when ha1 holds the VIP and the client is served.
-fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
+pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
     let text = POST.replace("192.168.56.69", &VIP.to_string());
     let text = text.replace("interface = \"eth1\"", &format!("interface = \"{INTERFACE}\""));
     assert!(text.contains(&VIP.to_string()) && text.contains(INTERFACE), "{text}");

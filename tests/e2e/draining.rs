@@ -1,20 +1,37 @@
 //! Open connections through the proxy continue on their node when the VIP moves as planned.
 
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Machine, Node, Sandbox, Sessions};
+use chinthe::lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
 
+use crate::clients_network;
 use crate::handover::tell;
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
 pub(crate) const TESTS: &[Test] = &[
-    Test::inside("draining::open_connections_continue_while_the_vip_moves_there_and_back", there_and_back),
+    Test::inside("draining::open_connections_continue_while_the_vip_moves_there_and_back", there_and_back)
+        .alone(),
     Test::inside(
         "draining::a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice",
         a_node_stops,
     ),
     Test::inside("draining::connections_that_outlive_their_time_are_closed", the_time_is_over),
+    Test::inside(
+        "draining::connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip",
+        three_nodes,
+    ),
+    Test::inside(
+        "draining::connections_continue_if_the_vip_is_on_another_network_than_the_nodes",
+        another_network,
+    ),
+    Test::inside("draining::nothing_is_left_when_the_new_or_the_old_holder_dies", either_node_dies),
+    Test::inside("draining::no_new_connection_fails_or_waits_during_planned_moves", many_moves)
+        .alone()
+        .within(Duration::from_secs(180)),
 ];
 
 const CONNECTIONS: usize = 100;
@@ -28,7 +45,7 @@ fn kept(node: &Node) -> f64 {
     node.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}").ok().flatten().unwrap_or_default()
 }
 
-/// The VIP's addresses on the loopback interface, and the rules for moved connections.
+/// The VIP's addresses on the loopback interface, and the rules and routes for moved connections.
 fn leftovers(machine: &Machine) -> String {
     let run = |program: &str, words: &[&str]| {
         let output = machine.command(program).args(words).output().expect("the program starts");
@@ -40,7 +57,9 @@ fn leftovers(machine: &Machine) -> String {
     let tables = tables
         .lines()
         .filter(|line| ["table arp", "table ip ", "table ip6"].iter().any(|family| line.starts_with(family)));
-    addresses.chain(tables).collect::<Vec<_>>().join("\n")
+    let routes = run("ip", &["route"]);
+    let routes = routes.lines().filter(|line| line.starts_with("254."));
+    addresses.chain(tables).chain(routes).collect::<Vec<_>>().join("\n")
 }
 
 fn assert_all_survive(sessions: Sessions) {
@@ -52,11 +71,15 @@ fn assert_all_survive(sessions: Sessions) {
 fn there_and_back(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
-    let first = scene.lab.sessions(CONNECTIONS)?;
+    let first = scene.lab.sessions(1000)?;
     scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["drain", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
+    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= 1000.0)?;
     let status = ha1.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize");
+    assert_eq!(ha1.metric("chinthe_vip_draining{vip=\"vi_1\"}")?, Some(1.0));
+    // An alert fires if the address is present on a node that does not hold the VIP.
+    assert_eq!(ha1.metric("chinthe_vip_address_present{vip=\"vi_1\"}")?, Some(0.0));
+    tell(&scene.lab, &["status"])?;
     let second = scene.lab.sessions(CONNECTIONS)?;
     let moved = Instant::now();
     scene.lab.wait_for("all connections to continue", PATIENCE, || {
@@ -103,13 +126,114 @@ fn a_node_stops(sandbox: Sandbox) -> Outcome {
 fn the_time_is_over(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    let text = std::fs::read_to_string(ha1.config())?;
-    std::fs::write(ha1.config(), text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"))?;
+    let text = fs::read_to_string(ha1.config())?;
+    fs::write(ha1.config(), text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"))?;
     tell(&scene.lab, &["reload"])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
     scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
     assert!(sessions.finish().survived < CONNECTIONS);
+    Ok(())
+}
+
+fn await_progress(scene: &Scene, all: &[Sessions]) -> Outcome {
+    let since = Instant::now();
+    let have_progressed = || all.iter().all(|sessions| sessions.have_progressed_since(since));
+    Ok(scene.lab.wait_for("all connections to continue", PATIENCE, have_progressed)?)
+}
+
+fn three_nodes(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Proxied).without_daemons().start()?;
+    // The listeners come with a reload, when the daemon has no privileges any more.
+    let text = fs::read_to_string(lab.node("ha1")?.config())?;
+    let text = text.replace("0.0.0.0:", &format!("{VIP}:")).replace("[::]:", &format!("[{TARGET_IPV6}]:"));
+    for node in lab.nodes() {
+        fs::write(node.config(), text.replace(":69]:9000", ":69]:9002").replace(".69:9000", ".69:9002"))?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let reload = |text: &str| -> Outcome {
+        for node in scene.lab.nodes() {
+            fs::write(node.config(), text)?;
+            assert!(node.command().arg("reload").status()?.success());
+        }
+        Ok(())
+    };
+    reload(&text)?;
+    let mut all = vec![scene.lab.sessions(CONNECTIONS)?];
+    reload(&text.replace("ha2 = 100", "ha2 = 110"))?;
+    scene.await_holder("ha2", PATIENCE)?;
+    for next in ["ha3", "ha2", "ha1"] {
+        all.push(scene.lab.sessions(CONNECTIONS)?);
+        await_progress(&scene, &all)?;
+        scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
+    }
+    for machine in scene.lab.machines() {
+        assert!(machine.command("ip").args(["neighbour", "flush", "all"]).status()?.success());
+    }
+    await_progress(&scene, &all)?;
+    all.into_iter().for_each(assert_all_survive);
+    scene.assert_one_answerer();
+    for node in scene.lab.nodes() {
+        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+    }
+    Ok(())
+}
+
+fn another_network(sandbox: Sandbox) -> Outcome {
+    let (client, lab) = clients_network::start(sandbox)?;
+    let mut open =
+        lab.machine("client")?.namespace().within(|| TcpStream::connect((clients_network::VIP, 80)))?;
+    let began = Instant::now();
+    tell(&lab, &["move", "vi_1", "ha2"])?;
+    let ha1 = lab.node("ha1")?;
+    lab.wait_for("ha1 to count the connection", PATIENCE, || kept(ha1) > 0.0)?;
+    open.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut answer = String::new();
+    open.read_to_string(&mut answer)?;
+    assert!(answer.contains("web"), "{answer}");
+    assert_eq!(client.tally(began).failed(), 0);
+    Ok(())
+}
+
+fn either_node_dies(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let sessions = [scene.lab.sessions(CONNECTIONS)?];
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha1", FAILOVER, |_| ha2.power_off())?;
+    await_progress(&scene, &sessions)?;
+    scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
+
+    scene.moves_to("ha2", FAILOVER, |_| ha2.power_on())?;
+    await_progress(&scene, &sessions)?;
+    assert_ne!(leftovers(ha2.machine()), "");
+    ha1.kill9_daemon()?;
+    for node in [ha1, ha2] {
+        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+    }
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// Moves the VIP 100 times under 500 new connections per second.
+fn many_moves(sandbox: Sandbox) -> Outcome {
+    let mut scene = start(sandbox)?;
+    scene.client =
+        scene.lab.client(ClientPlan { interval: Duration::from_millis(2), ..ClientPlan::of(TARGET) })?;
+    let began = Instant::now();
+    for next in ["ha2", "ha1"].repeat(50) {
+        scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
+    }
+    scene.client.finish();
+    let (tally, exchanges) = (scene.client.total(), scene.client.exchanges(began));
+    let longest =
+        exchanges.iter().map(|exchange| exchange.ended - exchange.started).max().ok_or("no request")?;
+    eprintln!("{tally:?} in {:?}; the slowest took {longest:?}", began.elapsed());
+    // A connection whose SYN is lost fails, because the client waits only for a second.
+    assert_eq!(tally.failed(), 0);
+    // TCP repeats any other lost packet after this time.
+    assert!(longest < Duration::from_millis(200), "{longest:?}");
     Ok(())
 }

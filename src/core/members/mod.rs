@@ -141,14 +141,14 @@ impl Members {
         true
     }
 
-    /// The member that released the VIP last, if clients may still be connected to the VIP through it.
-    pub fn draining(&self, vip: VipId, now: Time) -> Option<MemberId> {
+    /// The link-layer addresses of the members through which clients may still be connected to a VIP, the latest holder first.
+    pub fn draining(&self, vip: VipId, now: Time) -> Vec<Mac> {
         let is_present =
             |member: &Member| !member.confirmed_dead && now.since(member.last_seen_at) < DRAINING_SILENCE;
-        self.advertising(vip)
-            .filter(|(_, member, vip)| vip.draining && is_present(member))
-            .max_by_key(|(_, member, vip)| member.resigned.get(&vip.vip))
-            .map(|(id, _, _)| id)
+        let mut all: Vec<_> =
+            self.advertising(vip).filter(|(_, member, vip)| vip.draining && is_present(member)).collect();
+        all.sort_by_key(|(_, member, _)| member.resigned.get(&vip));
+        all.iter().rev().map(|(_, _, vip)| vip.mac).collect()
     }
 
     /// Whether a member has already released this term of a VIP, or a later one.

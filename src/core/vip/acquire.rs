@@ -156,8 +156,7 @@ impl VipInstance {
         self.term = self.term.saturating_add(1);
         let until = now + hold_time(context.interval);
         let until = context.grants.map_or(until, |grants| until.min(grants.until));
-        let old_holder = context.members.draining(self.id, now);
-        self.outputs.push(Output::Hold { vip: self.id, until, term: self.term, old_holder });
+        self.outputs.push(Output::Hold { vip: self.id, until, term: self.term });
         Acquiring { takeover, decided_at: now, give_up_at: now + GUARD_TIMEOUT }
     }
 

@@ -84,20 +84,33 @@ impl Batch {
         self.push(address, RouteNetlinkMessage::NewRoute(message), flags, &[libc::EEXIST]);
     }
 
-    /// Tells the kernel the link-layer address of a machine. Without a renewal it asks the machine after about half a minute.
-    pub(in crate::guard) fn know_neighbour(&mut self, interface: u32, address: Ipv6Addr, mac: Mac) {
+    /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route with the address `vip`.
+    pub(in crate::guard) fn add_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr, mac: Mac) {
         let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Inet6;
+        message.header.family = family(hop);
         message.header.ifindex = interface;
         message.header.state = NeighbourState::Reachable;
+        let destination = match hop {
+            IpAddr::V4(hop) => NeighbourAddress::Inet(hop),
+            IpAddr::V6(hop) => NeighbourAddress::Inet6(hop),
+        };
         message.attributes = vec![
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)),
+            NeighbourAttribute::Destination(destination),
             NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
         ];
-        // An interface without IPv6 needs no neighbour.
-        let harmless = &[libc::EINVAL, libc::ENODEV, libc::EAFNOSUPPORT];
-        let message = RouteNetlinkMessage::NewNeighbour(message);
-        self.push(address.into(), message, NLM_F_CREATE | NLM_F_REPLACE, harmless);
+        // An interface that is gone, down or without IPv6 needs no next hop.
+        let harmless = &[libc::EEXIST, libc::EINVAL, libc::ENODEV, libc::ENETDOWN, libc::EAFNOSUPPORT];
+        self.push(hop, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE, harmless);
+        if let Some(route) = next_hop_route(interface, vip, hop) {
+            self.push(hop, RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_APPEND, harmless);
+        }
+    }
+
+    /// Removes the route of [`add_next_hop`](Self::add_next_hop). The neighbour expires like any other.
+    pub(in crate::guard) fn remove_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr) {
+        if let Some(route) = next_hop_route(interface, vip, hop) {
+            self.push(hop, RouteNetlinkMessage::DelRoute(route), 0, &[libc::ESRCH, libc::ENODEV]);
+        }
     }
 
     /// Removes the route to the subnet of an IPv6 VIP.
@@ -219,6 +232,15 @@ fn route_message(interface: u32, address: IpAddr, prefix: u8) -> RouteMessage {
     let subnet = subnet(address, prefix);
     message.attributes = vec![RouteAttribute::Destination(subnet.into()), RouteAttribute::Oif(interface)];
     message
+}
+
+/// `None` for IPv6, whose next hops are link-local addresses.
+fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessage> {
+    hop.is_ipv4().then(|| {
+        let mut message = route_message(interface, hop, 32);
+        message.attributes.push(RouteAttribute::PrefSource(vip.into()));
+        message
+    })
 }
 
 /// The first address of the subnet.

@@ -4,9 +4,9 @@ use std::io;
 use std::net::IpAddr;
 
 use super::GuardProcess;
-use crate::core::Mac;
+use super::vip::Vip;
 use crate::guard::address::{Batch, LOOPBACK};
-use crate::guard::draining::{Moves, PassedOn};
+use crate::guard::draining::{MovedAddress, Moves, next_hop};
 use crate::guard::protocol::VipReport;
 
 impl GuardProcess {
@@ -100,19 +100,30 @@ impl GuardProcess {
                     IpAddr::V6(_) => None,
                 }));
             }
-            // Packets to an old holder behind a router would come back.
-            let old_holder = vip.old_holder.filter(|old| interface.reaches_subnet_of(old.address));
-            if let Some(old_holder) = old_holder {
+            let old_holders = vip.old_holders;
+            if vip.is_draining || old_holders.macs().next().is_some() {
                 let interface = interface.index();
-                let passed_on = vip.addresses.iter().map(|vip| PassedOn { vip: *vip, old_holder, interface });
-                moves.passed_on.extend(passed_on);
+                moves.addresses.extend(vip.addresses.iter().map(|vip| MovedAddress {
+                    vip: *vip,
+                    old_holders,
+                    interface,
+                }));
             }
         }
-        if !moves.passed_on.is_empty() {
-            moves.nodes.clone_from(self.reachability.nodes());
-            // The loopback interface has only zeros.
-            moves.nodes.insert(Mac::default());
-        }
         moves
+    }
+}
+
+/// Adds the changes with which the kernel finds the old holders of a VIP, and no earlier ones.
+pub(super) fn route_to_old_holders(vip: &mut Vip, interface: u32, batch: &mut Batch) {
+    let before = std::mem::replace(&mut vip.routed, vip.old_holders);
+    let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
+    for address in versions.into_iter().filter_map(|is_version| vip.leased.iter().copied().find(is_version)) {
+        for mac in before.macs().filter(|mac| vip.old_holders.macs().all(|current| current != *mac)) {
+            batch.remove_next_hop(interface, address, next_hop(address, mac));
+        }
+        for mac in vip.old_holders.macs() {
+            batch.add_next_hop(interface, address, next_hop(address, mac), mac);
+        }
     }
 }

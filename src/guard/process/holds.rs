@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::GuardProcess;
+use super::draining::route_to_old_holders;
 use super::vip::{Hold, RENEWAL_INTERVAL};
 use crate::core::{Message, Resignation, Time};
 use crate::guard::address::Batch;
 use crate::guard::clock::now;
-use crate::guard::draining::link_local;
-use crate::guard::protocol::{InheritedHold, Report, VipReport};
+use crate::guard::protocol::{InheritedHold, OldHolders, Report, VipReport};
 use crate::wire::message;
 use crate::wire::seal::Route;
 
@@ -149,7 +149,7 @@ impl GuardProcess {
             inherited.into_iter().partition(|(_, inherited)| leased_at < inherited.until);
         let vips: Vec<usize> = valid.iter().map(|(vip, _)| *vip).collect();
         for (vip, inherited) in &valid {
-            self.vips[*vip].old_holder = inherited.old_holder;
+            self.vips[*vip].old_holders = inherited.old_holders;
         }
         let refused = self.add_addresses(&vips).await;
         for (vip, inherited) in valid.into_iter().filter(|(vip, _)| !refused.contains(vip)) {
@@ -178,9 +178,6 @@ impl GuardProcess {
         for vip in vips {
             let vip = &mut self.vips[*vip];
             let interface = &self.interfaces[vip.interface];
-            if let Some(old_holder) = vip.old_holder {
-                batch.know_neighbour(interface.index(), link_local(old_holder.mac), old_holder.mac);
-            }
             if vip.is_draining {
                 vip.leased.clone_from(&vip.addresses);
                 vip.leased.iter().for_each(|address| batch.lease_on_loopback(*address));
@@ -200,6 +197,7 @@ impl GuardProcess {
                     batch.connect(interface.index(), *address, *prefix);
                 }
             }
+            route_to_old_holders(vip, interface.index(), &mut batch);
         }
         batch
     }
@@ -358,7 +356,7 @@ impl GuardProcess {
     /// must not take over before the lease ends.
     async fn end_holds(&mut self, vips: &[usize]) -> Vec<(usize, Vec<u8>)> {
         for vip in vips {
-            self.vips[*vip].old_holder = None;
+            self.vips[*vip].old_holders = OldHolders::default();
         }
         let term = |vip: &usize| Some((*vip, self.vips[*vip].hold.as_ref()?.term));
         let terms: BTreeMap<usize, u32> = vips.iter().filter_map(term).collect();

@@ -30,7 +30,7 @@ use super::address::{Change, Kernel};
 use super::clock::now;
 use super::draining::MoveRules;
 use super::fence::Fence;
-use super::protocol::{Order, Report, VipOrder, VipReport};
+use super::protocol::{OldHolders, Order, Report, VipOrder, VipReport};
 
 use self::holds::{LeaseRenewal, NewHold};
 use self::interfaces::Interface;
@@ -158,13 +158,13 @@ impl GuardProcess {
 
     fn carry_out_for_vip(&mut self, vip: usize, order: VipOrder) {
         match order {
-            VipOrder::Hold { until, term, old_holder } => {
-                self.vips[vip].old_holder = old_holder;
+            VipOrder::Hold { until, term, old_holders } => {
+                self.vips[vip].old_holders = old_holders;
                 self.hold(vip, until, term);
             }
             VipOrder::Release { drain } => {
                 if !drain {
-                    self.vips[vip].old_holder = None;
+                    self.vips[vip].old_holders = OldHolders::default();
                 }
                 self.release(vip, drain);
             }

@@ -53,11 +53,6 @@ impl ReachabilityWatch {
         self.round_ends_at
     }
 
-    /// The link-layer addresses of the cluster's nodes.
-    pub(super) fn nodes(&self) -> &BTreeSet<Mac> {
-        &self.nodes
-    }
-
     /// Sets the link-layer addresses of the cluster's nodes.
     pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>) {
         for interface in &mut self.interfaces {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::core::{Mac, Time, VipId};
 use crate::guard::address::LEASE_SECONDS;
-use crate::guard::protocol::{OldHolder, VipReport};
+use crate::guard::protocol::{OldHolders, VipReport};
 
 /// How long the kernel surely keeps an address after a renewal. The last 100 ms of its lifetime are a safety margin.
 const LEASE: Duration = Duration::from_millis(LEASE_SECONDS as u64 * 1000 - 100);
@@ -62,8 +62,9 @@ pub(super) struct Vip {
     pub(super) hold: Option<Hold>,
     /// This node has released the VIP, but not its open connections: the kernel has the addresses on the loopback interface.
     pub(super) is_draining: bool,
-    /// The node that held the VIP before, while it has open connections.
-    pub(super) old_holder: Option<OldHolder>,
+    pub(super) old_holders: OldHolders,
+    /// The old holders to which the kernel has a route.
+    pub(super) routed: OldHolders,
     /// When the last ICMP echo request was sent to the VIP.
     pub(super) pinged_at: Option<Time>,
     /// When the last ICMP echo reply arrived.
@@ -90,7 +91,8 @@ impl Vip {
             leased: Vec::new(),
             hold: None,
             is_draining: false,
-            old_holder: None,
+            old_holders: OldHolders::default(),
+            routed: OldHolders::default(),
             pinged_at: None,
             ping_answered_at: None,
             competitors: BTreeMap::new(),

@@ -9,8 +9,7 @@ use crate::core::{
     BackendId, Claimant, Input, Member, MemberId, Message, Output, Override, Verdict, VerdictChange, VipId,
     VipInstance,
 };
-use crate::guard::clock;
-use crate::node::guard_supervisor;
+use crate::guard::{OldHolders, clock};
 use crate::node::pools::pools;
 use crate::node::status_snapshot::mac_text;
 use crate::telemetry::Event;
@@ -40,12 +39,12 @@ impl Driver {
             }
             Output::QueryPeer { to } => self.send(to, &Message::Query),
             Output::Send { to, message } => self.send(to, &message),
-            Output::Hold { vip, until, term, old_holder } => {
+            Output::Hold { vip, until, term } => {
                 if self.draining.end(vip) {
                     self.core.handle(Input::Draining { vip, draining: false }, clock::now());
                 }
-                let old_holder = guard_supervisor::old_holder(self.core.members(), vip, old_holder);
-                self.guard.hold(vip, until, term, old_holder);
+                let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));
+                self.guard.hold(vip, until, term, old_holders);
             }
             Output::Release { vip, planned } => {
                 let now = clock::now();
