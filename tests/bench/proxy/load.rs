@@ -101,13 +101,18 @@ struct End {
 impl Load {
     /// Starts so many backends on the loopback interface.
     pub(crate) fn new(backends: usize) -> Result<Self> {
+        Self::at(Ipv4Addr::LOCALHOST, backends)
+    }
+
+    /// Starts so many backends at this address.
+    pub(crate) fn at(address: Ipv4Addr, backends: usize) -> Result<Self> {
         let poll = Poll::new()?;
         let mut listeners = Vec::new();
         for index in 0..backends {
             let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
             socket.set_reuse_address(true)?;
             socket.set_tcp_nodelay(true)?;
-            socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+            socket.bind(&SocketAddr::from((address, 0)).into())?;
             socket.listen(BACKLOG)?;
             poll.registry().register(
                 &mut SourceFd(&socket.as_raw_fd()),

@@ -9,6 +9,7 @@
 mod contenders;
 mod copy;
 mod instructions;
+mod kernel;
 mod load;
 mod picture;
 mod process;
@@ -70,6 +71,9 @@ struct Options {
     /// Only count the instructions of a request and of a connection, and compare them with the record.
     #[arg(long)]
     instructions: bool,
+    /// Only compare `forward = "kernel"` with haproxy, in network namespaces.
+    #[arg(long)]
+    kernel: bool,
     /// Write the record.
     #[arg(long)]
     record_instructions: bool,
@@ -93,6 +97,10 @@ fn main() -> Result<()> {
         return instructions::proxy(&arguments[1..]);
     }
     let options = Options::parse();
+    if options.kernel {
+        let (rounds, seconds) = if options.smoke { (1, 0.2) } else { (options.rounds, options.seconds) };
+        return kernel::main(rounds, Duration::from_secs_f64(seconds));
+    }
     if options.instructions || options.record_instructions {
         return instructions::main(options.record_instructions, tempdir::Folder::new()?.path());
     }
