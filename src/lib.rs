@@ -7,7 +7,7 @@ pub mod cli;
 pub mod config;
 pub mod core;
 pub(crate) mod doctor;
-pub(crate) mod forwarding;
+pub mod forwarding;
 #[doc(hidden)]
 pub mod fuzzing;
 pub(crate) mod guard;

@@ -16,7 +16,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
     ("health", &["config", "wire", "core"]),
     ("launcher", &["config"]),
     ("netlink", &[]),
-    ("forwarding", &["launcher", "netlink", "config", "wire"]),
+    ("forwarding", &["launcher", "netlink", "config", "wire", "core"]),
     ("guard", &["launcher", "netlink", "config", "wire", "core"]),
     ("proxy", &["config", "wire", "core"]),
     ("status", &["config", "core"]),

@@ -307,6 +307,19 @@ fn has_backend(service: &Section, listener: SocketAddr) -> bool {
     backends.is_empty() || backends.iter().any(fits)
 }
 
+/// Whether the file shows that a backend runs on a node of the cluster.
+fn is_on_node(backend: &Section, file: &Section) -> bool {
+    let (Some(Endpoint::Address(address)), Some(cluster)) = (backend.get("address"), file.section("cluster"))
+    else {
+        return false;
+    };
+    let (ip, (_, nodes), seeds) =
+        (address.ip(), cluster.nodes::<IpAddr>("nodes"), cluster.list::<Endpoint>("seeds"));
+    ip.is_loopback()
+        || nodes.iter().any(|(_, node)| node.value == ip)
+        || seeds.iter().any(|seed| matches!(seed.value, Endpoint::Address(seed) if seed.ip() == ip))
+}
+
 /// Reports options that the kernel can't carry out, and addresses that it doesn't forward.
 pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
     let vips: Vec<IpAddr> =
@@ -346,6 +359,11 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
                 let message = format!("`backend.{key}` excludes `forward = \"kernel\"`: {reason}");
                 findings.problem(&backend.span_of(key), message, "remove one of them".to_owned());
             }
+        }
+        for backend in service.sections("backend").iter().filter(|backend| is_on_node(backend, file)) {
+            let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
+            let hint = "move it to another machine, or use `forward = \"proxy\"`".to_owned();
+            findings.problem(&backend.span_of("address"), message.into(), hint);
         }
         for listener in listeners(service).filter(|listener| !has_backend(service, listener.value)) {
             let version = if listener.value.is_ipv4() { "IPv4" } else { "IPv6" };

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::connections::Transfers;
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 use super::message::{Advertisement, Incarnation, Mac, Message, Resignation};
 use super::overrides::{Override, OverrideTarget};
@@ -73,6 +74,8 @@ pub enum Input {
     },
     /// This node has the state that its peers had before it started.
     Synced,
+    /// The transfers of forwarded connections have changed. `None` without a service that the kernel forwards.
+    Transfers(Option<Transfers>),
     /// A client's connection to a backend failed, or takes much longer than usual.
     ConnectFailed {
         /// The backend.

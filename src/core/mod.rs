@@ -32,6 +32,7 @@
 
 mod advertise;
 mod backends;
+mod connections;
 mod event;
 mod ids;
 mod members;
@@ -56,6 +57,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use self::connections::Transfers;
 pub use self::event::{Claimant, Input, LinkState, Output};
 pub use self::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 pub use self::members::{Member, MemberState, Members, Views};
@@ -256,13 +258,8 @@ impl Core {
                     service.set_listening(listening);
                 }
             }
-            Input::Draining { vip, draining } => {
-                if let Some(index) = self.vip_index(vip) {
-                    self.vips[index].is_draining = draining;
-                    self.revision += 1;
-                    self.advertise_now = true;
-                }
-            }
+            Input::Draining { vip, draining } => self.record_draining(vip, draining),
+            Input::Transfers(transfers) => self.readiness.transfers.record(transfers, now),
             Input::Connections { service, active } => {
                 if let Some(service) = self.service_mut(service) {
                     service.set_connections(active);
@@ -378,6 +375,7 @@ impl Core {
             me: self.settings.me,
             address: self.settings.address,
             members: &self.members,
+            transfers: &self.readiness.transfers,
             interval: self.interval,
             sequence: self.sequence,
             caught_up: self.caught_up,

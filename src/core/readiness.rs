@@ -6,6 +6,7 @@
 //! * The membership has settled: all configured peers have been seen (any peer if none is configured), or one second has
 //!   passed.
 //! * The state that the cluster had before this node started has arrived, or the wait for it is over.
+//! * The holders' forwarded connections have arrived (`connections`).
 //!
 //! A node that loses all peers and all backends at nearly the same time is isolated: its own network has probably failed
 //! although the link is up. It is ready again when that has ended and a new round of health checks is complete.
@@ -13,6 +14,7 @@
 use std::time::Duration;
 
 use super::Core;
+use super::connections::TransferWait;
 use super::services::{Backend, Service};
 use super::time::Time;
 use super::transition::Cause;
@@ -32,6 +34,9 @@ pub(super) struct Readiness {
     /// The wait for the cluster's state ends at this time at the latest.
     sync_ends_at: Time,
     synced: bool,
+    pub(super) transfers: TransferWait,
+    /// All waits of the start are over. Later transfers don't count.
+    has_started: bool,
     ready: bool,
     isolated: bool,
     peers_lost_at: Option<Time>,
@@ -47,6 +52,8 @@ pub(super) struct Facts {
     pub(super) listening: bool,
     /// Every backend has been checked since the round started.
     pub(super) round_complete: bool,
+    /// The connections of a holder have not arrived yet.
+    pub(super) is_receiving: bool,
     /// The number of peers that have been seen.
     pub(super) peers_seen: usize,
     /// Peers have been seen, and all of them have left or are dead.
@@ -68,6 +75,8 @@ impl Readiness {
             settled: false,
             sync_ends_at: now + sync_patience,
             synced: sync_patience.is_zero(),
+            transfers: TransferWait::default(),
+            has_started: false,
             ready: false,
             isolated: false,
             peers_lost_at: None,
@@ -116,7 +125,8 @@ impl Readiness {
             self.settles_at = now + SETTLE_TIME;
         }
 
-        self.ready = self.settled && self.synced && !self.isolated && facts.listening && facts.round_complete;
+        self.has_started |= self.settled && self.synced && facts.listening && !facts.is_receiving;
+        self.ready = self.has_started && !self.isolated && facts.listening && facts.round_complete;
         self.isolated && !was_isolated
     }
 
@@ -152,10 +162,12 @@ fn update_lost_at(lost_at: &mut Option<Time>, is_lost: bool, now: Time) {
 impl Core {
     /// Takes what has changed into account.
     pub(super) fn update_readiness(&mut self, now: Time) {
+        self.readiness.transfers.update(&self.members, now);
         let backends = || self.services.iter().flat_map(Service::backends);
         let facts = Facts {
             listening: self.services.iter().all(Service::is_listening),
             round_complete: self.services.iter().all(Service::is_round_complete),
+            is_receiving: self.readiness.transfers.is_receiving(&self.members, now),
             peers_seen: self.members.iter().count(),
             peers_gone: self.members.all_gone(now),
             peers_lost: self.members.all_lost(now),
@@ -180,6 +192,7 @@ mod tests {
     const HEALTHY: Facts = Facts {
         listening: true,
         round_complete: true,
+        is_receiving: false,
         peers_seen: 1,
         peers_gone: false,
         peers_lost: false,

@@ -10,7 +10,8 @@ use crate::netlink::{
     Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, attributes, message,
 };
 
-use super::protocol::{Connection, Key};
+use super::protocol::Connection;
+use super::replica::KernelChange;
 use super::table::ENDED;
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
@@ -43,17 +44,21 @@ const fn lifetime(transport: Transport) -> Duration {
     })
 }
 
-/// What the kernel says about a connection.
+/// The kernel's report of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) connection: Connection,
-    pub(super) state: EntryState,
+pub struct Entry {
+    /// The addresses with both translations.
+    pub connection: Connection,
+    /// How far the connection has come.
+    pub state: EntryState,
 }
 
+/// The stages in the life of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EntryState {
+pub enum EntryState {
     /// The handshake is not complete.
     Opening,
+    /// The connection is established.
     Open,
     /// Both sides have ended it.
     Ended,
@@ -120,42 +125,39 @@ pub(super) fn list() -> Vec<u8> {
     message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
 }
 
-/// Adds the entry of a connection that another node forwards.
-pub(super) fn add(connection: &Connection) -> Vec<u8> {
+/// The changes as one request. The sequence number of a change is its index. The kernel acknowledges only the last one.
+pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (index, change) in changes.iter().enumerate() {
+        let (transport, client, entrance) = change.key();
+        let key = tuple(CTA_TUPLE_ORIG, transport, client, entrance);
+        let loosened = |key: Attributes| key.append(&state(transport, Attributes::new()));
+        let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
+        let (kind, flags, attributes) = match change {
+            KernelChange::Add(connection) => {
+                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection))
+            }
+            KernelChange::Loosen(_) => (IPCTNL_MSG_CT_NEW, 0, loosened(key)),
+            KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, loosened(renewed(key))),
+            KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
+        };
+        let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };
+        let family = if entrance.is_ipv4() { 2 } else { 10 };
+        bytes.extend(message(NFNL_SUBSYS_CTNETLINK | kind, flags, index, [family, 0, 0, 0], &attributes));
+    }
+    bytes
+}
+
+/// Completes the entry of a connection that another node forwards.
+fn established(entry: Attributes, connection: &Connection) -> Attributes {
     let Connection { transport, client, entrance, backend, source_port } = *connection;
-    let attributes = tuple(CTA_TUPLE_ORIG, transport, client, entrance)
+    entry
         // The answer as it is without translation. The kernel applies the two translations to it.
         .append(&tuple(CTA_TUPLE_REPLY, transport, entrance, client))
         .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED)
-        .number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32)
         .append(&state(transport, Attributes::new().bytes(1, &[TCP_CONNTRACK_ESTABLISHED])))
         .nested(CTA_NAT_DST, &translation(backend))
-        .nested(CTA_NAT_SRC, &translation(SocketAddr::new(entrance.ip(), source_port)));
-    request(IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, entrance, &attributes)
-}
-
-/// Lets the entry of an open TCP connection accept any sequence number: the connection may come back from another node.
-pub(super) fn loosen((transport, client, entrance): Key) -> Vec<u8> {
-    let attributes =
-        tuple(CTA_TUPLE_ORIG, transport, client, entrance).append(&state(transport, Attributes::new()));
-    request(IPCTNL_MSG_CT_NEW, 0, entrance, &attributes)
-}
-
-/// The same, and keeps the entry for as long as a new one.
-pub(super) fn renew((transport, client, entrance): Key) -> Vec<u8> {
-    let attributes = tuple(CTA_TUPLE_ORIG, transport, client, entrance)
-        .number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32)
-        .append(&state(transport, Attributes::new()));
-    request(IPCTNL_MSG_CT_NEW, 0, entrance, &attributes)
-}
-
-pub(super) fn remove((transport, client, entrance): Key) -> Vec<u8> {
-    request(IPCTNL_MSG_CT_DELETE, 0, entrance, &tuple(CTA_TUPLE_ORIG, transport, client, entrance))
-}
-
-fn request(kind: u16, flags: u16, address: SocketAddr, attributes: &Attributes) -> Vec<u8> {
-    let family = if address.is_ipv4() { 2 } else { 10 };
-    message(NFNL_SUBSYS_CTNETLINK | kind, flags | NLM_F_ACK, 0, [family, 0, 0, 0], attributes)
+        .nested(CTA_NAT_SRC, &translation(SocketAddr::new(entrance.ip(), source_port)))
 }
 
 fn tuple(kind: u16, transport: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {

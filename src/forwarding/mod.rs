@@ -5,9 +5,9 @@
 //!          <── reports: messages for other nodes, numbers ────             <── reports of connections ──
 //! ```
 //!
-//! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules ([`table`]), and copies the kernel's
-//! entry of each connection to all other nodes ([`replica`], [`stream`]), which add it to their kernels at once
-//! ([`conntrack`]). Its messages travel sealed, in the daemon's datagrams.
+//! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`), and copies the kernel's
+//! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
+//! (`conntrack`). Its messages travel sealed, in the daemon's datagrams.
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
@@ -29,9 +29,14 @@ use crate::launcher::{Launcher, Role};
 
 use self::protocol::Order;
 
-pub(crate) use self::settings::{dropping_chains, missing_for};
+pub(crate) use self::settings::{dropping_chains, has_flowtables, missing_for};
 
 pub(crate) use self::protocol::{Entrance, Missing, Report, State, Task};
+
+// For the simulator.
+pub use self::conntrack::{Entry, EntryState};
+pub use self::protocol::{Change, Connection, Key, Message};
+pub use self::replica::{KernelChange, Replica};
 
 /// Runs the forwarder process: `chinthe forwarder`, whose standard input is the channel to the daemon.
 pub(crate) fn main() -> ExitCode {

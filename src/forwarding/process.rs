@@ -25,7 +25,7 @@ use crate::wire::random;
 use super::conntrack::{self, Entry, EntryState};
 use super::protocol::{Connection, Entrance, Message, Missing, Order, Report, State, Task};
 use super::replica::{KernelChange, Replica};
-use super::settings::missing_setting;
+use super::settings::{dropping_chains, missing_setting};
 use super::table::{FAMILY, Table};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
@@ -79,6 +79,7 @@ struct Forwarder {
     is_list_due: bool,
     /// Why the kernel does not forward; `None` if it does.
     missing: Option<Missing>,
+    dropping_chains: Vec<String>,
     /// When to check whether the kernel still forwards.
     check_at: Instant,
     last_state: Option<(State, Instant)>,
@@ -102,6 +103,7 @@ impl Forwarder {
             task: Task::default(),
             replica: Replica::default(),
             missing: Some(Missing::starting()),
+            dropping_chains: dropping_chains().unwrap_or_default(),
             check_at: Instant::now(),
             last_state: None,
             is_stopped: false,
@@ -114,9 +116,7 @@ impl Forwarder {
                 return self.outlive_vips();
             }
             if self.is_stopped {
-                // If this fails, the table stays. Without the VIP it has no effect.
-                let _ = request(&self.requests, &self.table().remove().encode());
-                return Ok(());
+                return self.clean_up();
             }
             self.read_reports()?;
             self.maintain_rules();
@@ -137,7 +137,14 @@ impl Forwarder {
             let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
             poll(&mut [PollFd::new(&self.rule_changes, PollFlags::IN)], Some(&timeout))?;
         }
-        request(&self.requests, &self.table().remove().encode()).map(drop)
+        self.clean_up()
+    }
+
+    /// Removes the rules and the connections from the kernel.
+    fn clean_up(mut self) -> io::Result<()> {
+        request(&self.requests, &self.table().remove().encode())?;
+        self.replica.remove_all();
+        self.change_kernel()
     }
 
     fn wait(&self) -> io::Result<()> {
@@ -192,13 +199,13 @@ impl Forwarder {
             Order::Deliver { from, message } => {
                 // A node with another version can send something else.
                 for message in decode::<Message>(&message).unwrap_or_default() {
-                    self.replica.handle_message(from, message);
+                    self.replica.handle_message(from, message, Instant::now());
                 }
             }
         }
     }
 
-    /// Reads what the kernel says about connections.
+    /// Reads the kernel's reports of connections.
     fn read_reports(&mut self) -> io::Result<()> {
         let mut packet = vec![0; MAX_PACKET];
         loop {
@@ -267,6 +274,8 @@ impl Forwarder {
         let installed = request(&self.requests, &self.table().install(&self.task.entrances).encode());
         let installed = installed.and_then(|answer| answer.accepted().map(drop));
         self.are_installed = installed.is_ok();
+        // A kernel without flowtables refuses this, and forwards all packets in the ordinary way.
+        let _ = request(&self.requests, &self.table().add_flowtable(&self.task.interfaces).encode());
         self.check_settings();
         if let Err(error) = installed {
             let hint =
@@ -309,7 +318,10 @@ impl Forwarder {
             let place = (transport, entrance, backend);
             let is_attempt = entry.state == EntryState::Opening && unused.contains(&place);
             if is_attempt || (transport == Transport::Udp && down.contains(&place)) {
-                let _ = request(&self.requests, &conntrack::remove(entry.connection.key()));
+                let _ = request(
+                    &self.requests,
+                    &conntrack::encode(&[KernelChange::Remove(entry.connection.key())]),
+                );
                 self.replica.end(entry.connection.key());
             }
         }
@@ -318,14 +330,21 @@ impl Forwarder {
     /// Carries out what other nodes have reported.
     fn change_kernel(&mut self) -> io::Result<()> {
         for changes in self.replica.take_kernel_changes().chunks(MAX_CHANGES) {
-            let requests = changes.iter().flat_map(|change| match change {
-                KernelChange::Add(connection) => conntrack::add(connection),
-                KernelChange::Loosen(key) => conntrack::loosen(*key),
-                KernelChange::Renew(key) => conntrack::renew(*key),
-                KernelChange::Remove(key) => conntrack::remove(*key),
-            });
-            // An entry can exist already, or have ended meanwhile.
-            request(&self.requests, &requests.collect::<Vec<u8>>())?;
+            // Other refusals do no harm: the connection has ended meanwhile.
+            let mut refused = request(&self.requests, &conntrack::encode(changes))?.refused;
+            refused.retain(|_, error| *error == libc::EEXIST);
+            // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
+            let mut replacements = Vec::new();
+            for index in refused.into_keys() {
+                if let Some([add, later @ ..]) = changes.get(index as usize..)
+                    && !later.contains(&KernelChange::Remove(add.key()))
+                {
+                    replacements.extend([KernelChange::Remove(add.key()), *add]);
+                }
+            }
+            if !replacements.is_empty() {
+                request(&self.requests, &conntrack::encode(&replacements))?;
+            }
         }
         Ok(())
     }
@@ -339,13 +358,17 @@ impl Forwarder {
         }
         let state = State {
             missing: self.missing.clone(),
-            synced: self.replica.synced(),
+            dropping_chains: self.dropping_chains.clone(),
+            transfers: self.replica.transfers(now),
+            delay: self.replica.delay(now),
             copies: self.replica.copies(),
             unconfirmed: self.replica.unconfirmed() as u64,
             counts: self.replica.counts(),
         };
         let is_due = self.last_state.as_ref().is_none_or(|(last, sent_at)| {
-            let is_urgent = (&last.missing, &last.synced) != (&state.missing, &state.synced);
+            let is_urgent = last.missing != state.missing
+                || last.transfers.received != state.transfers.received
+                || last.transfers.confirmed != state.transfers.confirmed;
             is_urgent || (*last != state && now.duration_since(*sent_at) >= COUNT_INTERVAL)
         });
         if is_due && self.channel.add(&Report::State(state.clone())).is_ok() {

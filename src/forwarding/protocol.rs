@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::Transport;
+use crate::core::Transfers;
 
 /// What the forwarder has to do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,14 +66,26 @@ pub(crate) enum Report {
 pub(crate) struct State {
     /// Why the kernel does not forward; `None` if it does.
     pub(crate) missing: Option<Missing>,
-    /// The peers whose connections have arrived.
-    pub(crate) synced: BTreeSet<IpAddr>,
+    /// The chains of the host's firewall that dropped forwarded packets by default when the forwarder started.
+    pub(crate) dropping_chains: Vec<String>,
+    #[serde(with = "TransfersFormat")]
+    pub(crate) transfers: Transfers,
+    /// The time until the slowest peer confirms a change.
+    pub(crate) delay: Duration,
     /// Open connections through VIPs that this node does not hold.
     pub(crate) copies: u64,
     /// How many changes of connections a peer has not confirmed yet. If this node died now, these connections would end.
     pub(crate) unconfirmed: u64,
     /// The connections of each entrance to each backend.
     pub(crate) counts: Vec<Count>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Transfers")]
+struct TransfersFormat {
+    received: BTreeSet<IpAddr>,
+    confirmed: BTreeSet<IpAddr>,
+    progress: u64,
 }
 
 /// What the kernel needs to forward.
@@ -103,57 +117,71 @@ pub(crate) struct Count {
 
 /// A connection from a client by way of a VIP to a backend. With UDP, it lasts as long as datagrams pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Connection {
-    pub(super) transport: Transport,
-    pub(super) client: SocketAddr,
-    pub(super) entrance: SocketAddr,
-    pub(super) backend: SocketAddr,
+pub struct Connection {
+    /// TCP or UDP.
+    pub transport: Transport,
+    /// The client's address and port.
+    pub client: SocketAddr,
+    /// The VIP with the service's port.
+    pub entrance: SocketAddr,
+    /// The backend's address and port.
+    pub backend: SocketAddr,
     /// The backend sees the VIP as its client, with this port.
-    pub(super) source_port: u16,
+    pub source_port: u16,
 }
 
 impl Connection {
-    /// What tells it apart from all others.
-    pub(super) fn key(&self) -> Key {
+    /// What distinguishes it from all others.
+    pub fn key(&self) -> Key {
         (self.transport, self.client, self.entrance)
     }
 }
 
 /// The transport, the client and the entrance of a connection.
-pub(super) type Key = (Transport, SocketAddr, SocketAddr);
+pub type Key = (Transport, SocketAddr, SocketAddr);
 
 /// A change of a node's connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Change {
+pub enum Change {
     /// The node holds the VIPs with these addresses, and no others.
     Held(BTreeSet<IpAddr>),
-    /// All connections that the node knows follow.
+    /// A transfer begins: all connections that the node has follow.
     Begin,
+    /// A connection is established.
     Open(Connection),
+    /// A connection has ended.
     Closed(Key),
-    /// That were all. For the VIPs that the node holds there are no others.
+    /// The transfer ends. The VIPs that the node holds have no other connections.
     Complete,
 }
 
 /// A message between forwarders. `stream.rs` describes their order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Message {
+pub enum Message {
     /// Begin a stream.
     Start {
+        /// An id that the recipient of the changes has not used before.
         stream: u64,
     },
-    /// The recipient has all messages before `number`.
+    /// A confirmation.
     Next {
+        /// The id from `Start`.
         stream: u64,
+        /// All messages before this one have arrived.
         number: u64,
     },
-    /// The sender does not know this stream.
+    /// The sender has no such stream.
     Unknown {
+        /// The id from `Next`.
         stream: u64,
     },
+    /// A part of a stream.
     Changes {
+        /// The id from `Start`.
         stream: u64,
+        /// The position in the stream, from 0.
         number: u64,
+        /// In the order in which they happened.
         changes: Vec<Change>,
     },
 }

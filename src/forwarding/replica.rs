@@ -5,28 +5,40 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::conntrack::{Entry, EntryState};
 use super::protocol::{Change, Connection, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use crate::config::Transport;
+use crate::core::Transfers;
 
 /// What the kernel has to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KernelChange {
-    /// Add the entry of this connection.
+pub enum KernelChange {
+    /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
     /// Accept any sequence number. The connection may have ended since, and its entry must not last longer.
     Loosen(Key),
     /// The same, and keep the entry for a long time.
     Renew(Key),
+    /// Remove the entry.
     Remove(Key),
+}
+
+impl KernelChange {
+    /// The connection that changes.
+    pub(super) fn key(&self) -> Key {
+        match self {
+            Self::Add(connection) => connection.key(),
+            Self::Loosen(key) | Self::Renew(key) | Self::Remove(key) => *key,
+        }
+    }
 }
 
 /// The connections, and the streams of their changes from and to other nodes.
 #[derive(Default)]
-pub(super) struct Replica {
+pub struct Replica {
     open: HashMap<Key, Connection>,
     /// For each entrance and backend how many connections are open, and how many began on this node.
     counts: BTreeMap<(SocketAddr, SocketAddr), (u64, u64)>,
@@ -35,6 +47,10 @@ pub(super) struct Replica {
     entrances: BTreeSet<(Transport, SocketAddr)>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
+    /// The addresses of VIPs whose holder has died. Its last changes may have reached only some nodes.
+    orphaned: BTreeSet<IpAddr>,
+    /// Counts the steps of first transfers.
+    progress: u64,
     kernel_changes: Vec<KernelChange>,
     replies: Vec<(IpAddr, Message)>,
 }
@@ -45,15 +61,17 @@ struct Peer {
     incoming: Incoming,
     /// The addresses of the VIPs that the peer holds.
     held: BTreeSet<IpAddr>,
-    /// The connections in the full copy that is arriving.
+    /// The connections in the transfer that is arriving.
     copy: Option<BTreeSet<Key>>,
-    /// A full copy has arrived.
+    /// A transfer has arrived.
     is_complete: bool,
 }
 
 impl Replica {
     /// Sets the other nodes. `random` returns the ids of their streams.
-    pub(super) fn set_peers(&mut self, peers: &BTreeSet<IpAddr>, random: impl Fn() -> u64) {
+    pub fn set_peers(&mut self, peers: &BTreeSet<IpAddr>, random: impl Fn() -> u64) {
+        let gone = self.peers.iter().filter(|(address, _)| !peers.contains(address));
+        self.orphaned.extend(gone.flat_map(|(_, peer)| &peer.held));
         self.peers.retain(|peer, _| peers.contains(peer));
         for peer in peers {
             self.peers.entry(*peer).or_insert_with(|| Peer {
@@ -68,7 +86,7 @@ impl Replica {
 
     /// Sets where clients connect. Returns whether that has changed: the kernel may have connections that are not known yet.
     /// Connections through a removed entrance stay in the holder's kernel until they end, but the other nodes forget them.
-    pub(super) fn set_entrances(&mut self, entrances: BTreeSet<(Transport, SocketAddr)>) -> bool {
+    pub fn set_entrances(&mut self, entrances: BTreeSet<(Transport, SocketAddr)>) -> bool {
         if entrances == self.entrances {
             return false;
         }
@@ -79,27 +97,27 @@ impl Replica {
         };
         let removed: Vec<Key> = self.open.keys().filter(is_removed).copied().collect();
         for key in removed {
-            self.close_and_tell_peers(key);
+            self.close_everywhere(key);
         }
         self.entrances = entrances;
         true
     }
 
     /// Sets the addresses of the VIPs that this node holds.
-    pub(super) fn set_held(&mut self, held: &BTreeSet<IpAddr>) {
+    pub fn set_held(&mut self, held: &BTreeSet<IpAddr>) {
         if *held == self.held {
             return;
         }
         let taken: BTreeSet<IpAddr> = held.difference(&self.held).copied().collect();
         self.held.clone_from(held);
-        self.tell_peers(&Change::Held(held.clone()));
+        self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
         let renewed = self.open.keys().filter(|(_, _, entrance)| taken.contains(&entrance.ip()));
         self.kernel_changes.extend(renewed.map(|key| KernelChange::Renew(*key)));
     }
 
-    /// Handles what the kernel says about a connection.
-    pub(super) fn handle_entry(&mut self, entry: &Entry) {
+    /// Handles the kernel's report of a connection.
+    pub fn handle_entry(&mut self, entry: &Entry) {
         let Entry { connection, state } = entry;
         let key = connection.key();
         match state {
@@ -113,11 +131,11 @@ impl Replica {
                 if connection.transport == Transport::Tcp {
                     self.kernel_changes.push(KernelChange::Loosen(key));
                 }
-                self.tell_peers(&Change::Open(*connection));
+                self.send_to_peers(&Change::Open(*connection));
             }
-            EntryState::Ended => self.close_and_tell_peers(key),
+            EntryState::Ended => self.close_everywhere(key),
             // The kernel removes an entry that sees no packets for days. On the holder the connection has ended.
-            EntryState::Removed if self.held.contains(&key.2.ip()) => self.close_and_tell_peers(key),
+            EntryState::Removed if self.held.contains(&key.2.ip()) => self.close_everywhere(key),
             EntryState::Removed => {
                 self.kernel_changes.extend(self.open.get(&key).map(|known| KernelChange::Add(*known)));
             }
@@ -125,7 +143,7 @@ impl Replica {
     }
 
     /// The kernel has these entries and no others. Some reports were lost.
-    pub(super) fn handle_list(&mut self, entries: &[Entry]) {
+    pub fn handle_list(&mut self, entries: &[Entry]) {
         let keys: BTreeSet<Key> = entries.iter().map(|entry| entry.connection.key()).collect();
         let missing: Vec<Connection> =
             self.open.values().filter(|known| !keys.contains(&known.key())).copied().collect();
@@ -138,13 +156,13 @@ impl Replica {
     }
 
     /// Handles a message of another node's forwarder.
-    pub(super) fn handle_message(&mut self, from: IpAddr, message: Message) {
+    pub fn handle_message(&mut self, from: IpAddr, message: Message, now: Instant) {
         match message {
             Message::Start { stream } => self.start_stream(from, stream),
             Message::Next { stream, number } => {
                 let Some(peer) = self.peers.get_mut(&from) else { return };
                 match peer.outgoing.as_mut().filter(|outgoing| outgoing.stream() == stream) {
-                    Some(outgoing) => outgoing.confirm(number),
+                    Some(outgoing) => self.progress += u64::from(outgoing.confirm(number, now)),
                     None => self.replies.push((from, Message::Unknown { stream })),
                 }
             }
@@ -155,23 +173,33 @@ impl Replica {
             }
             Message::Changes { stream, number, changes } => {
                 let Some(peer) = self.peers.get_mut(&from) else { return };
-                for change in peer.incoming.receive(stream, number, changes) {
+                let changes = peer.incoming.receive(stream, number, changes);
+                self.progress += u64::from(!peer.is_complete && !changes.is_empty());
+                for change in changes {
                     self.apply(from, change);
                 }
             }
         }
     }
 
-    /// Begins a stream to a peer with a full copy.
+    /// Begins a stream to a peer with a transfer.
     fn start_stream(&mut self, to: IpAddr, stream: u64) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
-        if peer.outgoing.as_ref().is_some_and(|outgoing| outgoing.stream() == stream) {
-            return;
+        if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream() != stream) {
+            peer.outgoing = Some(Outgoing::new(stream, transfer(&self.held, &self.open)));
         }
-        let mut copy = vec![Change::Held(self.held.clone()), Change::Begin];
-        copy.extend(self.open.values().map(|connection| Change::Open(*connection)));
-        copy.push(Change::Complete);
-        peer.outgoing = Some(Outgoing::new(stream, copy));
+    }
+
+    /// The successor of a dead holder transfers its connections, so that all nodes have the same ones again.
+    fn transfer_orphans(&mut self) {
+        if !self.orphaned.is_disjoint(&self.held) {
+            for change in transfer(&self.held, &self.open) {
+                self.send_to_peers(&change);
+            }
+        }
+        let is_held =
+            |vip: &IpAddr| self.held.contains(vip) || self.peers.values().any(|peer| peer.held.contains(vip));
+        self.orphaned.retain(|vip| !is_held(vip));
     }
 
     /// Whether this node or a peer that has sent its connections holds the VIP with this address. It knows them best.
@@ -194,12 +222,9 @@ impl Replica {
                         return;
                     }
                 }
-                match self.insert(connection) {
-                    Some(known) if known == connection => return,
-                    Some(_) => self.kernel_changes.push(KernelChange::Remove(key)),
-                    None => {}
+                if self.insert(connection) != Some(connection) {
+                    self.kernel_changes.push(KernelChange::Add(connection));
                 }
-                self.kernel_changes.push(KernelChange::Add(connection));
             }
             Change::Closed(key) => self.remove_copy(key),
             Change::Complete => {
@@ -218,14 +243,15 @@ impl Replica {
     }
 
     /// The messages to send now.
-    pub(super) fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
+    pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
+        self.transfer_orphans();
         let mut messages = std::mem::take(&mut self.replies);
         for (address, peer) in &mut self.peers {
             messages.extend(peer.incoming.due(now).map(|message| (*address, message)));
             if let Some(outgoing) = &mut peer.outgoing {
                 messages.extend(outgoing.due(now).into_iter().map(|message| (*address, message)));
             }
-            // The peer gets a full copy instead.
+            // The peer gets a transfer instead.
             if peer.outgoing.as_ref().is_some_and(Outgoing::is_too_long) {
                 peer.outgoing = None;
             }
@@ -234,13 +260,32 @@ impl Replica {
     }
 
     /// What the kernel has to change since the last call.
-    pub(super) fn take_kernel_changes(&mut self) -> Vec<KernelChange> {
+    pub fn take_kernel_changes(&mut self) -> Vec<KernelChange> {
         std::mem::take(&mut self.kernel_changes)
     }
 
-    /// The peers whose connections have arrived.
-    pub(super) fn synced(&self) -> BTreeSet<IpAddr> {
-        self.peers.iter().filter(|(_, peer)| peer.is_complete).map(|(address, _)| *address).collect()
+    /// With which peers all connections are exchanged.
+    pub fn transfers(&self, now: Instant) -> Transfers {
+        let select = |is_meant: &dyn Fn(&Peer) -> bool| {
+            self.peers.iter().filter(|(_, peer)| is_meant(peer)).map(|(address, _)| *address).collect()
+        };
+        Transfers {
+            received: select(&|peer| peer.is_complete),
+            confirmed: select(&|peer| peer.outgoing.as_ref().is_some_and(|stream| stream.is_up_to_date(now))),
+            progress: self.progress,
+        }
+    }
+
+    /// The time until the slowest peer confirms a change.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        let streams = self.peers.values().filter_map(|peer| peer.outgoing.as_ref());
+        streams.map(|stream| stream.delay(now)).max().unwrap_or_default()
+    }
+
+    /// Removes all connections from this node's kernel. The other nodes keep them.
+    pub(super) fn remove_all(&mut self) {
+        self.kernel_changes = self.open.drain().map(|(key, _)| KernelChange::Remove(key)).collect();
+        self.counts.clear();
     }
 
     /// The number of open connections through VIPs that this node does not hold.
@@ -278,17 +323,17 @@ impl Replica {
     /// The backend of a connection is not used any more. Only the holder's peers follow.
     pub(super) fn end(&mut self, key: Key) {
         if self.held.contains(&key.2.ip()) {
-            self.close_and_tell_peers(key);
+            self.close_everywhere(key);
         } else {
             self.remove_copy(key);
         }
     }
 
     /// A connection of this node has ended.
-    fn close_and_tell_peers(&mut self, key: Key) {
+    fn close_everywhere(&mut self, key: Key) {
         if let Some(connection) = self.open.remove(&key) {
             self.count(&connection).0 -= 1;
-            self.tell_peers(&Change::Closed(key));
+            self.send_to_peers(&Change::Closed(key));
         }
     }
 
@@ -304,17 +349,28 @@ impl Replica {
         self.counts.entry((connection.entrance, connection.backend)).or_default()
     }
 
-    fn tell_peers(&mut self, change: &Change) {
+    fn send_to_peers(&mut self, change: &Change) {
         for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
             outgoing.add(change.clone());
         }
     }
 }
 
+/// The changes that give a peer all connections.
+fn transfer(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Connection>) -> Vec<Change> {
+    let mut connections: Vec<Connection> = open.values().copied().collect();
+    // The simulator needs the same order in each run.
+    connections.sort_unstable();
+    let connections = connections.into_iter().map(Change::Open);
+    [Change::Held(held.clone()), Change::Begin]
+        .into_iter()
+        .chain(connections)
+        .chain([Change::Complete])
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 69));
@@ -376,7 +432,7 @@ mod tests {
                 }
                 for (from, to, message) in messages {
                     if let Some(node) = self.nodes.get_mut(&to) {
-                        node.handle_message(from, message);
+                        node.handle_message(from, message, self.now);
                     }
                 }
             }
@@ -414,9 +470,9 @@ mod tests {
         cluster.node(21).handle_entry(&Entry { state: EntryState::Ended, ..open(one) });
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
         cluster.start(24);
-        assert_eq!(cluster.node(24).synced().len(), 0);
+        assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 0);
         assert_eq!(cluster.kernel_changes(24), [KernelChange::Add(two)]);
-        assert_eq!(cluster.node(24).synced().len(), 3);
+        assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 3);
     }
 
     #[test]
@@ -432,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_that_the_holder_has_closed_meanwhile_are_removed_by_its_full_copy() {
+    fn connections_that_the_holder_has_closed_meanwhile_are_removed_by_its_transfer() {
         let mut cluster = Cluster::new(&[21, 22]);
         let (one, two) = (connection(1, 11), connection(2, 12));
         cluster.node(21).handle_entry(&open(one));

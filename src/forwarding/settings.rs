@@ -12,6 +12,7 @@ use crate::netlink::nf_tables::list_chains;
 use crate::netlink::{attributes, open_socket, request};
 
 use super::protocol::Missing;
+use super::table::Table;
 
 /// The number of the place where forwarded packets pass the firewall.
 const NF_INET_FORWARD: u32 = 2;
@@ -55,6 +56,15 @@ pub(crate) fn dropping_chains() -> io::Result<Vec<String>> {
     let socket = open_socket(Some(NETFILTER), 0)?;
     let chains = request(&socket, &list_chains())?.accepted()?;
     Ok(chains.iter().filter_map(|chain| dropping_chain(chain)).collect())
+}
+
+/// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
+pub(crate) fn has_flowtables() -> io::Result<bool> {
+    let socket = open_socket(Some(NETFILTER), 0)?;
+    match request(&socket, &Table("chinthe_trial".into()).try_flowtable().encode())?.accepted() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
+        result => Ok(result.is_ok()),
+    }
 }
 
 fn dropping_chain(chain: &[u8]) -> Option<String> {

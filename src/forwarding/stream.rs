@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   recipient                               sender
-//!     │ ── Start { stream } ──────────────> │  the stream begins with a full copy
+//!     │ ── Start { stream } ──────────────> │  the stream begins with a transfer
 //!     │ <─ Changes { stream, number: 0 } ── │
 //!     │ <─ Changes { stream, number: 1 } ── │
 //!     │ ── Next { stream, number: 2 } ────> │  the first two have arrived
@@ -25,9 +25,11 @@ const MAX_CHANGES: usize = 18;
 const WINDOW: u64 = 64;
 /// A message that is not confirmed after this time was probably lost.
 const REPEAT_AFTER: Duration = Duration::from_millis(10);
+/// A recipient that has not confirmed a message after this time is behind.
+const MAX_DELAY: Duration = Duration::from_millis(100);
 /// How often the recipient repeats its last message while nothing arrives.
 const ASK_INTERVAL: Duration = Duration::from_millis(250);
-/// A stream with more waiting changes than this, beside those of the full copy, [is too long](Outgoing::is_too_long).
+/// A stream with more waiting changes than this, beside those of the transfer, [is too long](Outgoing::is_too_long).
 const MAX_WAITING: usize = 1_000_000;
 
 /// The sender's end.
@@ -37,15 +39,29 @@ pub(super) struct Outgoing {
     next: u64,
     waiting: VecDeque<Change>,
     max_waiting: usize,
-    /// Messages that are not confirmed, and when they were sent.
+    /// Messages that are not confirmed, and when they were first sent.
     sent: BTreeMap<u64, (Vec<Change>, Instant)>,
+    repeated_at: Option<Instant>,
+    /// The number of changes of the first transfer that are not confirmed.
+    transfer_left: usize,
+    /// How long the latest confirmation took.
+    delay: Duration,
 }
 
 impl Outgoing {
     /// A stream that begins with these changes.
     pub(super) fn new(stream: u64, changes: Vec<Change>) -> Self {
         let max_waiting = changes.len() + MAX_WAITING;
-        Self { stream, next: 0, waiting: changes.into(), max_waiting, sent: BTreeMap::new() }
+        Self {
+            stream,
+            next: 0,
+            transfer_left: changes.len(),
+            waiting: changes.into(),
+            max_waiting,
+            sent: BTreeMap::new(),
+            repeated_at: None,
+            delay: Duration::ZERO,
+        }
     }
 
     pub(super) fn stream(&self) -> u64 {
@@ -61,9 +77,29 @@ impl Outgoing {
         self.waiting.len() > self.max_waiting
     }
 
-    /// The recipient has all messages before `number`.
-    pub(super) fn confirm(&mut self, number: u64) {
-        self.sent = self.sent.split_off(&number);
+    /// The recipient has all messages before `number`. Returns whether the first transfer has made progress.
+    pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
+        let before = self.transfer_left;
+        let unconfirmed = self.sent.split_off(&number);
+        for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed).into_values().rev() {
+            self.transfer_left = self.transfer_left.saturating_sub(changes.len());
+            (self.delay, self.repeated_at) = (now.duration_since(sent_at), None);
+        }
+        self.transfer_left < before
+    }
+
+    /// Whether the recipient has all connections but the very latest ones.
+    pub(super) fn is_up_to_date(&self, now: Instant) -> bool {
+        self.transfer_left == 0 && self.oldest_age(now) < MAX_DELAY
+    }
+
+    /// How long the latest confirmation took, or the next one has taken so far if that is longer.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        self.delay.max(self.oldest_age(now))
+    }
+
+    fn oldest_age(&self, now: Instant) -> Duration {
+        self.sent.values().next().map_or(Duration::ZERO, |(_, sent_at)| now.duration_since(*sent_at))
     }
 
     /// How many changes the recipient has not confirmed.
@@ -75,10 +111,11 @@ impl Outgoing {
     pub(super) fn due(&mut self, now: Instant) -> Vec<Message> {
         let mut due = Vec::new();
         // Only the first one: the others have probably arrived, and the recipient keeps them.
-        if let Some((number, (changes, sent_at))) = self.sent.iter_mut().next()
+        if let Some((number, (changes, sent_at))) = self.sent.first_key_value()
             && now.duration_since(*sent_at) >= REPEAT_AFTER
+            && self.repeated_at.is_none_or(|at| now.duration_since(at) >= REPEAT_AFTER)
         {
-            *sent_at = now;
+            self.repeated_at = Some(now);
             due.push((*number, changes.clone()));
         }
         let first = self.sent.keys().next().copied().unwrap_or(self.next);
@@ -195,7 +232,7 @@ mod tests {
             if let Some(Message::Next { number, .. }) = incoming.due(now)
                 && arrives()
             {
-                outgoing.confirm(number);
+                outgoing.confirm(number, now);
             }
         }
         received

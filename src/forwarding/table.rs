@@ -58,6 +58,10 @@ const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 /// acknowledgement, time wait, closed. The default of two minutes fills the memory for connections at 2,000 new ones per second.
 const END_TIMEOUTS: [(u16, u32); 3] = [(6, 5), (7, 5), (8, 1)];
 
+const FLOWTABLE: &str = "busy";
+/// One packet of so many adds its connection to the flowtable. For a short connection that would cost more than it saves.
+const PACKETS_PER_OFFLOAD: u32 = 101;
+
 /// Where a chain is in the kernel's way of a packet, with its priority there.
 #[derive(Clone, Copy)]
 struct Place(u32, i32);
@@ -199,6 +203,28 @@ impl Table {
         batch
     }
 
+    /// Lets the packets of busy TCP connections skip routing and rules, if they arrive on one of these interfaces.
+    pub(super) fn add_flowtable(&self, interfaces: &BTreeSet<String>) -> Batch {
+        let mut batch = Batch::new(FAMILY, &self.0);
+        batch.add_flowtable(FLOWTABLE, interfaces);
+        // After the host's firewall, whose drops have to count.
+        batch.add_base_chain("offload", "filter", &Attributes::new().number(1, FORWARD).number(2, 1000));
+        for version in VERSIONS {
+            let connection = translated(Traffic { version, transport: Transport::Tcp });
+            let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
+            batch.add_rule("offload", &sample.offload(FLOWTABLE));
+        }
+        batch
+    }
+
+    /// Adds the table with a flowtable, and removes it again. The kernel accepts that if it has flowtables.
+    pub(super) fn try_flowtable(&self) -> Batch {
+        let mut batch = Batch::replacement(FAMILY, &self.0);
+        batch.add_flowtable(FLOWTABLE, &BTreeSet::new());
+        batch.add(Operation::RemoveTable, &Attributes::new());
+        batch
+    }
+
     /// Removes the table, whether it exists or not.
     pub(super) fn remove(&self) -> Batch {
         Batch::removal(FAMILY, &self.0)
@@ -274,15 +300,12 @@ fn add_timeouts(batch: &mut Batch, traffic: Traffic) {
 
 /// The rules for TCP and UDP.
 fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
-    let (version, entrances) = (traffic.version, traffic.entrances());
-    let original = traffic.packet().load_tracked(version.target, 0);
-    let original = original.load_tracked(Tracked::TargetPort, version.address_length / 4).in_set(&entrances);
-    let translated = original.load_tracked(Tracked::Status, 0).has_any(&TARGET_TRANSLATED.to_ne_bytes());
+    let version = traffic.version;
     let source = Translate::Source { family: version.family.into() };
     let unknown = traffic.from().in_set(&traffic.backends()).load_tracked(Tracked::State, 0);
     vec![
         ("track", begins(traffic).report_only(EVENTS)),
-        ("from_vip", translated.load_tracked(version.target, 0).translate(source)),
+        ("from_vip", translated(traffic).load_tracked(version.target, 0).translate(source)),
         // A backend's packet of a connection that this node does not know yet. The local TCP stack would answer with a reset.
         // Without an answer, the backend sends the packet again.
         ("unknown", unknown.has_any(&(NEW | INVALID).to_ne_bytes()).verdict(Verdict::Drop)),
@@ -307,6 +330,16 @@ fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
         // A backend refuses a new connection. The client tries again after a second, and gets the next backend.
         ("refusals", refusal.verdict(Verdict::Drop)),
     ]
+}
+
+/// A packet of a connection that this table has sent to a backend.
+fn translated(traffic: Traffic) -> Rule {
+    let original = traffic.packet().load_tracked(traffic.version.target, 0);
+    let original = original.load_tracked(Tracked::TargetPort, traffic.version.address_length / 4);
+    original
+        .in_set(&traffic.entrances())
+        .load_tracked(Tracked::Status, 0)
+        .has_any(&TARGET_TRANSLATED.to_ne_bytes())
 }
 
 /// The first packet of a client.

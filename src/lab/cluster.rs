@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use super::namespace::RUN;
 use super::net::Mac;
 use super::node::{Launch, Node};
 use super::sandbox::{Sandbox, own_program};
-use super::sessions::{SESSIONS_PORT, Sessions};
+use super::sessions::Sessions;
 use super::settings;
 use super::wait::holds_within;
 use super::web::Web;
@@ -229,9 +229,8 @@ impl Lab {
 
     /// Opens long connections through the VIP, over IPv4 and IPv6. Needs [`ConfigSource::Kernel`] or [`ConfigSource::Proxied`].
     pub fn sessions(&self, count: usize) -> Result<Sessions, LabError> {
-        let vips = [IpAddr::V4(*settings::TARGET.ip()), settings::TARGET_IPV6.into()];
-        let targets = vips.map(|vip| SocketAddr::new(vip, SESSIONS_PORT));
-        Sessions::open(&self.client.namespace(), &targets, count)
+        let sessions = self.client.namespace().within(|| Sessions::open(count));
+        sessions.map_err(|source| LabError::System { doing: "open connections".into(), source })
     }
 
     /// Starts recording which machines answer for `vip`.

@@ -4,7 +4,7 @@
 //! are repeated until they find a way. A client that only receives, or is silent, notices nothing. So there are all kinds.
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -16,8 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 
-use super::LabError;
-use super::namespace::Namespace;
+use super::settings::{TARGET, TARGET_IPV6};
 
 /// The port of the servers, on each web server's machine.
 pub const SESSIONS_PORT: u16 = 9000;
@@ -80,12 +79,11 @@ pub struct Survivors {
 }
 
 impl Sessions {
-    /// Opens connections from a machine to these addresses in turn.
-    pub(super) fn open(space: &Arc<Namespace>, to: &[SocketAddr], count: usize) -> Result<Self, LabError> {
-        let failed = |source| LabError::System { doing: "open connections".into(), source };
-        let connect =
-            || to.iter().cycle().take(count).map(BlockingStream::connect).collect::<io::Result<Vec<_>>>();
-        let streams = space.within(connect).map_err(failed)?;
+    /// Opens connections from this thread's network namespace to the lab's VIP, over IPv4 and IPv6 in turn.
+    pub fn open(count: usize) -> io::Result<Self> {
+        let vips = [IpAddr::V4(*TARGET.ip()), TARGET_IPV6.into()];
+        let connect = |vip: &IpAddr| BlockingStream::connect((*vip, SESSIONS_PORT));
+        let streams = vips.iter().cycle().take(count).map(connect).collect::<io::Result<Vec<_>>>()?;
         let idle = |index| KINDS[index % KINDS.len()] == Kind::Idle;
         let progress = (0..count).map(|index| AtomicU64::new(if idle(index) { u64::MAX } else { 0 }));
         let shared = Arc::new(Shared {
@@ -93,12 +91,11 @@ impl Sessions {
             began: Instant::now(),
             progress: progress.collect(),
         });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let clients = Arc::clone(&shared);
         let thread = thread::Builder::new()
             .name("sessions".into())
-            .spawn(move || LocalSet::new().block_on(&runtime, use_all(streams, clients)))
-            .map_err(failed)?;
+            .spawn(move || LocalSet::new().block_on(&runtime, use_all(streams, clients)))?;
         Ok(Self { thread: Some(thread), shared })
     }
 

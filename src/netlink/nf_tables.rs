@@ -2,6 +2,7 @@
 //!
 //! The constants have the names and values of the kernel's `linux/netfilter/nf_tables.h`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
@@ -73,6 +74,7 @@ pub(crate) enum Operation {
     RemoveElements,
     /// Add something that rules refer to by its name.
     AddObject,
+    AddFlowtable,
 }
 
 impl Operation {
@@ -86,14 +88,18 @@ impl Operation {
             Self::AddElements => 12,
             Self::RemoveElements => 14,
             Self::AddObject => 18,
+            Self::AddFlowtable => 22,
         }
     }
 
     const fn flags(self) -> u16 {
         match self {
-            Self::AddTable | Self::AddChain | Self::AddSet | Self::AddElements | Self::AddObject => {
-                NLM_F_CREATE
-            }
+            Self::AddTable
+            | Self::AddChain
+            | Self::AddSet
+            | Self::AddElements
+            | Self::AddObject
+            | Self::AddFlowtable => NLM_F_CREATE,
             Self::AddRule => NLM_F_CREATE | NLM_F_APPEND,
             Self::RemoveTable | Self::RemoveElements => 0,
         }
@@ -142,6 +148,13 @@ impl Batch {
     /// 1 and the priority as attribute 2.
     pub(crate) fn add_base_chain(&mut self, name: &str, kind: &str, hook: &Attributes) {
         self.add(Operation::AddChain, &Attributes::new().name(3, name).nested(4, hook).name(7, kind));
+    }
+
+    /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below 100 come before it.
+    pub(crate) fn add_flowtable(&mut self, name: &str, interfaces: &BTreeSet<String>) {
+        let devices = interfaces.iter().fold(Attributes::new(), |all, interface| all.name(1, interface));
+        let hook = Attributes::new().number(1, 0).number(2, 100).nested(3, &devices);
+        self.add(Operation::AddFlowtable, &Attributes::new().name(2, name).nested(3, &hook));
     }
 
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and length.

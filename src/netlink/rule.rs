@@ -221,6 +221,11 @@ impl Rule {
         self.expression("ct", &Attributes::new().number(2, what.key()).number(4, NFT_REG32_00))
     }
 
+    /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
+    pub(crate) fn offload(self, flowtable: &str) -> Self {
+        self.expression("flow_offload", &Attributes::new().name(1, flowtable))
+    }
+
     /// Gives the connection the timeouts of this name.
     pub(crate) fn use_timeouts(self, name: &str) -> Self {
         self.expression("objref", &Attributes::new().number(1, NFT_OBJECT_CT_TIMEOUT).name(2, name))

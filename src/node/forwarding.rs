@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::pools::pools;
 use crate::config::{Config, Forward, Service};
-use crate::core::{self, Backend, BackendId, Core, Endpoint, MemberState, ServiceId, Time, Verdict};
+use crate::core::{self, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict};
 use crate::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
 use crate::launcher::Launcher;
 use crate::proxy::{Forwarded, Pool};
@@ -29,9 +29,11 @@ pub(super) struct Forwarding {
     start_at: Time,
     /// What the forwarder has to do.
     task: Task,
-    /// What it knows.
+    /// The last task that it has received.
     sent: Option<Task>,
     state: State,
+    /// The last state that the core has received.
+    reported: Option<Transfers>,
     /// The service and the backend of the connections from an entrance to an address.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
 }
@@ -46,6 +48,7 @@ impl Forwarding {
             task: Task { instance, ..Task::default() },
             sent: None,
             state: Self::initial_state(),
+            reported: None,
             owners: BTreeMap::new(),
         }
     }
@@ -89,9 +92,7 @@ impl Forwarding {
             }
             return;
         }
-        let members = core.members().iter().map(|(_, member)| member);
-        let alive = members.filter(|member| member.state(now) <= MemberState::Suspect);
-        self.task.peers = alive.map(core::Member::address).collect();
+        self.task.peers = core.replication_peers(now);
         let is_held = |name: &str| core.vip(vip_id(name)).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(&vip.name)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
@@ -131,6 +132,10 @@ impl Forwarding {
                 Some(missing) => Event::ForwardingMissing { reason: &missing.reason }.emit(),
             }
         }
+        for chain in state.dropping_chains.iter().filter(|chain| !self.state.dropping_chains.contains(chain))
+        {
+            Event::ForwardingFiltered { chain }.emit();
+        }
         self.state = state;
     }
 
@@ -152,9 +157,13 @@ impl Forwarding {
         (self.state != Self::initial_state()).then_some(self.state.missing.is_none())
     }
 
-    /// Whether this node knows the connections of all others.
-    pub(super) fn is_synced(&self) -> bool {
-        self.task.peers.is_subset(&self.state.synced)
+    /// The state of the transfers for the core, if it has changed since the last call.
+    pub(super) fn take_transfers(&mut self) -> Option<Input> {
+        let transfers = (!self.task.entrances.is_empty()).then_some(&self.state.transfers);
+        (transfers != self.reported.as_ref()).then(|| {
+            self.reported = transfers.cloned();
+            Input::Transfers(transfers.cloned())
+        })
     }
 
     /// The numbers of connections.
@@ -178,6 +187,7 @@ impl Forwarding {
                 hint: missing.map(|missing| missing.hint.clone()),
                 copies: self.state.copies,
                 unconfirmed: self.state.unconfirmed,
+                delay_microseconds: self.state.delay.as_micros() as u64,
             }
         })
     }
@@ -218,7 +228,6 @@ fn entrances(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
 mod tests {
     use super::*;
     use crate::config::Transport;
-    use crate::core::Input;
     use crate::node::start::example;
 
     #[test]

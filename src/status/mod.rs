@@ -114,6 +114,9 @@ pub struct Forwarding {
     pub copies: u64,
     /// Changes of connections that another node has not confirmed. If this node died now, these connections would end.
     pub unconfirmed: u64,
+    /// The time from sending a change of a connection until the slowest node confirms it.
+    #[serde(default)]
+    pub delay_microseconds: u64,
 }
 
 /// How many nodes must agree before one holds a VIP.

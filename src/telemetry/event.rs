@@ -145,6 +145,8 @@ events! {
         "The kernel forwards the connections of services with `forward = \"kernel\"`.";
     WARN "forwarding.missing" ForwardingMissing(reason: &'a str)
         "The kernel does not forward them. This node can't serve.";
+    WARN "forwarding.filtered" ForwardingFiltered(chain: &'a str)
+        "A chain of the host's firewall drops forwarded packets unless a rule accepts them. `chinthe doctor` shows such a rule.";
     WARN "forwarder.lost" ForwarderLost(error: &'a str)
         "The forwarder has died. The kernel continues to forward, and the daemon starts another forwarder.";
     ERROR "worker.stuck" WorkerStuck()

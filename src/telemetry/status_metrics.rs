@@ -54,6 +54,8 @@ fn add_node(families: &mut Families, status: &Status) {
     let forwarding = status.forwarding.clone().unwrap_or_default();
     families.add("chinthe_forwarding_copies", &[], forwarding.copies,
         "Open connections of other nodes that this one would continue. Only for services with `forward = \"kernel\"`.");
+    families.add("chinthe_forwarding_delay_seconds", &[], forwarding.delay_microseconds as f64 / 1e6,
+        "The time from sending the latest change of a connection until the slowest node confirms it.");
     families.add("chinthe_forwarding_unconfirmed", &[], forwarding.unconfirmed,
         "Changes of connections that another node has not confirmed. If this node died now, these connections would end.");
 

@@ -49,6 +49,7 @@ mod reload;
 mod restart;
 mod scene;
 mod secrets;
+mod session_process;
 mod size;
 mod sniffer;
 mod spread;
@@ -65,6 +66,9 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     if let Some(part) = stand_in::part() {
         return part.play();
+    }
+    if let Some(status) = session_process::main() {
+        return status;
     }
     harness::main(
         &[

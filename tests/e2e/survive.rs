@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, Node, Sandbox, Sessions};
+use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, Sessions};
 
-use crate::harness::{Outcome, Test};
+use crate::harness::{Outcome, Test, is_installed};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, sum};
+use crate::session_process::SessionProcess;
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::open_connections_continue_while_both_nodes_are_replaced", both_nodes_are_replaced),
@@ -20,6 +21,19 @@ pub(crate) const TESTS: &[Test] = &[
         "survive::open_connections_continue_on_a_third_node_although_datagrams_get_lost",
         three_nodes_with_loss,
     ),
+    Test::inside("survive::every_fault_of_two_nodes_leaves_all_connections_open", |sandbox| {
+        every_fault(sandbox, 2)
+    })
+    .within(Duration::from_secs(240)),
+    Test::inside("survive::every_fault_of_three_nodes_leaves_all_connections_open", |sandbox| {
+        every_fault(sandbox, 3)
+    })
+    .within(Duration::from_secs(240)),
+    Test::inside(
+        "survive::a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_drops",
+        stop_and_start,
+    ),
+    Test::inside("survive::busy_connections_use_a_flowtable_and_continue_on_another_node", flowtable),
     Test::inside("survive::new_connections_get_the_backends_in_turn", backends_in_turn),
     Test::inside(
         "survive::a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs",
@@ -33,9 +47,9 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::a_host_that_forwards_nothing_is_named", a_host_that_forwards_nothing),
 ];
 
-/// The number of connections, if `CHINTHE_CONNECTIONS` sets no other.
+/// The number of connections. For `every_fault`, `CHINTHE_CONNECTIONS` can set another.
 const CONNECTIONS: usize = 100;
-/// The longest stall of one of these connections. With many more, the test itself keeps the processor busy. TCP repeats a lost packet after 0.2 s, and again after 0.4 s more.
+/// The longest stall of one of these connections. TCP repeats a lost packet after 0.2 s, and again after 0.4 s more.
 const LONGEST_STALL: Duration = Duration::from_secs(2);
 
 fn start(sandbox: Sandbox, nodes: usize) -> Result<Scene, Box<dyn std::error::Error>> {
@@ -53,31 +67,141 @@ fn assert_all_survive(sessions: Sessions) {
     let survivors = sessions.finish();
     eprintln!("{survivors:?}");
     assert_eq!(survivors.survived, survivors.all);
-    assert!(survivors.all > CONNECTIONS || survivors.longest_stall < LONGEST_STALL, "{survivors:?}");
+    assert!(survivors.longest_stall < LONGEST_STALL, "{survivors:?}");
 }
 
 fn both_nodes_are_replaced(sandbox: Sandbox) -> Outcome {
-    let count = env::var("CHINTHE_CONNECTIONS").map_or(Ok(CONNECTIONS), |count| count.parse())?;
     let scene = start(sandbox, 2)?;
-    let sessions = scene.lab.sessions(count)?;
-    await_copies(&scene.lab, "ha2", count)?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    await_copies(&scene.lab, "ha2", CONNECTIONS)?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
     // It comes back without any memory, and takes the VIP when it knows all connections.
     scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.power_on())?;
-    await_copies(&scene.lab, "ha2", count)?;
+    await_copies(&scene.lab, "ha2", CONNECTIONS)?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_both())?;
     assert_all_survive(sessions);
     Ok(())
 }
 
+/// Drops 5 % of the datagrams from other nodes.
+fn lose_datagrams(lab: &Lab) -> Outcome {
+    for node in lab.nodes() {
+        let rules = "table inet loss { chain input { type filter hook input priority -10; }; }; flush table inet loss; \
+                     add rule inet loss input udp dport 7780 numgen random mod 100 < 5 drop";
+        assert!(node.machine().command("nft").arg(rules).status()?.success(), "nft refuses the rules");
+    }
+    Ok(())
+}
+
+/// The holder fails in every way and returns, with packet loss, empty neighbour caches, a drained backend and a dying one.
+fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
+    type Action = fn(&Node) -> Result<(), LabError>;
+    let count = env::var("CHINTHE_CONNECTIONS").map_or(Ok(CONNECTIONS), |count| count.parse())?;
+    let lab = scene::post(sandbox).nodes(nodes).config(ConfigSource::Kernel).without_daemons().start()?;
+    for node in lab.nodes() {
+        let text = fs::read_to_string(node.config())?;
+        fs::write(node.config(), text.replace("[[vip]]\n", "[[vip]]\npreempt_damping = false\n"))?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    lose_datagrams(lab)?;
+    let mut all = vec![SessionProcess::start(lab, count)?];
+    await_copies(lab, "ha2", count)?;
+    assert!(ha1.command().args(["drain", "sessions/web1"]).status()?.success());
+    // Only its web server dies, and no health check has noticed that when the holder fails.
+    lab.web("web2")?.stop()?;
+    let faults: [(Action, Action); 4] = [
+        (Node::power_off, Node::power_on),
+        (|node| node.machine().unplug(), |node| node.machine().plug()),
+        (Node::kill9_both, Node::start),
+        (Node::stop_both, Node::cont),
+    ];
+    for (fault, repair) in faults {
+        scene.moves_to("ha2", PATIENCE, |_| fault(ha1))?;
+        for machine in lab.machines() {
+            machine.command("ip").args(["neighbour", "flush", "all"]).status()?;
+        }
+        // The failed node misses these connections.
+        all.push(SessionProcess::start(lab, 20)?);
+        all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+        scene.moves_to("ha1", PATIENCE, |_| repair(ha1))?;
+        lose_datagrams(lab)?;
+        all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+    }
+    assert!(ha1.metric("chinthe_forwarding_delay_seconds")? > Some(0.0));
+    // The other node is replaced, too.
+    ha2.power_off()?;
+    ha2.power_on()?;
+    scene.await_home()?;
+    scene.moves_to("ha2", PATIENCE, |_| ha1.power_off())?;
+    all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+    all.into_iter().try_for_each(SessionProcess::assert_all_survive)
+}
+
+/// The number of connections in a node's kernel whose description has this text.
+fn count_entries(node: &Node, text: &str) -> usize {
+    let list = node.machine().command("conntrack").arg("--dump").output().expect("conntrack starts");
+    String::from_utf8_lossy(&list.stdout).lines().filter(|line| line.contains(text)).count()
+}
+
+fn stop_and_start(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start(sandbox, 2)?;
+    let ha2 = scene.node("ha2")?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    let copies = || count_entries(ha2, &format!("dst={VIP} sport=9000"));
+    scene.lab.wait_for("the IPv4 connections to be copied", PATIENCE, || copies() == CONNECTIONS / 2)?;
+    ha2.terminate()?;
+    ha2.wait_exit(PATIENCE)?;
+    assert_eq!(copies(), 0);
+    let rules = "table ip docker { chain forward { type filter hook forward priority 0; policy drop; }; }";
+    assert!(ha2.machine().command("nft").arg(rules).status()?.success());
+    ha2.start()?;
+    scene
+        .lab
+        .wait_for("the log to name the chain", PATIENCE, || ha2.log_text().contains("docker forward"))?;
+    assert_all_survive(sessions);
+    Ok(())
+}
+
+fn flowtable(sandbox: Sandbox) -> Outcome {
+    let mut scene = start(sandbox, 2)?;
+    scene.client.finish();
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let doctor = ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).output()?;
+    let doctor = String::from_utf8(doctor.stdout)?;
+    let trial = "table inet trial { flowtable trial { hook ingress priority 0; }; }";
+    if !ha1.machine().command("nft").args(["--check", trial]).output()?.status.success() {
+        assert!(doctor.contains("the kernel has no flowtables"), "{doctor}");
+        println!("skipped: this kernel has no flowtables");
+        return Ok(());
+    }
+    assert!(doctor.contains("the kernel has flowtables"), "{doctor}");
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let mut sessions = SessionProcess::start(lab, 10)?;
+    for (holder, next) in [(ha1, "ha2"), (ha2, "ha1")] {
+        lab.wait_for("connections in the flowtable", PATIENCE, || count_entries(holder, "OFFLOAD") > 2)?;
+        assert!(holder.command().args(["move", "vi_1", next]).status()?.success());
+        lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some(next))?;
+        sessions.await_progress()?;
+    }
+    // This replaces the table with its flowtable.
+    assert!(ha1.command().args(["drain", "sessions/web1"]).status()?.success());
+    sessions.await_progress()?;
+    ha1.power_off()?;
+    lab.wait_for("the takeover", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
+    sessions.await_progress()?;
+    sessions.assert_all_survive()
+}
+
 fn three_nodes_with_loss(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 3)?;
-    for node in scene.lab.nodes() {
-        let rules = "table inet loss { chain input { type filter hook input priority -10; \
-                     udp dport 7780 numgen random mod 100 < 5 drop; }; }";
-        let status = node.machine().command("nft").arg(rules).status()?;
-        assert!(status.success(), "nft refuses the rules");
-    }
+    lose_datagrams(&scene.lab)?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     for node in ["ha2", "ha3"] {
         await_copies(&scene.lab, node, CONNECTIONS)?;

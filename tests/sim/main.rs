@@ -6,7 +6,7 @@
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes wrong, and `inject` lets
 //!   it happen. `invariants` checks every step, and `converged` the state at the end.
 //! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), and
-//!   `firewall` (nodes without communication).
+//!   `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
 
 mod actions;
 mod client;
@@ -24,6 +24,7 @@ mod kernel;
 mod machine;
 mod network;
 mod random;
+mod replication;
 mod run;
 mod sweep;
 mod takeover;

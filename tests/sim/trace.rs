@@ -58,6 +58,7 @@ impl Trace {
             | Input::Connections { .. }
             | Input::Draining { .. }
             | Input::Synced
+            | Input::Transfers(_)
             | Input::ConnectFailed { .. }
             | Input::Listening { .. }
             | Input::Released { .. }

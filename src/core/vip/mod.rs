@@ -55,6 +55,7 @@ mod vacancy;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::connections::TransferWait;
 use super::event::Output;
 use super::ids::{MemberId, VipId};
 use super::members::Members;
@@ -157,6 +158,7 @@ pub(super) struct ElectionContext<'a> {
     pub(super) me: MemberId,
     pub(super) address: IpAddr,
     pub(super) members: &'a Members,
+    pub(super) transfers: &'a TransferWait,
     /// The time between two advertisements.
     pub(super) interval: Duration,
     /// The sequence number of this node's last advertisement.

@@ -164,8 +164,8 @@ impl VipInstance {
         Some(DelayedHandBack { to, seconds: u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX) })
     }
 
-    /// Whether a node would acquire the VIP at once if this holder named it as its successor. It has to know that this
-    /// node holds the VIP. If a majority has to agree, it also needs connections to enough voters.
+    /// Whether a node would acquire the VIP at once if this holder named it as its successor. It has to report this
+    /// node as the holder, and to have its forwarded connections. If a majority has to agree, it also has to reach enough voters.
     fn can_succeed(
         &self,
         id: MemberId,
@@ -177,6 +177,10 @@ impl VipInstance {
             .is_some_and(|holder| (holder.member, holder.term) == (context.me, self.term));
         // The node itself and this one vote as well.
         let voters = || context.members.count_connected_members(id, context.now) + 2;
-        knows_holder && context.grants.is_none_or(|grants| voters() >= usize::from(grants.needed))
+        let lacks_connections =
+            context.members.get(id).is_some_and(|member| context.transfers.is_sending_to(member));
+        knows_holder
+            && !lacks_connections
+            && context.grants.is_none_or(|grants| voters() >= usize::from(grants.needed))
     }
 }

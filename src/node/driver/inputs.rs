@@ -144,6 +144,9 @@ impl Driver {
             }
         }
         self.forwarding.update(&self.core, &self.config, clock::now());
+        if let Some(input) = self.forwarding.take_transfers() {
+            self.handle(input);
+        }
         if let Some(is_working) =
             self.forwarding.is_working().filter(|_| self.forwarding.is_working() != was_working)
         {

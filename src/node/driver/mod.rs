@@ -220,7 +220,7 @@ impl Driver {
 
     /// A starting node takes no VIP before it has the health views and overrides of its peers.
     fn check_sync(&mut self) {
-        if self.forwarding.is_synced() && self.cluster.becomes_synced(&self.core, clock::now()) {
+        if self.cluster.becomes_synced(&self.core, clock::now()) {
             self.handle(Input::Synced);
         }
     }

@@ -269,6 +269,7 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_service_connect_retries_total", "counter"),
         ("chinthe_service_connection_duration_seconds", "histogram"),
         ("chinthe_forwarding_copies", "gauge"),
+        ("chinthe_forwarding_delay_seconds", "gauge"),
         ("chinthe_forwarding_unconfirmed", "gauge"),
         ("chinthe_gossip_bytes_total", "counter"),
         ("chinthe_gossip_convergence_seconds", "histogram"),

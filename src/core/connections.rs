@@ -1,0 +1,102 @@
+//! Open connections, as far as they decide who holds a VIP.
+//!
+//! With `forward = "kernel"` every node has copies of all connections. A node that starts or returns gets them in a *transfer*.
+//! If it took a VIP before, it would reset connections. So:
+//!
+//! * A starting node is not ready until it has the connections of all holders.
+//! * A holder that can keep a VIP hands it only to a node that has confirmed its connections.
+//!
+//! Both waits end when no transfer makes progress for 5 s: the other node may have a configuration without such a service.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{Core, Member, MemberState, Members, Time, VipId, VipState};
+
+/// Transfers without progress for this long are given up.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of the transfers of connections between this node and the others, by their addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Transfers {
+    /// The nodes whose connections have arrived.
+    pub received: BTreeSet<IpAddr>,
+    /// The nodes that have confirmed this node's connections.
+    pub confirmed: BTreeSet<IpAddr>,
+    /// Increases while a transfer makes progress.
+    pub progress: u64,
+}
+
+/// The waits for transfers.
+#[derive(Debug, Clone, Default)]
+pub(super) struct TransferWait {
+    /// `None` without a service that the kernel forwards.
+    transfers: Option<Transfers>,
+    /// The members with an incomplete transfer in either direction.
+    pending: BTreeSet<IpAddr>,
+    /// When the wait for them ends; `None` if it has ended.
+    ends_at: Option<Time>,
+}
+
+impl TransferWait {
+    pub(super) fn record(&mut self, transfers: Option<Transfers>, now: Time) {
+        let progress = |transfers: &Option<Transfers>| transfers.as_ref().map(|transfers| transfers.progress);
+        if progress(&transfers) != progress(&self.transfers) {
+            self.ends_at = Some(now + STALL_TIMEOUT);
+        }
+        self.transfers = transfers;
+    }
+
+    pub(super) fn update(&mut self, members: &Members, now: Time) {
+        let Some(Transfers { received, confirmed, .. }) = &self.transfers else { return };
+        let peers = members.alive_or_suspect(now).map(|(_, member)| member.address());
+        let pending: BTreeSet<IpAddr> =
+            peers.filter(|peer| !received.contains(peer) || !confirmed.contains(peer)).collect();
+        if !pending.is_subset(&self.pending) {
+            self.ends_at = Some(now + STALL_TIMEOUT);
+        }
+        self.pending = pending;
+        self.ends_at = self.ends_at.filter(|at| now < *at);
+    }
+
+    /// Whether this node still waits for the connections of a holder.
+    pub(super) fn is_receiving(&self, members: &Members, now: Time) -> bool {
+        let Some(transfers) = &self.transfers else { return false };
+        members.alive_or_suspect(now).any(|(_, member)| {
+            let is_holder = member.advertisement().vips.iter().any(|vip| vip.state == VipState::Active);
+            is_holder && self.is_waiting_for(member, &transfers.received)
+        })
+    }
+
+    /// Whether a member still has to confirm this node's connections.
+    pub(super) fn is_sending_to(&self, member: &Member) -> bool {
+        self.transfers.as_ref().is_some_and(|transfers| self.is_waiting_for(member, &transfers.confirmed))
+    }
+
+    fn is_waiting_for(&self, member: &Member, complete: &BTreeSet<IpAddr>) -> bool {
+        let is_given_up = self.ends_at.is_none() && self.pending.contains(&member.address());
+        !complete.contains(&member.address()) && !is_given_up
+    }
+}
+
+impl Core {
+    /// The addresses of the nodes with which this one exchanges connections. A node that leaves still sends its last ones.
+    pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
+        let is_running = |member: &&Member| match member.state(now) {
+            MemberState::Alive | MemberState::Suspect => true,
+            MemberState::Left => now < member.suspect_at(),
+            MemberState::Dead => false,
+        };
+        self.members.iter().map(|(_, member)| member).filter(is_running).map(Member::address).collect()
+    }
+
+    /// Advertises whether proxied connections through a VIP continue here, so that its holder passes their packets on.
+    pub(super) fn record_draining(&mut self, vip: VipId, draining: bool) {
+        if let Some(index) = self.vip_index(vip) {
+            self.vips[index].is_draining = draining;
+            self.revision += 1;
+            self.advertise_now = true;
+        }
+    }
+}
