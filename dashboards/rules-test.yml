@@ -17,7 +17,7 @@ tests:
           - exp_labels: { severity: "critical", cluster: "c", vip: "v" }
             exp_annotations:
               summary: "2 nodes hold v of c"
-              description: "More than one node says that it holds the VIP. Clients reach one or the other, by chance."
+              description: "Several nodes report that they hold the VIP. Clients reach any one of them."
               runbook_url: "RUNBOOK.md#chinthe-vip-two-holders"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
   - name: ChintheVipTwoHolders keeps quiet when hands change between two scrapes
@@ -31,7 +31,7 @@ tests:
       - eval_time: 1m30s
         alertname: ChintheVipTwoHolders
         exp_alerts: []
-  - name: ChintheVipNoHolder fires when nobody holds a VIP
+  - name: ChintheVipNoHolder fires when no node holds a VIP
     interval: 15s
     input_series:
       - series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}'
@@ -44,8 +44,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "critical", cluster: "c", vip: "v" }
             exp_annotations:
-              summary: "nobody holds v of c"
-              description: "No node that is scraped holds the VIP, or none that knew of it is scraped any more. Clients get no answer."
+              summary: "no node holds v of c"
+              description: "No scraped node holds the VIP, or its nodes can't be scraped any more. Clients get no answer."
               runbook_url: "RUNBOOK.md#chinthe-vip-no-holder"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
   - name: ChintheVipNoHolder keeps quiet while somebody does
@@ -70,8 +70,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "critical", cluster: "c", vip: "v" }
             exp_annotations:
-              summary: "nobody holds v of c"
-              description: "No node that is scraped holds the VIP, or none that knew of it is scraped any more. Clients get no answer."
+              summary: "no node holds v of c"
+              description: "No scraped node holds the VIP, or its nodes can't be scraped any more. Clients get no answer."
               runbook_url: "RUNBOOK.md#chinthe-vip-no-holder"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
   - name: ChintheVipNoHolder keeps quiet when it is back
@@ -95,7 +95,7 @@ tests:
           - exp_labels: { severity: "critical", cluster: "c", vip: "v" }
             exp_annotations:
               summary: "another machine claimed v of c"
-              description: "A holder noticed that somebody else answers for the VIP, or says that it holds it, within the last 5 minutes."
+              description: "Within the last 5 minutes another machine answered for the VIP or advertised it."
               runbook_url: "RUNBOOK.md#chinthe-vip-conflict"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
   - name: ChintheVipConflict keeps quiet while nobody does
@@ -120,7 +120,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "warning", cluster: "c", vip: "v" }
             exp_annotations:
-              summary: "v of c changes hands again and again"
+              summary: "v of c moves again and again"
               description: "The VIP was taken over about 3 times within 10 minutes."
               runbook_url: "RUNBOOK.md#chinthe-vip-flapping"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
@@ -149,7 +149,7 @@ tests:
           - exp_labels: { severity: "critical", cluster: "c", node: "a", vip: "v" }
             exp_annotations:
               summary: "a and its kernel disagree about v"
-              description: "The node says that it holds the VIP and its kernel hasn't the address, or the other way round."
+              description: "The node holds the VIP without its address, or has the address without holding the VIP."
               runbook_url: "RUNBOOK.md#chinthe-vip-not-in-kernel"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
   - name: ChintheVipNotInKernel keeps quiet while it has
@@ -181,7 +181,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", vip: "v" }
             exp_annotations:
               summary: "a takeover of v of c took 1.99s"
-              description: "From the old holder's last word to the first announcement more than 1 s passed, within the last 15 minutes."
+              description: "More than 1 s passed from the old holder's last advertisement to the first announcement, within the last 15 minutes."
               runbook_url: "RUNBOOK.md#chinthe-failover-slow"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
   - name: ChintheFailoverSlow keeps quiet after one of a fifth of a second
@@ -213,7 +213,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", vip: "v" }
             exp_annotations:
               summary: "fewer than two nodes could hold v of c"
-              description: "1 node(s) hold the VIP or could. The next failure has nobody to take over."
+              description: "1 node(s) hold the VIP or could. After the next failure it has no holder."
               runbook_url: "RUNBOOK.md#chinthe-vip-no-spare"
               dashboard_url: "/d/chinthe-cluster?var-cluster=c"
   - name: ChintheVipNoSpare keeps quiet while two could hold it
@@ -267,7 +267,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", node: "a" }
             exp_annotations:
               summary: "a of c sees 2 member(s), which are fewer than configured"
-              description: "A node that the configuration names isn't there, or can't be heard from here."
+              description: "A node that the configuration names does not run, or its messages don't arrive here."
               runbook_url: "RUNBOOK.md#chinthe-member-missing"
               dashboard_url: "/d/chinthe-cluster?var-cluster=c"
   - name: ChintheMemberMissing keeps quiet while all are
@@ -346,7 +346,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "critical", cluster: "c", node: "d", state: "alive" }
             exp_annotations:
-              summary: "d of c hears almost nobody"
+              summary: "d of c receives almost no other node"
               description: "It sees 1 living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
               runbook_url: "RUNBOOK.md#chinthe-node-isolated"
               dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=d"
@@ -382,13 +382,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "critical", cluster: "c", node: "a", state: "alive" }
             exp_annotations:
-              summary: "a of c hears almost nobody"
+              summary: "a of c receives almost no other node"
               description: "It sees 1 living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
               runbook_url: "RUNBOOK.md#chinthe-node-isolated"
               dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
           - exp_labels: { severity: "critical", cluster: "c", node: "b", state: "alive" }
             exp_annotations:
-              summary: "b of c hears almost nobody"
+              summary: "b of c receives almost no other node"
               description: "It sees 1 living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
               runbook_url: "RUNBOOK.md#chinthe-node-isolated"
               dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=b"
@@ -473,7 +473,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", node: "a" }
             exp_annotations:
               summary: "the control loop of a of c wakes late"
-              description: "About 40 stalls within 10 minutes: the host is overloaded, or its processors are taken away."
+              description: "About 40 stalls within 10 minutes: the host is overloaded, or other virtual machines use its processors."
               runbook_url: "RUNBOOK.md#chinthe-driver-stalls"
               dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
   - name: ChintheDriverStalls keeps quiet after one
@@ -499,7 +499,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c" }
             exp_annotations:
               summary: "2 configurations are in use in c"
-              description: "One identical file is meant for all nodes of a cluster."
+              description: "All nodes of a cluster should have the same file."
               runbook_url: "RUNBOOK.md#chinthe-config-differs"
               dashboard_url: "/d/chinthe-cluster?var-cluster=c"
   - name: ChintheConfigDiffers keeps quiet while all run one
@@ -553,7 +553,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", node: "a" }
             exp_annotations:
               summary: "a of c refused its configuration file"
-              description: "It goes on with the one before."
+              description: "It continues with the previous configuration."
               runbook_url: "RUNBOOK.md#chinthe-reload-failed"
               dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
   - name: ChintheReloadFailed keeps quiet after one was taken
@@ -605,7 +605,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", service: "s", backend: "b" }
             exp_annotations:
               summary: "s/b of c is down"
-              description: "No node's probes reach it, and no operator took it out."
+              description: "Its health check fails on all nodes, and it is not in maintenance."
               runbook_url: "RUNBOOK.md#chinthe-backend-down"
               dashboard_url: "/d/chinthe-service?var-cluster=c&var-service=s"
   - name: ChintheBackendDown keeps quiet when one node does
@@ -644,7 +644,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", service: "s", backend: "b" }
             exp_annotations:
               summary: "s/b of c is down"
-              description: "No node's probes reach it, and no operator took it out."
+              description: "Its health check fails on all nodes, and it is not in maintenance."
               runbook_url: "RUNBOOK.md#chinthe-backend-down"
               dashboard_url: "/d/chinthe-service?var-cluster=c&var-service=s"
   - name: ChintheBackendDown keeps quiet during maintenance
@@ -671,7 +671,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "warning", cluster: "c", service: "s", backend: "b" }
             exp_annotations:
-              summary: "s/b of c comes and goes"
+              summary: "s/b of c goes down again and again"
               description: "It went down about 3 times within 15 minutes."
               runbook_url: "RUNBOOK.md#chinthe-backend-flapping"
               dashboard_url: "/d/chinthe-service?var-cluster=c&var-service=s"
@@ -780,7 +780,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "warning", cluster: "c", node: "a", service: "s", backend: "b" }
             exp_annotations:
-              summary: "a sees s/b otherwise than the others of c"
+              summary: "a sees s/b differently from the other nodes of c"
               description: "Its own link to the backend is broken, or the others' are."
               runbook_url: "RUNBOOK.md#chinthe-views-disagree"
               dashboard_url: "/d/chinthe-service?var-cluster=c&var-service=s"
@@ -962,8 +962,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: "info", cluster: "c", node: "a" }
             exp_annotations:
-              summary: "a of c gives up log lines"
-              description: "Whatever reads its standard error is too slow."
+              summary: "a of c drops log lines"
+              description: "Its standard error is blocked."
               runbook_url: "RUNBOOK.md#chinthe-log-lines-dropped"
               dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
   - name: ChintheLogLinesDropped keeps quiet when that was long ago

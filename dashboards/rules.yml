@@ -40,7 +40,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} nodes hold {{ $labels.vip }} of {{ $labels.cluster }}"
-          description: "More than one node says that it holds the VIP. Clients reach one or the other, by chance."
+          description: "Several nodes report that they hold the VIP. Clients reach any one of them."
           runbook_url: RUNBOOK.md#chinthe-vip-two-holders
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipNoHolder
@@ -52,8 +52,8 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "nobody holds {{ $labels.vip }} of {{ $labels.cluster }}"
-          description: "No node that is scraped holds the VIP, or none that knew of it is scraped any more. Clients get no answer."
+          summary: "no node holds {{ $labels.vip }} of {{ $labels.cluster }}"
+          description: "No scraped node holds the VIP, or its nodes can't be scraped any more. Clients get no answer."
           runbook_url: RUNBOOK.md#chinthe-vip-no-holder
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipConflict
@@ -61,14 +61,14 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "another machine claimed {{ $labels.vip }} of {{ $labels.cluster }}"
-          description: "A holder noticed that somebody else answers for the VIP, or says that it holds it, within the last 5 minutes."
+          description: "Within the last 5 minutes another machine answered for the VIP or advertised it."
           runbook_url: RUNBOOK.md#chinthe-vip-conflict
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipFlapping
         expr: sum by (cluster, vip) (increase(chinthe_vip_transitions_total{to="active"}[10m])) > 2.5
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.vip }} of {{ $labels.cluster }} changes hands again and again"
+          summary: "{{ $labels.vip }} of {{ $labels.cluster }} moves again and again"
           description: "The VIP was taken over about {{ $value | humanize }} times within 10 minutes."
           runbook_url: RUNBOOK.md#chinthe-vip-flapping
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
@@ -78,7 +78,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} and its kernel disagree about {{ $labels.vip }}"
-          description: "The node says that it holds the VIP and its kernel hasn't the address, or the other way round."
+          description: "The node holds the VIP without its address, or has the address without holding the VIP."
           runbook_url: RUNBOOK.md#chinthe-vip-not-in-kernel
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheFailoverSlow
@@ -87,7 +87,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "a takeover of {{ $labels.vip }} of {{ $labels.cluster }} took {{ $value | humanizeDuration }}"
-          description: "From the old holder's last word to the first announcement more than 1 s passed, within the last 15 minutes."
+          description: "More than 1 s passed from the old holder's last advertisement to the first announcement, within the last 15 minutes."
           runbook_url: RUNBOOK.md#chinthe-failover-slow
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipNoSpare
@@ -96,7 +96,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "fewer than two nodes could hold {{ $labels.vip }} of {{ $labels.cluster }}"
-          description: "{{ $value }} node(s) hold the VIP or could. The next failure has nobody to take over."
+          description: "{{ $value }} node(s) hold the VIP or could. After the next failure it has no holder."
           runbook_url: RUNBOOK.md#chinthe-vip-no-spare
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
 
@@ -118,7 +118,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} sees {{ $value }} member(s), which are fewer than configured"
-          description: "A node that the configuration names isn't there, or can't be heard from here."
+          description: "A node that the configuration names does not run, or its messages don't arrive here."
           runbook_url: RUNBOOK.md#chinthe-member-missing
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheMembersDisagree
@@ -141,7 +141,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.cluster }} hears almost nobody"
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} receives almost no other node"
           description: "It sees {{ $value }} living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
           runbook_url: RUNBOOK.md#chinthe-node-isolated
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
@@ -171,7 +171,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the control loop of {{ $labels.node }} of {{ $labels.cluster }} wakes late"
-          description: "About {{ $value | humanize }} stalls within 10 minutes: the host is overloaded, or its processors are taken away."
+          description: "About {{ $value | humanize }} stalls within 10 minutes: the host is overloaded, or other virtual machines use its processors."
           runbook_url: RUNBOOK.md#chinthe-driver-stalls
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
 
@@ -199,7 +199,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} configurations are in use in {{ $labels.cluster }}"
-          description: "One identical file is meant for all nodes of a cluster."
+          description: "All nodes of a cluster should have the same file."
           runbook_url: RUNBOOK.md#chinthe-config-differs
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheVersionDiffers
@@ -217,7 +217,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refused its configuration file"
-          description: "It goes on with the one before."
+          description: "It continues with the previous configuration."
           runbook_url: RUNBOOK.md#chinthe-reload-failed
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
       - alert: ChintheMetricsAbsent
@@ -242,14 +242,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down"
-          description: "No node's probes reach it, and no operator took it out."
+          description: "Its health check fails on all nodes, and it is not in maintenance."
           runbook_url: RUNBOOK.md#chinthe-backend-down
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendFlapping
         expr: max by (cluster, service, backend) (increase(chinthe_backend_transitions_total{to="down"}[15m])) > 2.5
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} comes and goes"
+          summary: "{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} goes down again and again"
           description: "It went down about {{ $value | humanize }} times within 15 minutes."
           runbook_url: RUNBOOK.md#chinthe-backend-flapping
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
@@ -284,7 +284,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} sees {{ $labels.service }}/{{ $labels.backend }} otherwise than the others of {{ $labels.cluster }}"
+          summary: "{{ $labels.node }} sees {{ $labels.service }}/{{ $labels.backend }} differently from the other nodes of {{ $labels.cluster }}"
           description: "Its own link to the backend is broken, or the others' are."
           runbook_url: RUNBOOK.md#chinthe-views-disagree
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
@@ -341,7 +341,7 @@ groups:
         expr: increase(chinthe_log_lines_dropped_total[15m]) > 0
         labels: { severity: info }
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.cluster }} gives up log lines"
-          description: "Whatever reads its standard error is too slow."
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} drops log lines"
+          description: "Its standard error is blocked."
           runbook_url: RUNBOOK.md#chinthe-log-lines-dropped
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
