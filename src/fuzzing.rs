@@ -7,15 +7,27 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::config::{self, Identity};
+use crate::config::{self, Config, Identity};
 use crate::core::{Cause, Core, Incarnation, Input, LinkState, Mac, MemberId, Settings, Time};
 use crate::wire::seal::{Channel, Envelope, Keyring, Route};
 use crate::wire::{arp, member_id, message, ndp};
-use crate::{import, node};
+use crate::{admin, forwarding, health, import, node, peers};
 
 /// The names of the targets.
-pub const TARGETS: [&str; 7] =
-    ["config", "keepalived", "haproxy", "message", "envelope", "neighbours", "core"];
+pub const TARGETS: &[&str] = &[
+    "config",
+    "keepalived",
+    "haproxy",
+    "message",
+    "envelope",
+    "neighbours",
+    "core",
+    "gossip",
+    "gossip_values",
+    "replication",
+    "health",
+    "admin",
+];
 
 /// Gives `data` to a target.
 ///
@@ -32,6 +44,11 @@ pub fn run(target: &str, data: &[u8]) {
         "neighbours" => {
             let _ = (arp::read(data), ndp::read(data, Mac::default()));
         }
+        "gossip" => peers::gossip::fuzz(data),
+        "gossip_values" => node::fuzz_gossip_values(&text(data), &EXAMPLE),
+        "replication" => forwarding::fuzz(data),
+        "health" => health::fuzz(data),
+        "admin" => admin::fuzz(data),
         "core" => run_core(data),
         other => panic!("there is no target `{other}`"),
     }
@@ -52,6 +69,8 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
     }
 }
 
+static EXAMPLE: LazyLock<Config> =
+    LazyLock::new(|| config::parse(&config::example(), "example").expect("the example is valid").0);
 const START: Time = Time::from_nanos(1_000_000_000);
 const ROUTE: Route = Route { from: IpAddr::V4(Ipv4Addr::LOCALHOST), to: IpAddr::V4(Ipv4Addr::LOCALHOST) };
 
@@ -81,9 +100,8 @@ fn open_datagram(data: &[u8]) {
 
 fn example_core() -> Core {
     static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
-        let (config, _) = config::parse(&config::example(), "example").expect("the example is valid");
         let identity = Identity { name: "ha1".into(), address: Ipv4Addr::new(192, 168, 56, 21).into() };
-        node::core_settings(&config, &identity, &[0; 32])
+        node::core_settings(&EXAMPLE, &identity, &[0; 32])
     });
     Core::new(SETTINGS.clone(), START)
 }

@@ -62,7 +62,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
             "core",
         ],
     ),
-    ("fuzzing", &["node", "import", "config", "wire", "core"]),
+    ("fuzzing", &["node", "admin", "forwarding", "health", "peers", "import", "config", "wire", "core"]),
     ("main", &["cli"]),
     ("lib", &[]),
 ];

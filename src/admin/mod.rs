@@ -43,3 +43,9 @@ pub use overrides::{
     parse_node, parse_override_duration, parse_vip, target_text,
 };
 pub use server::{Listeners, serve};
+
+/// The fuzzing target: reads the bytes as the body and as the query of a request, and as a problem document.
+pub(crate) fn fuzz(bytes: &[u8]) {
+    let _ = (OverrideRequest::parse(bytes), http::problem_detail(bytes));
+    let _ = http::parameters(&String::from_utf8_lossy(bytes)).count();
+}

@@ -23,8 +23,9 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::process::ExitCode;
+use std::time::Instant;
 
-use crate::launcher::channel::{Channel, Received};
+use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role};
 
 use self::protocol::Order;
@@ -47,6 +48,17 @@ pub(crate) fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// The fuzzing target: handles the bytes as messages of a peer, and as a report of the kernel.
+pub(crate) fn fuzz(bytes: &[u8]) {
+    let (peer, now, mut replica) = (IpAddr::from([192, 0, 2, 22]), Instant::now(), Replica::default());
+    replica.set_peers(&[peer].into(), || 0);
+    for message in decode(bytes).unwrap_or_default() {
+        replica.handle_message(peer, message, now);
+        let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes()));
+    }
+    let _ = conntrack::read_entry(bytes);
 }
 
 /// The daemon's handle on its forwarder process.

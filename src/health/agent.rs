@@ -1,4 +1,4 @@
-//! Agents: a program beside each backend that says on a port of its own how the backend is, as for `agent-check` of `HAProxy`.
+//! Agents: a program beside each backend that reports the backend's state on a port of its own, as for `agent-check` of `HAProxy`.
 
 use std::net::SocketAddr;
 
@@ -10,13 +10,13 @@ use super::conversation::Conversation;
 use super::{Report, Reporter};
 use crate::core::{Advice, BackendId};
 
-/// What an agent has said.
+/// The state according to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AgentReport {
     pub(crate) backend: BackendId,
     pub(crate) address: SocketAddr,
     pub(crate) advice: Advice,
-    /// Why the backend is down, if the agent says so.
+    /// Why the backend is down, if the agent reports that.
     pub(crate) reason: Option<String>,
 }
 
@@ -49,9 +49,9 @@ async fn ask(agent: SocketAddr, deadline: Instant) -> Option<String> {
     line
 }
 
-/// What an agent has said so far. What it leaves out stays as it is.
+/// What an agent has reported so far. What it leaves out stays as it is.
 #[derive(Debug)]
-struct Agent {
+pub(super) struct Agent {
     /// Of the backend's weight.
     percent: u16,
     is_drained: bool,
@@ -67,7 +67,7 @@ impl Default for Agent {
 
 impl Agent {
     /// Applies a line such as `up 75%`, `drain` or `down # disk full`.
-    fn apply(&mut self, line: &str) {
+    pub(super) fn apply(&mut self, line: &str) {
         /// Characters of the description that are shown.
         const LENGTH: usize = 100;
         let (words, description) = line.split_once('#').unwrap_or((line, ""));

@@ -35,6 +35,7 @@ pub(crate) use self::backends::HealthCheckResult;
 pub(crate) use self::commands::CommandFailure;
 pub(crate) use self::failure::HealthCheckFailure;
 pub(crate) use self::names::LookupResult;
+pub(crate) use self::protocols::fuzz;
 pub(crate) use self::service_records::look_up_at_once;
 
 use self::backends::{BackendCheck, Target};

@@ -1,6 +1,12 @@
 //! What health checks send and expect: the steps of the configuration, or the protocol of a database or mail server.
 
+use std::io::Cursor;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
 use super::HealthCheckFailure;
+use super::agent::Agent;
 use super::conversation::Conversation;
 use crate::config::{Protocol, Step};
 
@@ -155,5 +161,19 @@ fn mysql_failure(conversation: &Conversation) -> HealthCheckFailure {
             HealthCheckFailure::answer(text)
         }
         _ => conversation.unexpected(),
+    }
+}
+
+/// The fuzzing target: reads the bytes as the answer of a server in each protocol, and of an agent.
+pub(crate) fn fuzz(answer: &[u8]) {
+    Agent::default().apply(&String::from_utf8_lossy(answer));
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime starts");
+    for protocol in
+        [Protocol::Redis, Protocol::Smtp, Protocol::Mysql(None), Protocol::Postgres("user".into())]
+    {
+        let stream = tokio::io::join(Cursor::new(answer.to_vec()), tokio::io::sink());
+        let mut conversation = Conversation::new(Box::new(stream), Instant::now() + Duration::from_secs(1));
+        let _ = runtime.block_on(speak(&protocol, &mut conversation)).map_err(|failure| failure.to_string());
     }
 }

@@ -268,6 +268,15 @@ fn parse_member(id: &str) -> Option<MemberId> {
     u64::from_str_radix(id, 16).ok().map(MemberId)
 }
 
+/// The fuzzing target: reads a member's values from lines of the form `key=value`.
+pub(crate) fn fuzz_gossip_values(text: &str, config: &Config) {
+    let pairs = text.lines().filter_map(|line| line.split_once('='));
+    let values = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+    let clocks = Clocks { wall: 1_000_000_000_000, now: Time::ZERO, ahead: &BTreeMap::new() };
+    let _ = (overrides(&values, clocks).count(), failovers(&values, config).count());
+    let _ = (problems(&values), check_results(&values, config, ""));
+}
+
 fn health_key(service: &str) -> String {
     format!("h/{}", id(service))
 }

@@ -61,6 +61,7 @@ use crate::peers::gossip::Gossip;
 use crate::proxy::{Plan, Proxy};
 use crate::telemetry::{self, Event, Metrics, log};
 
+pub(crate) use self::gossip_keys::fuzz_gossip_values;
 pub(crate) use self::start::core_settings;
 
 use self::admin_daemon::AdminDaemon;

@@ -22,7 +22,11 @@ pub fn render(status: &Status) -> String {
     if let Some(forwarding) = &status.forwarding {
         let (copies, unconfirmed) = (forwarding.copies, forwarding.unconfirmed);
         let delay = forwarding.delay_microseconds as f64 / 1000.0;
-        writeln!(text, "\nreplication: {copies} copies here, {unconfirmed} changes unconfirmed, delay {delay:.1} ms").expect("a String takes all");
+        writeln!(
+            text,
+            "\nreplication: {copies} copies here, {unconfirmed} changes unconfirmed, delay {delay:.1} ms"
+        )
+        .expect("a String takes all");
     }
     let problems = status.problems();
     if !problems.is_empty() {

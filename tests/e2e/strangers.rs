@@ -54,6 +54,7 @@ const ROUNDS: usize = 10;
 
 /// False datagrams per second, if `CHINTHE_FLOOD` sets no other number.
 const FLOOD: u32 = 2000;
+/// For how long, if `CHINTHE_FLOOD_SECONDS` sets no other number.
 const FLOOD_SECONDS: u32 = 4;
 /// Different false datagrams.
 const FORGED: usize = 10_000;
@@ -289,7 +290,9 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
 
 /// Recorded datagrams of all channels: repeated, to another node, back to their sender, and with changed bits.
 fn a_flood_during_a_takeover(sandbox: Sandbox) -> Outcome {
-    let rate: u32 = env::var("CHINTHE_FLOOD").ok().and_then(|rate| rate.parse().ok()).unwrap_or(FLOOD);
+    let number = |name| env::var(name).ok().and_then(|number| number.parse().ok());
+    let rate = number("CHINTHE_FLOOD").unwrap_or(FLOOD);
+    let seconds = f64::from(number("CHINTHE_FLOOD_SECONDS").unwrap_or(FLOOD_SECONDS));
     let scene = start_with_a_third(sandbox)?;
     scene.await_home()?;
     let mut sniffers = [Sniffer::at(scene.lab.machine("ha1")?)?, Sniffer::at(scene.lab.machine("ha2")?)?];
@@ -338,7 +341,6 @@ fn a_flood_during_a_takeover(sandbox: Sandbox) -> Outcome {
                 }
             });
         }
-        let seconds = f64::from(FLOOD_SECONDS);
         let outcome = (|| {
             holds_within(Duration::from_secs_f64(seconds / 2.0), || false);
             scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.power_off())?;
@@ -348,7 +350,7 @@ fn a_flood_during_a_takeover(sandbox: Sandbox) -> Outcome {
         is_over.store(true, Ordering::Relaxed);
         outcome
     })?;
-    let rate = f64::from(sent.into_inner()) / f64::from(FLOOD_SECONDS);
+    let rate = f64::from(sent.into_inner()) / seconds;
     eprintln!("{rate:.0} false datagrams per second");
     let after = sum(scene.node("ha2")?, "chinthe_vip_transitions_total", &[])?;
     assert!((after - before - 1.0).abs() < f64::EPSILON, "{} transitions of ha2", after - before);

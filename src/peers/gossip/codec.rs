@@ -76,6 +76,11 @@ impl Codec {
     }
 }
 
+/// The fuzzing target: decodes a message. A panic of chitchat's decoder would only end the codec's thread.
+pub(crate) fn fuzz(bytes: &[u8]) {
+    let _ = Codec { jobs: None }.decode(bytes.to_vec());
+}
+
 /// The thread ends with the sender, or after an error.
 fn start_thread() -> io::Result<Sender<Job>> {
     let (jobs, received) = mpsc::channel::<Job>();

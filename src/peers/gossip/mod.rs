@@ -37,6 +37,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::core::{Incarnation, MemberId};
 use crate::wire::seal::{Keyring, Reject};
 
+pub(crate) use self::codec::fuzz;
 pub(crate) use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
 
 use self::directory::{is_valid_key, is_valid_value};
