@@ -48,7 +48,7 @@ tests:
               description: "No scraped node holds the VIP, or its nodes can't be scraped any more. Clients get no answer."
               runbook_url: "RUNBOOK.md#chinthe-vip-no-holder"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
-  - name: ChintheVipNoHolder keeps quiet while somebody does
+  - name: ChintheVipNoHolder keeps quiet while a node does
     interval: 15s
     input_series:
       - series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}'
@@ -83,7 +83,7 @@ tests:
       - eval_time: 10m
         alertname: ChintheVipNoHolder
         exp_alerts: []
-  - name: ChintheVipConflict fires when somebody else claims it
+  - name: ChintheVipConflict fires when another machine claims it
     interval: 15s
     input_series:
       - series: 'chinthe_vip_conflicts_total{cluster="c",node="a",vip="v",source="arp"}'
@@ -98,7 +98,7 @@ tests:
               description: "Within the last 5 minutes another machine answered for the VIP or advertised it."
               runbook_url: "RUNBOOK.md#chinthe-vip-conflict"
               dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
-  - name: ChintheVipConflict keeps quiet while nobody does
+  - name: ChintheVipConflict keeps quiet while no other machine does
     interval: 15s
     input_series:
       - series: 'chinthe_vip_conflicts_total{cluster="c",node="a",vip="v",source="arp"}'
@@ -589,7 +589,7 @@ tests:
       - eval_time: 5m
         alertname: ChintheMetricsAbsent
         exp_alerts: []
-  - name: ChintheBackendDown fires when nobody reaches a backend
+  - name: ChintheBackendDown fires when no node reaches a backend
     interval: 15s
     input_series:
       - series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b"}'

@@ -278,6 +278,8 @@ impl Forwarder {
         let _ = request(&self.requests, &self.table().add_flowtable(&self.task.interfaces).encode());
         self.check_settings();
         if let Err(error) = installed {
+            // Another version may have left sets that don't fit. The next attempt starts without them.
+            let _ = request(&self.requests, &self.table().remove().encode());
             let hint =
                 "it needs nf_tables with address translation (Linux 5.2, the modules nft_nat and nft_numgen)";
             let reason = format!("the kernel refused the rules: {error}");

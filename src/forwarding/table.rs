@@ -3,7 +3,7 @@
 //! ```text
 //!   tcp_entrances4, udp_entrances6, …   the VIPs with the ports of the services
 //!   tcp_backends4, udp_backends6, …     the backends with their ports
-//!   service0, service1, …               for each entrance: its backends in turn
+//!   service0_ipv4, service1_ipv6, …     for each entrance: its backends in turn
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
@@ -172,9 +172,9 @@ impl Traffic {
 pub(super) struct Table(pub(super) String);
 
 impl Table {
-    /// Replaces the table. Connections that exist are not affected.
+    /// Replaces the rules. Connections that exist are not affected.
     pub(super) fn install(&self, entrances: &[Entrance]) -> Batch {
-        let mut batch = Batch::replacement(FAMILY, &self.0);
+        let mut batch = Batch::rewrite(FAMILY, &self.0);
         let chains = [
             ("track", "filter", Place(ARRIVAL, -150)),
             ("to_backend", "nat", Place(ARRIVAL, -100)),
@@ -269,7 +269,7 @@ fn add_entrance(batch: &mut Batch, number: usize, entrance: &Entrance) {
     if turns.is_empty() {
         return;
     }
-    let name = format!("service{number}");
+    let name = format!("service{number}_ipv{}", version.name);
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     batch.add_set(&name, 0, (TYPE_NUMBER, 4), Some(value));
     batch.change_elements(Operation::AddElements, &name, &turns);

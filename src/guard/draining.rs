@@ -154,7 +154,7 @@ fn arp_table(table: &str, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
     if draining.is_empty() {
         return Batch::removal(Family::Arp, table);
     }
-    let mut batch = Batch::replacement(Family::Arp, table);
+    let mut batch = Batch::rewrite(Family::Arp, table);
     batch.add_set("draining", NFT_SET_TIMEOUT, (TYPE_IPV4, 4), Some((TYPE_IPV4, 4)));
     let elements = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
     batch.change_elements(Operation::AddElements, "draining", &elements.collect::<Vec<_>>());
@@ -181,10 +181,11 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
     let mark = |rule: Rule, ttl: u8| rule.load_bytes(&[ttl + 1]).store(Header::Network, ttl_offset, 1);
     let old_holder = |copy: usize| format!("old_holder{copy}");
 
-    let mut batch = Batch::replacement(family, table);
+    let mut batch = Batch::rewrite(family, table);
     batch.add_set("moved", NFT_SET_TIMEOUT, (kind, length), None);
-    let moved: Vec<_> = addresses().map(|moved| element(&octets(moved.vip)).duration(4, LIFETIME)).collect();
-    batch.change_elements(Operation::AddElements, "moved", &moved);
+    let elements: Vec<_> =
+        addresses().map(|moved| element(&octets(moved.vip)).duration(4, LIFETIME)).collect();
+    batch.change_elements(Operation::AddElements, "moved", &elements);
     for copy in 0..most_copies.max(2) {
         let hops: Vec<_> = addresses().filter_map(|moved| moved.old_holder(copy)).collect();
         let hop = (kind << 6 | TYPE_INTERFACE, length + 4);

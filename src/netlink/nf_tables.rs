@@ -68,6 +68,8 @@ pub(crate) enum Operation {
     AddChain,
     /// Add a rule at the end of its chain.
     AddRule,
+    /// Remove the rules of all chains.
+    RemoveRules,
     AddSet,
     /// Add elements to a set. Existing ones stay as they are.
     AddElements,
@@ -84,6 +86,7 @@ impl Operation {
             Self::RemoveTable => 2,
             Self::AddChain => 3,
             Self::AddRule => 6,
+            Self::RemoveRules => 8,
             Self::AddSet => 9,
             Self::AddElements => 12,
             Self::RemoveElements => 14,
@@ -101,7 +104,7 @@ impl Operation {
             | Self::AddObject
             | Self::AddFlowtable => NLM_F_CREATE,
             Self::AddRule => NLM_F_CREATE | NLM_F_APPEND,
-            Self::RemoveTable | Self::RemoveElements => 0,
+            Self::RemoveTable | Self::RemoveRules | Self::RemoveElements => 0,
         }
     }
 }
@@ -134,6 +137,15 @@ impl Batch {
         batch
     }
 
+    /// Removes the table's rules, but keeps its chains and sets for new ones. A packet then passes the old rules or the new ones.
+    /// During a [`replacement`](Self::replacement) it can miss both.
+    pub(crate) fn rewrite(family: Family, table: &str) -> Self {
+        let mut batch = Self::new(family, table);
+        batch.add(Operation::AddTable, &Attributes::new());
+        batch.add(Operation::RemoveRules, &Attributes::new());
+        batch
+    }
+
     /// Adds a change. Its first attribute, the table's name, is added here.
     pub(crate) fn add(&mut self, operation: Operation, attributes: &Attributes) {
         self.changes.push((operation, Attributes::new().name(1, &self.table).append(attributes)));
@@ -157,7 +169,7 @@ impl Batch {
         self.add(Operation::AddFlowtable, &Attributes::new().name(2, name).nested(3, &hook));
     }
 
-    /// Adds a set, or a map if its elements have a value. Key and value are given by type and length.
+    /// Adds a set, or a map if its elements have a value. Key and value are given by type and length. An existing one is emptied.
     pub(crate) fn add_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
         let flags = if value.is_some() { flags | NFT_SET_MAP } else { flags };
         let mut set = Attributes::new().name(2, name).number(3, flags).number(4, key.0).number(5, key.1);
@@ -167,6 +179,7 @@ impl Batch {
         // The number only has to differ from those of the other sets in the batch.
         let number = self.changes.len() as u32;
         self.add(Operation::AddSet, &set.number(10, number));
+        self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
     }
 
     /// Adds elements to a set, or removes them.

@@ -7,8 +7,6 @@ use super::Attributes;
 /// The header that an offset counts from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Header {
-    /// The Ethernet header.
-    Link,
     /// The ARP or IP header.
     Network,
     /// The header of TCP, UDP or ICMP.
@@ -18,7 +16,6 @@ pub(crate) enum Header {
 impl Header {
     const fn base(self) -> u32 {
         match self {
-            Self::Link => 0,
             Self::Network => 1,
             Self::Transport => 2,
         }

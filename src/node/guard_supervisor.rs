@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::{ADDRESS_OWNER, Config, Identity, Secret, VipAddress};
-use crate::core::{Cause, Core, Incarnation, Input, Mac, MemberId, Members, Time, VipId, VipInstance};
+use crate::core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
 use crate::guard::{
     Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, VipReport, clock,
 };
