@@ -25,7 +25,7 @@ use crate::wire::random;
 use super::conntrack::{self, Entry, EntryState};
 use super::protocol::{Connection, Entrance, Message, Missing, Order, Report, State, Task};
 use super::replica::{KernelChange, Replica};
-use super::settings::{dropping_chains, missing_setting};
+use super::settings::{dropping_chains, has_flowtables, missing_setting};
 use super::table::{FAMILY, Table};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
@@ -75,6 +75,10 @@ struct Forwarder {
     task: Task,
     replica: Replica,
     are_installed: bool,
+    /// The flowtable follows the rules with the next check, because the kernel may have to load modules for it.
+    is_flowtable_due: bool,
+    /// `None` until the kernel was asked.
+    has_flowtables: Option<bool>,
     /// The kernel may have connections that are not known yet.
     is_list_due: bool,
     /// Why the kernel does not forward; `None` if it does.
@@ -99,6 +103,8 @@ impl Forwarder {
             reports,
             rule_changes: Changes::open()?,
             are_installed: false,
+            is_flowtable_due: false,
+            has_flowtables: None,
             is_list_due: false,
             task: Task::default(),
             replica: Replica::default(),
@@ -267,6 +273,16 @@ impl Forwarder {
             self.install_rules();
         } else if is_due {
             self.check_settings();
+            self.install_flowtable();
+        }
+    }
+
+    fn install_flowtable(&mut self) {
+        if std::mem::take(&mut self.is_flowtable_due)
+            && *self.has_flowtables.get_or_insert_with(|| has_flowtables().unwrap_or(false))
+        {
+            // If the kernel refuses this, it forwards all packets in the ordinary way.
+            let _ = request(&self.requests, &self.table().add_flowtable(&self.task.interfaces).encode());
         }
     }
 
@@ -274,8 +290,7 @@ impl Forwarder {
         let installed = request(&self.requests, &self.table().install(&self.task.entrances).encode());
         let installed = installed.and_then(|answer| answer.accepted().map(drop));
         self.are_installed = installed.is_ok();
-        // A kernel without flowtables refuses this, and forwards all packets in the ordinary way.
-        let _ = request(&self.requests, &self.table().add_flowtable(&self.task.interfaces).encode());
+        self.is_flowtable_due = self.are_installed;
         self.check_settings();
         if let Err(error) = installed {
             // Another version may have left sets that don't fit. The next attempt starts without them.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, Sessions};
+use chinthe::lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET};
 
 use crate::harness::{Outcome, Test, is_installed};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, sum};
@@ -190,7 +190,7 @@ fn flowtable(sandbox: Sandbox) -> Outcome {
         lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some(next))?;
         sessions.await_progress()?;
     }
-    // This replaces the table with its flowtable.
+    // This replaces the rules.
     assert!(ha1.command().args(["drain", "sessions/web1"]).status()?.success());
     sessions.await_progress()?;
     ha1.power_off()?;
@@ -214,6 +214,10 @@ fn three_nodes_with_loss(sandbox: Sandbox) -> Outcome {
 
 fn backends_in_turn(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
+    // The other node may have served the first requests.
+    scene.client.finish();
+    scene.client = scene.lab.client(ClientPlan::of(TARGET))?;
+    scene.lab.wait_for("some answers", PATIENCE, || scene.client.total().answered() > 100)?;
     scene.client.finish();
     let tally = scene.client.total();
     let (one, two) = (tally.answers["web1"], tally.answers["web2"]);
