@@ -194,7 +194,7 @@ impl Forwarder {
                 self.replica.set_peers(&task.peers, || u64::from_ne_bytes(random()));
                 let entrances = task.entrances.iter().map(|entrance| (entrance.transport, entrance.address));
                 self.is_list_due |= self.replica.set_entrances(entrances.collect());
-                self.replica.set_held(&task.held);
+                self.replica.set_held(&task.held, Instant::now());
                 let before = std::mem::replace(&mut self.task, task);
                 if before.entrances != self.task.entrances || !self.are_installed {
                     self.install_rules();

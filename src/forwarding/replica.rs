@@ -13,6 +13,10 @@ use super::stream::{Incoming, Outgoing};
 use crate::config::Transport;
 use crate::core::Transfers;
 
+/// The last changes of a failed holder may have reached only some nodes. So its successor transfers all connections again, after this
+/// time, when none of these changes is on its way any more.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+
 /// What the kernel has to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelChange {
@@ -47,9 +51,9 @@ pub struct Replica {
     entrances: BTreeSet<(Transport, SocketAddr)>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
-    /// The addresses of VIPs whose holder has died. Its last changes may have reached only some nodes.
-    orphaned: BTreeSet<IpAddr>,
-    /// Counts the steps of first transfers.
+    /// When this node transfers its connections again, because it has taken a VIP.
+    transfer_at: Option<Instant>,
+    /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
     replies: Vec<(IpAddr, Message)>,
@@ -70,8 +74,6 @@ struct Peer {
 impl Replica {
     /// Sets the other nodes. `random` returns the ids of their streams.
     pub fn set_peers(&mut self, peers: &BTreeSet<IpAddr>, random: impl Fn() -> u64) {
-        let gone = self.peers.iter().filter(|(address, _)| !peers.contains(address));
-        self.orphaned.extend(gone.flat_map(|(_, peer)| &peer.held));
         self.peers.retain(|peer, _| peers.contains(peer));
         for peer in peers {
             self.peers.entry(*peer).or_insert_with(|| Peer {
@@ -104,11 +106,14 @@ impl Replica {
     }
 
     /// Sets the addresses of the VIPs that this node holds.
-    pub fn set_held(&mut self, held: &BTreeSet<IpAddr>) {
+    pub fn set_held(&mut self, held: &BTreeSet<IpAddr>, now: Instant) {
         if *held == self.held {
             return;
         }
         let taken: BTreeSet<IpAddr> = held.difference(&self.held).copied().collect();
+        if !taken.is_empty() {
+            self.transfer_at = Some(now + SETTLE_TIME);
+        }
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
@@ -190,18 +195,6 @@ impl Replica {
         }
     }
 
-    /// The successor of a dead holder transfers its connections, so that all nodes have the same ones again.
-    fn transfer_orphans(&mut self) {
-        if !self.orphaned.is_disjoint(&self.held) {
-            for change in transfer(&self.held, &self.open) {
-                self.send_to_peers(&change);
-            }
-        }
-        let is_held =
-            |vip: &IpAddr| self.held.contains(vip) || self.peers.values().any(|peer| peer.held.contains(vip));
-        self.orphaned.retain(|vip| !is_held(vip));
-    }
-
     /// Whether this node or a peer that has sent its connections holds the VIP with this address. It knows them best.
     fn is_known_by_holder(&self, vip: IpAddr) -> bool {
         self.held.contains(&vip)
@@ -244,7 +237,12 @@ impl Replica {
 
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
-        self.transfer_orphans();
+        if self.transfer_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
+            let changes = transfer(&self.held, &self.open);
+            for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
+                outgoing.add_transfer(&changes);
+            }
+        }
         let mut messages = std::mem::take(&mut self.replies);
         for (address, peer) in &mut self.peers {
             messages.extend(peer.incoming.due(now).map(|message| (*address, message)));
@@ -402,7 +400,7 @@ mod tests {
             for host in hosts {
                 cluster.start(*host);
             }
-            cluster.node(hosts[0]).set_held(&[VIP].into());
+            cluster.node(hosts[0]).set_held(&[VIP].into(), Instant::now());
             cluster.settle();
             cluster
         }
@@ -495,7 +493,7 @@ mod tests {
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         // The holder's forwarder starts again. Its kernel has another connection now.
         cluster.start(21);
-        cluster.node(21).set_held(&[VIP].into());
+        cluster.node(21).set_held(&[VIP].into(), Instant::now());
         cluster.node(21).handle_entry(&open(two));
         let changes = cluster.kernel_changes(22);
         assert_eq!(changes, [KernelChange::Add(two), KernelChange::Remove(one.key())]);

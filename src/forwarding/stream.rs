@@ -42,7 +42,7 @@ pub(super) struct Outgoing {
     /// Messages that are not confirmed, and when they were first sent.
     sent: BTreeMap<u64, (Vec<Change>, Instant)>,
     repeated_at: Option<Instant>,
-    /// The number of changes of the first transfer that are not confirmed.
+    /// The number of unconfirmed changes up to the end of the latest transfer.
     transfer_left: usize,
     /// How long the latest confirmation took.
     delay: Duration,
@@ -72,12 +72,17 @@ impl Outgoing {
         self.waiting.push_back(change);
     }
 
+    pub(super) fn add_transfer(&mut self, changes: &[Change]) {
+        self.waiting.extend(changes.iter().cloned());
+        (self.transfer_left, self.max_waiting) = (self.unconfirmed(), changes.len() + MAX_WAITING);
+    }
+
     /// The recipient is so far behind that the sender has to drop the stream. The recipient then starts another.
     pub(super) fn is_too_long(&self) -> bool {
         self.waiting.len() > self.max_waiting
     }
 
-    /// The recipient has all messages before `number`. Returns whether the first transfer has made progress.
+    /// The recipient has all messages before `number`. Returns whether a transfer has made progress.
     pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
         let before = self.transfer_left;
         let unconfirmed = self.sent.split_off(&number);

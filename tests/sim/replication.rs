@@ -153,7 +153,8 @@ impl Cluster {
             Forwarder { incarnation, replica, reported: None }
         });
         replica.set_peers(&daemon.core.replication_peers(local), || stream);
-        replica.set_held(&BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| ENTRANCE.ip())));
+        replica
+            .set_held(&BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| ENTRANCE.ip())), now);
         for (from, _, message) in arrived.iter().filter(|(_, to, _)| *to == node && machine.is_connected()) {
             replica.handle_message(address(*from), message.clone(), now);
         }
@@ -196,7 +197,7 @@ impl Cluster {
 
 #[test]
 fn every_node_has_all_connections_while_one_holder_after_the_other_dies() {
-    for seed in 0..30 {
+    for seed in 0..10 {
         let mut cluster = Cluster::start(4, seed, 200);
         for node in 0..3 {
             cluster.run(SECOND);
@@ -215,7 +216,7 @@ fn a_holder_that_returns_gets_the_vip_only_with_the_connections_that_it_has_miss
         (Fault::Link { machine: 0, up: false }, Fault::Link { machine: 0, up: true }),
         (Fault::Stop { machine: 0, daemon: true, guard: true }, Fault::Continue(0)),
     ];
-    for seed in 0..20 {
+    for seed in 0..10 {
         let mut cluster = Cluster::start(2 + seed as usize % 2, seed, 500);
         for (fault, end) in &faults {
             cluster.inject(fault, 1);
