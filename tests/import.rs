@@ -598,6 +598,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.protocol",
     "service.send_proxy",
     "service.max_rate_per_source",
+    "service.timeout.check",
     "user",
     "vip.placement",
     "vip.preempt_damping",

@@ -117,7 +117,9 @@ pub(super) fn health_check(
     backend: Option<&Section>,
     findings: &mut Findings<'_>,
 ) -> HealthCheck {
-    let options = Options::new(service, backend);
+    let absent = Section::default();
+    let options = Options::new(service.section("check").unwrap_or(&absent), backend);
+    let timeout = service.section("timeout").and_then(|timeouts| timeouts.get("check"));
     options.report_unused(findings);
     let interval = options.get("interval").unwrap_or_default();
     let count = |key| options.get::<i64>(key).and_then(|count| u32::try_from(count).ok()).unwrap_or_default();
@@ -128,7 +130,7 @@ pub(super) fn health_check(
         kind,
         interval,
         interval_down: options.get("interval_down").unwrap_or(interval),
-        timeout: options.get("timeout").unwrap_or(interval),
+        timeout: options.get("timeout").or(timeout).unwrap_or(interval),
         rise: count("rise"),
         fall: count("fall"),
         proxy_header: None,
@@ -385,6 +387,13 @@ mod tests {
             checks("check = { type = 'http', path = '/a', port = 81, rise = 7 }", "check = { type = 'tcp' }");
         let own = &checks.unwrap()[1];
         assert_eq!((&own.kind, own.port, own.rise), (&HealthCheckKind::Connect, None, 7));
+    }
+
+    #[test]
+    fn the_service_has_the_timeout_of_checks_without_their_own() {
+        let checks =
+            checks("timeout = { check = '7s' }\nkeepalive = 'off'", "check = { timeout = '1s' }").unwrap();
+        assert_eq!([checks[0].timeout, checks[1].timeout], [7, 1].map(Duration::from_secs));
     }
 
     #[test]

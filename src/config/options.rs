@@ -70,6 +70,8 @@ pub enum Kind {
     Integer(i64, i64),
     /// A number with its unit in this range, both ends included.
     Duration(Duration, Duration),
+    /// Such a duration, or `"off"`.
+    OrOff(&'static Kind),
     /// An IP address.
     Address,
     /// A virtual IP address, with or without a prefix length.
@@ -303,7 +305,7 @@ settings! {
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
     "service.send_proxy", Kind::Word(&["v1", "v2"], &[]), Commented("\"v2\""), Reload,
         "Begin each connection to a backend with a header of the PROXY protocol, so that the backend learns the client's address. The backend has to expect it. Health checks that send something, too, unless they have a `port` of their own. v1: text. v2: binary.";
-    "service.keepalive", Kind::Duration(Duration::from_secs(1), NEVER), Default("\"60s\""), Reload,
+    "service.keepalive", Kind::OrOff(&Kind::Duration(Duration::from_secs(1), NEVER)), Default("\"60s\""), Reload,
         "After this time without data, TCP asks clients and backends whether they are still there. After twice this time, the connections of those that have disappeared are closed. Has no effect where `timeout` is shorter.";
     "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
         "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. If that node stops: for 30 s at most.";
@@ -312,13 +314,15 @@ settings! {
     "service.timeout", Kind::Inline, Optional(""), Reload,
         "Timeouts, with HAProxy's meaning.";
     "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
-        "For one attempt to connect to a backend.";
+        "For one attempt to connect to a backend. If all backends refuse, the attempts are repeated for this time in total.";
     "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the client.";
     "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the backend.";
     "service.timeout.queue", TIMEOUT, Default("\"5s\""), Reload,
-        "How long clients wait while no backend is usable. A service that has had none for this time closes new clients at once.";
+        "How long clients wait while the backends are full, drained or not checked yet. A service closes new clients at once if all its backends are down, or if it has had no usable one for this time.";
+    "service.timeout.check", INTERVAL, Commented("\"2s\""), Reload,
+        "For a health check without a `timeout` of its own. Default: the check's `interval`.";
     "service.check", Kind::Inline, Optional(""), Reload,
         "The health check of the backends.";
     "service.check.type", Kind::Word(&["tcp", "http", "tls", "redis", "smtp", "mysql", "postgres", "exec", "agent", "none"], &[]), Default("\"tcp\""), Reload,

@@ -201,8 +201,7 @@ pub struct Backend {
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
     let absent = Section::default();
     let timeout = section.section("timeout").unwrap_or(&absent);
-    let shared = section.section("check").unwrap_or(&absent);
-    let check = health_check(shared, None, findings);
+    let check = health_check(section, None, findings);
     let mut backends = Unique::new("backend");
     for backend in section.sections("backend") {
         if let Some(name) = backend.get_at::<String>("name") {
@@ -248,7 +247,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         backends: section
             .sections("backend")
             .iter()
-            .map(|own| backend(own, (shared, &check), proxy_header(section), findings))
+            .map(|own| backend(own, (section, &check), proxy_header(section), findings))
             .collect(),
     }
 }

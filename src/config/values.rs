@@ -72,6 +72,8 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Misfit> 
         Kind::Flag => value.as_bool().map(Scalar::Flag).ok_or_else(|| wrong_type(kind, value)),
         Kind::Integer(least, most) => whole(kind, value, least, most).map(Scalar::Whole),
         Kind::Duration(least, most) => duration(kind, value, least, most).map(Scalar::Time),
+        Kind::OrOff(_) if value.as_str() == Some("off") => Ok(Scalar::Time(NEVER)),
+        Kind::OrOff(kind) => scalar(*kind, value),
         Kind::Address => address(text(kind, value)?).map(Scalar::Ip),
         Kind::VipAddress => vip_address(text(kind, value)?).map(Scalar::Vip),
         Kind::Network => network(text(kind, value)?).map(Scalar::Network),
@@ -134,6 +136,7 @@ pub(super) fn expects(kind: Kind) -> String {
         Kind::Duration(least, most) => {
             format!("a duration in quotes, {} to {}", duration_text(least), duration_text(most))
         }
+        Kind::OrOff(kind) => format!("{}, or \"off\"", expects(*kind)),
         Kind::Address | Kind::VipAddress => "an address in quotes".into(),
         Kind::Network => "an address or a network in quotes".into(),
         Kind::Listen | Kind::ListenOrNone => "an address with its port in quotes".into(),

@@ -1,7 +1,7 @@
 //! Where the proxy sends new connections. That follows from the state of the core and the configured weights.
 
 use crate::config::{self, Config};
-use crate::core::{Backend, Core, Endpoint, Service, Verdict};
+use crate::core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
 use crate::proxy::{Pool, Pools, Target};
 
 /// The pools of all services.
@@ -28,8 +28,11 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let is_closed =
         |endpoint: &&Endpoint| configured.close_when_backend_down && endpoint.verdict() == Verdict::Down;
     let endpoints = service.backends().iter().flat_map(Backend::endpoints);
+    let mut ready =
+        service.backends().iter().filter(|backend| backend.admin() == AdminState::Ready).peekable();
     Pool {
         balance: configured.balance,
+        is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
         closed: endpoints.filter(is_closed).filter_map(Endpoint::address).collect(),
         fallback,
         ..chosen

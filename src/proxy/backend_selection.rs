@@ -27,6 +27,8 @@ pub struct Pool {
     pub fallback: Vec<Target>,
     /// A backend hasn't been checked yet. Clients without another backend wait for its first result.
     pub has_unchecked: bool,
+    /// The health checks have marked all backends as down. New clients don't wait.
+    pub is_down: bool,
     /// Open connections to these addresses are closed, because the backend is down.
     pub closed: Vec<SocketAddr>,
 }
@@ -90,6 +92,7 @@ struct BalancedPool {
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
     has_unchecked: bool,
+    is_down: bool,
     closed: Vec<SocketAddr>,
     /// Since when the service has had neither a target nor an unchecked backend.
     unserved_since: Option<Time>,
@@ -134,6 +137,11 @@ impl PoolTable {
     /// Since when the service has had neither a target nor an unchecked backend.
     pub(super) fn unserved_since(&self, service: ServiceIndex) -> Option<Time> {
         self.services.get(service.position())?.unserved_since
+    }
+
+    /// Whether the health checks have marked all backends of the service as down.
+    pub(super) fn is_down(&self, service: ServiceIndex) -> bool {
+        self.services.get(service.position()).is_some_and(|service| service.is_down)
     }
 
     /// Whether the choice of a backend depends on the client's address.
@@ -215,6 +223,7 @@ impl BalancedPool {
             fallback: pool.fallback.len(),
             cycle,
             has_unchecked: pool.has_unchecked,
+            is_down: pool.is_down,
             closed: pool.closed,
             unserved_since: None,
         }

@@ -1,6 +1,7 @@
 //! One proxied connection, from the accepted client to the last byte.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
 
 use mio::event::Event;
 
@@ -24,10 +25,10 @@ use crate::core::Time;
 ///     │    ▼       the backend accepts
 ///   Connecting ─────────────────────────▶ Relaying ──▶ closed
 ///     │    ▲                                             ▲
-///     │    │ new pools, or a backend accepts again       │
+///     │    │ new pools, a free place, or a pause         │
 ///     ▼    │                                             │
 ///    Waiting ────────────────────────────────────────────┘
-///               queue timeout, or the client closes
+///               a timeout, or the client closes
 /// ```
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -50,11 +51,24 @@ enum Stage {
     /// No backend is left to try.
     Waiting {
         until: Time,
-        /// A backend may serve the client as soon as it has a free place.
-        for_place: bool,
+        awaited: Awaited,
     },
     Relaying(Relay),
 }
+
+/// What a client without a backend waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// A backend that becomes usable.
+    Backend,
+    /// A free place at a backend that has reached its limit.
+    Place,
+    /// The next attempts, because all backends have failed.
+    Retry,
+}
+
+/// The time until backends that have all failed get the next attempts of the same client.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 struct Connecting {
@@ -184,6 +198,11 @@ impl Connection {
                 }
                 Some(_) | None => Outcome::Wait,
             },
+            Stage::Waiting { until, awaited: Awaited::Retry }
+                if now >= *until && *until < self.accepted_at + context.timeouts(self.service).connect =>
+            {
+                self.connect_again(slot, context)
+            }
             Stage::Waiting { until, .. } if now >= *until => self.reject_without_backend(context),
             Stage::Waiting { .. } => Outcome::Wait,
             Stage::Relaying(relay) => {
@@ -298,7 +317,7 @@ impl Connection {
 
     /// The same, but only if a backend has reached its limit of connections. The others have refused this client.
     pub(super) fn is_waiting_for_place(&self) -> bool {
-        matches!(self.stage, Stage::Waiting { for_place: true, .. })
+        matches!(self.stage, Stage::Waiting { awaited: Awaited::Place, .. })
     }
 
     pub(super) fn accepted_at(&self) -> Time {
@@ -308,26 +327,36 @@ impl Connection {
     /// Ends the wait for a usable backend and tries all backends again.
     pub(super) fn connect_again(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         context.counters(self.service).waiting.subtract_one();
+        if matches!(self.stage, Stage::Waiting { awaited: Awaited::Retry, .. }) {
+            context.count_retry(self.service, self.record.as_deref_mut());
+        }
         self.stage = Stage::connecting(self.service, self.client.socket(), context);
         self.connect(slot, context)
     }
 
-    /// Waits for a usable backend, unless the client or its service has been without one for the queue timeout.
+    /// Waits for a usable backend, unless the client or its service has been without one for too long.
     fn wait_for_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let Stage::Connecting(connecting) = &self.stage else { return Outcome::Wait };
         let unserved_since = context.pools.unserved_since(self.service);
         let since = unserved_since.map_or(self.accepted_at, |at| at.min(self.accepted_at));
-        let until = since + context.timeouts(self.service).queue;
-        if context.now >= until {
+        let timeouts = context.timeouts(self.service);
+        let (awaited, until) = if connecting.selection.awaits_place(&context.pools) {
+            (Awaited::Place, since + timeouts.queue)
+        } else if connecting.selection.is_retry() {
+            (Awaited::Retry, (self.accepted_at + timeouts.connect).min(context.now + RETRY_PAUSE))
+        } else {
+            (Awaited::Backend, since + timeouts.queue)
+        };
+        let is_new = self.accepted_at == context.now;
+        if context.now >= until || is_new && context.pools.is_down(self.service) {
             return self.reject_without_backend(context);
         }
         if self.client.has_left() {
             return CLIENT_GONE;
         }
         let has_new_pools = connecting.pools_version != context.pools_version;
-        let for_place = connecting.selection.awaits_place(&context.pools);
         context.counters(self.service).waiting.add(1);
-        self.stage = Stage::Waiting { until, for_place };
+        self.stage = Stage::Waiting { until, awaited };
         // A backend that has failed for this client may have returned since.
         if has_new_pools { self.connect_again(slot, context) } else { Outcome::Wait }
     }
@@ -355,10 +384,7 @@ impl Connection {
             match side {
                 Ok(side) => {
                     if selection.is_retry() {
-                        context.counters(service).retries.add(1);
-                        if let Some(record) = &mut self.record {
-                            record.retries += 1;
-                        }
+                        context.count_retry(service, self.record.as_deref_mut());
                     }
                     let started = context.now;
                     let times_out_at = started + context.timeouts(service).connect;

@@ -13,7 +13,8 @@
 //!
 //! 1. The worker accepts the client and chooses a backend by weight (`backend_selection`).
 //! 2. It connects to the backend. If that fails or takes much longer than usual, it tries the next backend. If none is
-//!    left, the client waits until the pools change, up to the queue timeout (`connection`).
+//!    left, it repeats the attempts up to the connect timeout. Without a usable backend the client waits, up to the queue
+//!    timeout (`connection`).
 //! 3. It relays each direction on its own, through a buffer or, for large transfers, within the kernel (`flow`). It
 //!    reads nothing more until the last piece is written, so a slow reader slows its sender down.
 //! 4. An end of stream ends one direction; the other one goes on. A reset ends both and is passed on as a reset, or as

@@ -197,6 +197,13 @@ impl WorkerContext {
         self.plan.counters.backend(backend)
     }
 
+    pub(super) fn count_retry(&self, service: ServiceIndex, record: Option<&mut ConnectionRecord>) {
+        self.counters(service).retries.add(1);
+        if let Some(record) = record {
+            record.retries += 1;
+        }
+    }
+
     pub(super) fn report(&self, report: Report) {
         (self.config.report)(report);
     }

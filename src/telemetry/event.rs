@@ -116,6 +116,8 @@ events! {
         "The lookup of the backend's name fails. The last known addresses stay in use.";
     WARN "backend.passed_over" BackendPassedOver(service: &'a str, backend: &'a str, reason: &'a str, more: u64)
         "A connection to the backend failed. The backend gets no others until a health check succeeds.";
+    WARN "backend.no_local_port" BackendNoLocalPort(service: &'a str, backend: &'a str, more: u64)
+        "All local ports for connections to the backend are in use, so the client gets the next backend. See `net.ipv4.ip_local_port_range`.";
     WARN "service.no_backend" ServiceNoBackend(service: &'a str, more: u64)
         "A client's connection was closed because no backend is usable.";
     WARN "service.full" ServiceFull(service: &'a str, source: Option<&'a str>)

@@ -105,7 +105,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
         write!(
             chinthe,
             "[[service]]\nname = \"{name}\"\nlisten = [\"0.0.0.0:{port}\"]\nlog = \"tcplog\"\ncheck = {{ type = \"none\" }}\n\
-             timeout = {{ client = \"{client}ms\", server = \"{server}ms\", queue = \"500ms\" }}\n\
+             timeout = {{ client = \"{client}ms\", server = \"{server}ms\", connect = \"500ms\" }}\n\
              [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:{port}\"\n"
         )?;
         write!(

@@ -12,9 +12,14 @@ impl Driver {
     pub(super) fn handle_proxy_report(&mut self, report: proxy::Report) {
         match report {
             // That says nothing about the backend. The health checks notice if it lasts.
-            proxy::Report::ConnectFailed {
-                reason: ConnectFailure::NoRoute | ConnectFailure::NoPort, ..
-            } => {}
+            proxy::Report::ConnectFailed { reason: ConnectFailure::NoRoute, .. } => {}
+            proxy::Report::ConnectFailed { backend, reason: ConnectFailure::NoPort, .. } => {
+                let Some((service, backend)) = self.core.backend(backend) else { return };
+                if let Some(more) = self.throttle.admit(("no_port", ""), clock::now()) {
+                    Event::BackendNoLocalPort { service: service.name(), backend: backend.name(), more }
+                        .emit();
+                }
+            }
             proxy::Report::ConnectFailed { backend, address, reason } => {
                 self.handle_connect_failure(backend, address, reason.as_str());
             }

@@ -65,9 +65,9 @@ fn without_a_backend_the_client_receives_an_end_of_stream_even_if_it_has_sent_da
 }
 
 #[test]
-fn when_all_backends_refuse_each_is_tried_once() {
+fn when_all_backends_refuse_each_is_tried_once_before_the_pause() {
     let (dead, _socket) = refusing();
-    let service = Service::start(&[(dead, 1), (dead, 1), (dead, 2)]);
+    let service = with_connect_timeout(Duration::from_millis(250)).start(&[(dead, 1), (dead, 1), (dead, 2)]);
     assert_eq!(service.greeting(), "");
     let mut tried: Vec<_> = (0..3)
         .map(|_| match service.report() {

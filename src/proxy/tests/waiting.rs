@@ -126,9 +126,29 @@ fn a_client_that_a_backend_has_refused_does_not_try_it_again_and_again_while_it_
     let service = with_queue_timeout(LONG).start(&[]);
     let target = Target { max_connections: Some(1), ..targets(&[(address, 1)])[0] };
     service.set_pool(&Pool { targets: vec![target], ..Pool::default() });
+    let started = Instant::now();
     let _client = service.connect();
     wait_for_waiting(&service, 1);
     let before = service.proxy.loop_counts()[0];
     wait_until(|| service.proxy.loop_counts()[0] >= before + 20);
-    assert_eq!(service.reports.try_iter().count(), 1);
+    let attempts = service.reports.try_iter().count() as u128;
+    assert!((1..=1 + started.elapsed().as_millis() / 250).contains(&attempts), "{attempts} attempts");
+}
+
+#[test]
+fn refused_attempts_are_repeated_without_a_health_check_and_without_a_queue() {
+    let (address, socket) = refusing();
+    let service = Service::start(&[(address, 1)]);
+    let mut client = service.connect();
+    wait_until(|| service.service_counters().retries >= 2);
+    socket.listen(16).unwrap();
+    TcpListener::from(socket).accept().unwrap().0.write_all(b"back").unwrap();
+    assert_eq!(read_to_end(&mut client), "back");
+}
+
+#[test]
+fn a_service_whose_backends_are_all_down_closes_new_clients_without_a_wait() {
+    let service = with_queue_timeout(LONG * 2).start(&[]);
+    service.set_pool(&Pool { is_down: true, ..Pool::default() });
+    assert_eq!(service.greeting(), "");
 }
