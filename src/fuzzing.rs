@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::config::{self, Config, Identity};
 use crate::core::{Cause, Core, Incarnation, Input, LinkState, Mac, MemberId, Settings, Time};
+use crate::wire::proxy_header::{self, Header};
 use crate::wire::seal::{Channel, Envelope, Keyring, Route};
 use crate::wire::{arp, member_id, message, ndp};
 use crate::{admin, forwarding, health, import, node, peers};
@@ -27,6 +28,7 @@ pub const TARGETS: &[&str] = &[
     "replication",
     "health",
     "admin",
+    "proxy_header",
 ];
 
 /// Gives `data` to a target.
@@ -49,6 +51,7 @@ pub fn run(target: &str, data: &[u8]) {
         "replication" => forwarding::fuzz(data),
         "health" => health::fuzz(data),
         "admin" => admin::fuzz(data),
+        "proxy_header" => read_proxy_header(data),
         "core" => run_core(data),
         other => panic!("there is no target `{other}`"),
     }
@@ -65,6 +68,11 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
             vec![[&[0][..], &encoded].concat(), encoded]
         }
         "envelope" => vec![example_envelope(1).seal(b"a message", ROUTE)],
+        "proxy_header" => {
+            let addresses =
+                ["192.0.2.1:80", "[2001:db8::1]:80"].map(|text| text.parse().ok().map(|at| (at, at)));
+            [addresses.map(proxy_header::version_1), addresses.map(proxy_header::version_2)].concat()
+        }
         _ => vec![Vec::new()],
     }
 }
@@ -83,6 +91,16 @@ fn read_message(data: &[u8]) {
     if let Ok(read) = message::decode(data) {
         let again = message::decode(&message::encode(&read));
         assert_eq!(again.as_ref().ok(), Some(&read));
+    }
+}
+
+/// A header ends within the data, and its addresses can be passed on in both versions.
+fn read_proxy_header(data: &[u8]) {
+    if let Header::Complete { length, addresses } = proxy_header::read(data) {
+        assert_eq!(proxy_header::read(&data[..length]), Header::Complete { length, addresses });
+        for written in [proxy_header::version_1(addresses), proxy_header::version_2(addresses)] {
+            assert_eq!(proxy_header::read(&written), Header::Complete { length: written.len(), addresses });
+        }
     }
 }
 

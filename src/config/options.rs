@@ -303,6 +303,8 @@ settings! {
         "What happens to open connections when their backend goes down. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
     "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
+    "service.accept_proxy", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.5\"]"), Reload,
+        "The addresses and networks of proxies in front of this service. Their connections must begin with a header of the PROXY protocol, v1 or v2. The client's address in the header counts for all other options. Headers of other senders are not read.";
     "service.send_proxy", Kind::Word(&["v1", "v2"], &[]), Commented("\"v2\""), Reload,
         "Begin each connection to a backend with a header of the PROXY protocol, so that the backend learns the client's address. The backend has to expect it. Health checks that send something, too, unless they have a `port` of their own. v1: text. v2: binary.";
     "service.keepalive", Kind::OrOff(&Kind::Duration(Duration::from_secs(1), NEVER)), Default("\"60s\""), Reload,

@@ -35,6 +35,8 @@ pub struct Service {
     pub close_when_backend_down: bool,
     /// Clients from other networks are refused; empty for none.
     pub allow: Vec<Network>,
+    /// Clients from these networks must send a PROXY header.
+    pub accept_proxy: Vec<Network>,
     /// Time without data until TCP looks for the other side.
     pub keepalive: Duration,
     /// How long open connections may continue on a node that has released their VIP.
@@ -231,6 +233,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         max_rate_per_source: size(section, "max_rate_per_source"),
         close_when_backend_down: section.get::<String>("when_backend_down").as_deref() == Some("close"),
         allow: section.list::<Network>("allow").into_iter().map(|at| at.value).collect(),
+        accept_proxy: section.list::<Network>("accept_proxy").into_iter().map(|at| at.value).collect(),
         keepalive: section.get("keepalive").unwrap_or_default(),
         drain_timeout: section.get("drain_timeout").unwrap_or_default(),
         log: match section.get::<String>("log").as_deref() {
@@ -284,11 +287,12 @@ fn proxy_header(section: &Section) -> Option<ProxyHeader> {
 }
 
 /// Options that only the proxy has, with the reason.
-const PROXY_ONLY: [(&str, &str); 9] = [
+const PROXY_ONLY: &[(&str, &str)] = &[
     ("max_connections", "the kernel doesn't count connections before it forwards them"),
     ("max_connections_per_source", "the kernel doesn't count connections before it forwards them"),
     ("max_rate_per_source", "the kernel doesn't count connections before it forwards them"),
     ("allow", "use the host's firewall"),
+    ("accept_proxy", "the kernel removes nothing from connections"),
     ("send_proxy", "the kernel adds nothing to connections"),
     ("keepalive", "the kernel adds nothing to connections"),
     ("drain_timeout", "the new holder of the virtual IP continues all connections"),
@@ -333,7 +337,7 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
     }
     let is_kernel = |service: &&Section| service.get::<String>("forward").as_deref() == Some("kernel");
     for service in enabled_services(file).filter(is_kernel) {
-        for (key, reason) in PROXY_ONLY.into_iter().filter(|(key, _)| service.mentions(key)) {
+        for (key, reason) in PROXY_ONLY.iter().filter(|(key, _)| service.mentions(key)) {
             let message = format!("`service.{key}` excludes `forward = \"kernel\"`: {reason}");
             findings.problem(&service.span_of(key), message, "remove one of them".to_owned());
         }

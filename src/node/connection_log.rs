@@ -183,7 +183,7 @@ fn termination(record: &ConnectionRecord) -> &'static str {
         End::Rejected(Rejection::ClientGone) => "CC",
         End::Rejected(Rejection::NoBackend) => "SC",
         End::Rejected(Rejection::Resources) => "RC",
-        End::Rejected(Rejection::SourceLimit | Rejection::NotAllowed) => "PR",
+        End::Rejected(Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader) => "PR",
     }
 }
 

@@ -101,9 +101,11 @@ fn is_connected_to_itself(socket: &TcpStream, address: SocketAddr) -> bool {
 }
 
 /// Tells a backend the client's address.
-pub(super) fn send_header(header: ProxyHeader, client: &TcpStream, backend: &mut Side) {
-    // Fails if the client has reset the connection. The backend then gets no client's address, and soon the end of the connection.
-    let addresses = client.peer_addr().and_then(|address| Ok((address, client.local_addr()?))).ok();
+pub(super) fn send_header(
+    header: ProxyHeader,
+    addresses: Option<(SocketAddr, SocketAddr)>,
+    backend: &mut Side,
+) {
     let bytes = match header {
         ProxyHeader::V1 => proxy_header::version_1(addresses),
         ProxyHeader::V2 => proxy_header::version_2(addresses),

@@ -1,6 +1,8 @@
 //! One proxied connection, from the accepted client to the last byte.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+mod admission;
+
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mio::event::Event;
@@ -11,18 +13,19 @@ use super::connection_record::{ConnectionRecord, End, Served};
 use super::connection_table::EventSource;
 use super::relay::Relay;
 use super::service_table::ServiceIndex;
-use super::side::{self, Side};
-use super::sources::{Source, SourcePlace};
+use super::side::Side;
 use super::worker_context::WorkerContext;
 use super::{ConnectFailure, Rejection, Report};
 use crate::core::Time;
+use admission::Origin;
 
 /// A client's connection and, once there is one, the connection to its backend.
 ///
 /// ```text
-///      failed or overdue: next backend
-///     ┌────┐
-///     │    ▼       the backend accepts
+///   Accepted (until the PROXY header has arrived, if the client must send one)
+///     │
+///     │ ┌──┐ failed or overdue: next backend
+///     ▼ │  ▼       the backend accepts
 ///   Connecting ─────────────────────────▶ Relaying ──▶ closed
 ///     │    ▲                                             ▲
 ///     │    │ new pools, a free place, or a pause         │
@@ -36,8 +39,8 @@ pub(super) struct Connection {
     client: Side,
     stage: Stage,
     accepted_at: Time,
-    /// Only with limits per source. Boxed to keep connections small.
-    place: Option<Box<SourcePlace>>,
+    /// Only with limits per source or a PROXY header. Boxed to keep connections small.
+    origin: Option<Box<Origin>>,
     /// Only with a connection log.
     record: Option<Box<ConnectionRecord>>,
     /// Whether it is in the worker's queue of connections that can continue immediately.
@@ -46,6 +49,7 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 enum Stage {
+    Accepted,
     /// Boxed to keep long-lived connections small.
     Connecting(Box<Connecting>),
     /// No backend is left to try.
@@ -93,61 +97,11 @@ pub(super) enum Outcome {
 const CLIENT_GONE: Outcome = Outcome::Close(End::Rejected(Rejection::ClientGone));
 
 impl Connection {
-    /// Starts to connect an accepted client to a backend. Returns `None` if the client is refused or gone.
-    pub(super) fn accept(
-        client: TcpStream,
-        has_waited: bool,
-        service: ServiceIndex,
-        slot: usize,
-        context: &mut WorkerContext,
-    ) -> Option<Self> {
-        context.counters(service).connections.add(1);
-        let mut place = None;
-        if has_waited || context.judges_clients(service) {
-            match context.take_place(service, &client) {
-                Ok(taken) => place = taken,
-                Err(rejection) => {
-                    context.counters(service).count_rejection(rejection);
-                    context.remove_connection(service);
-                    side::reset(client);
-                    return None;
-                }
-            }
-        }
-        context.counters(service).active.add(1);
-        let tag = context.next_tag();
-        let token = EventSource::Connection { slot, tag }.token();
-        let Ok(client) = Side::connected(client, &context.registry, token, tag) else {
-            // Out of memory, or above epoll's limit of watched files.
-            context.out_of_resources = true;
-            context.counters(service).count_rejection(Rejection::Resources);
-            context.counters(service).active.subtract_one();
-            context.remove_connection(service);
-            return None;
-        };
-        let stage = Stage::connecting(service, client.socket(), context);
-        let record = context.begin_record(service, client.socket());
-        let accepted_at = context.now;
-        let mut connection = Self { service, client, stage, accepted_at, place, record, is_queued: false };
-        let outcome = if context.has_queue(service) {
-            connection.wait_for_backend(slot, context)
-        } else {
-            connection.connect(slot, context)
-        };
-        match outcome {
-            Outcome::Wait | Outcome::Continue => Some(connection),
-            Outcome::Close(end) => {
-                connection.close(end, context);
-                None
-            }
-        }
-    }
-
     /// Updates the readiness of the socket with `tag`. Returns false if the connection has no such socket any more.
     pub(super) fn record_event(&mut self, tag: u32, event: &Event) -> bool {
         let backend = match &mut self.stage {
             Stage::Connecting(connecting) => connecting.attempt.as_mut().map(|attempt| &mut attempt.side),
-            Stage::Waiting { .. } => None,
+            Stage::Accepted | Stage::Waiting { .. } => None,
             Stage::Relaying(relay) => Some(&mut relay.backend),
         };
         let side = if self.client.tag == tag { Some(&mut self.client) } else { backend };
@@ -163,6 +117,7 @@ impl Connection {
     /// Does everything that the readiness of the sockets allows.
     pub(super) fn advance(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         match &mut self.stage {
+            Stage::Accepted => self.read_header(slot, context),
             Stage::Connecting(_) if self.client.has_error => CLIENT_GONE,
             Stage::Connecting(connecting) => match &mut connecting.attempt {
                 Some(attempt) if attempt.side.writable => {
@@ -198,6 +153,7 @@ impl Connection {
                 }
                 Some(_) | None => Outcome::Wait,
             },
+            Stage::Accepted => self.check_header_timeout(context),
             Stage::Waiting { until, awaited: Awaited::Retry }
                 if now >= *until && *until < self.accepted_at + context.timeouts(self.service).connect =>
             {
@@ -222,20 +178,9 @@ impl Connection {
                 let attempt = connecting.attempt.as_ref()?;
                 Some(attempt.overdue_at.map_or(attempt.times_out_at, |at| at.min(attempt.times_out_at)))
             }
+            Stage::Accepted => Some(self.header_deadline(context)),
             Stage::Waiting { until, .. } => Some(*until),
             Stage::Relaying(relay) => Some(relay.deadline(context.timeouts(self.service))),
-        }
-    }
-
-    /// Where the client connects from. `None` if it has reset the connection.
-    pub(super) fn source(&self) -> Option<Source> {
-        self.client.socket().peer_addr().ok().map(|address| address.ip().into())
-    }
-
-    /// Counts the connection for the limits per source if a reload has added one.
-    pub(super) fn take_missing_place(&mut self, context: &WorkerContext) {
-        if self.place.is_none() && context.limits_sources(self.service) {
-            self.place = self.source().and_then(|source| context.add_place(self.service, source));
         }
     }
 
@@ -250,7 +195,7 @@ impl Connection {
             Stage::Connecting(connecting) => {
                 connecting.attempt.as_ref().map(|attempt| attempt.target.address)
             }
-            Stage::Waiting { .. } => None,
+            Stage::Accepted | Stage::Waiting { .. } => None,
             Stage::Relaying(relay) => relay.backend_address(),
         };
         address.is_some_and(|address| addresses.contains(&(self.service, address)))
@@ -279,6 +224,7 @@ impl Connection {
         counters.active.subtract_one();
         context.remove_connection(self.service);
         match self.stage {
+            Stage::Accepted => self.client.reset(),
             Stage::Connecting(connecting) => {
                 if let Some(attempt) = connecting.attempt {
                     attempt.abandon();
@@ -299,7 +245,7 @@ impl Connection {
     fn log(&self, mut record: Box<ConnectionRecord>, end: End, context: &WorkerContext) {
         let (end, backend_connections) = match &self.stage {
             Stage::Relaying(relay) => (relay.end(&self.client, end), relay.backend_connections()),
-            Stage::Connecting(_) | Stage::Waiting { .. } => (end, 0),
+            Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => (end, 0),
         };
         if record.end == End::Closed {
             record.end = end;
@@ -330,8 +276,14 @@ impl Connection {
         if matches!(self.stage, Stage::Waiting { awaited: Awaited::Retry, .. }) {
             context.count_retry(self.service, self.record.as_deref_mut());
         }
-        self.stage = Stage::connecting(self.service, self.client.socket(), context);
+        self.begin_selection(context);
         self.connect(slot, context)
+    }
+
+    fn begin_selection(&mut self, context: &WorkerContext) {
+        let selection = context.select_backend(self.service, || self.client_address());
+        let pools_version = context.pools_version;
+        self.stage = Stage::Connecting(Box::new(Connecting { selection, attempt: None, pools_version }));
     }
 
     /// Waits for a usable backend, unless the client or its service has been without one for too long.
@@ -412,7 +364,7 @@ impl Connection {
             return;
         };
         if let Some(header) = target.proxy_header {
-            connect_attempt::send_header(header, self.client.socket(), &mut side);
+            connect_attempt::send_header(header, self.addresses(), &mut side);
         }
         if let Some(time) = context.keepalive(self.service) {
             self.client.send_keepalives(time);
@@ -489,14 +441,6 @@ impl Connection {
             return Outcome::Close(End::Cut);
         }
         outcome
-    }
-}
-
-impl Stage {
-    fn connecting(service: ServiceIndex, client: &TcpStream, context: &WorkerContext) -> Self {
-        let selection = context.select_backend(service, client);
-        let pools_version = context.pools_version;
-        Self::Connecting(Box::new(Connecting { selection, attempt: None, pools_version }))
     }
 }
 

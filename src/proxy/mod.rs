@@ -35,6 +35,7 @@ mod counters;
 mod flow;
 mod listener;
 mod relay;
+mod report;
 mod service_table;
 mod side;
 mod sources;
@@ -60,6 +61,7 @@ pub use counters::{
     Forwarded, Histogram, ServiceCounters,
 };
 pub use listener::{check_congestion_control, check_port_is_free, listen};
+pub use report::{ConnectFailure, Rejection, Report};
 pub use sources::{Source, SourceLimits};
 
 use crate::config::{self, ConnectionLog, Network, Service, Timeouts};
@@ -88,6 +90,8 @@ pub struct ServicePlan {
     pub source_limits: SourceLimits,
     /// Clients from other networks are refused; empty for none.
     pub allow: Arc<[Network]>,
+    /// Clients from these networks must send a PROXY header.
+    pub accept_proxy: Arc<[Network]>,
     /// Time without data until TCP looks for the other side. `None` if the timeouts end all connections before that.
     pub keepalive: Option<Duration>,
     /// Set if its finished connections are logged, for the names in the log.
@@ -109,6 +113,7 @@ impl Plan {
                 rate: service.max_rate_per_source,
             },
             allow: service.allow.clone().into(),
+            accept_proxy: service.accept_proxy.clone().into(),
             keepalive: Some(service.keepalive)
                 .filter(|time| *time < service.timeout.client.max(service.timeout.server)),
             logged: (service.log != ConnectionLog::None).then(|| Arc::new(service.clone())),
@@ -126,126 +131,6 @@ pub struct Listeners {
     pub opened: Vec<Vec<(ServiceId, TcpListener)>>,
     /// Addresses at which services no longer listen.
     pub closed: Vec<(ServiceId, SocketAddr)>,
-}
-
-/// Events that the driver needs immediately.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Report {
-    /// A connect failed. The proxy tries the next backend for this client.
-    ConnectFailed {
-        /// The backend.
-        backend: BackendId,
-        /// The address of the backend that failed.
-        address: SocketAddr,
-        /// Why it failed.
-        reason: ConnectFailure,
-    },
-    /// A connect takes much longer than usual for this backend. The proxy tries the next backend for this client if
-    /// there is one. Otherwise it continues to wait.
-    ConnectOverdue {
-        /// The backend.
-        backend: BackendId,
-        /// The address of the backend that is slow.
-        address: SocketAddr,
-    },
-    /// A client's connection was closed because it has waited for a backend in vain, or because the service has been
-    /// without one for too long.
-    NoBackend {
-        /// The service.
-        service: ServiceId,
-    },
-    /// Clients wait because a limit of connections is reached. Each worker reports it at most once per second.
-    Full {
-        /// The service.
-        service: ServiceId,
-        /// The source of more than half of the connections, if there is one.
-        main_source: Option<Source>,
-    },
-    /// A client was refused because its source has as many connections as it may have. Each worker reports it at most once
-    /// per second.
-    SourceLimit {
-        /// The service.
-        service: ServiceId,
-        /// The client's source.
-        source: Source,
-    },
-}
-
-/// Why a connect to a backend failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ConnectFailure {
-    /// The host answered that the port is closed.
-    Refused,
-    /// No answer within the connect timeout.
-    Timeout,
-    /// Given up for another backend because the answer took much longer than usual.
-    Overdue,
-    /// No neighbour, or rejected by a firewall.
-    Unreachable,
-    /// This host has no route to the backend.
-    NoRoute,
-    /// This host uses all its ports for connections to the backend.
-    NoPort,
-    /// Any other error.
-    Other,
-}
-
-impl ConnectFailure {
-    /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; 7] = [
-        Self::Refused,
-        Self::Timeout,
-        Self::Overdue,
-        Self::Unreachable,
-        Self::NoRoute,
-        Self::NoPort,
-        Self::Other,
-    ];
-
-    /// The name in logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Refused => "refused",
-            Self::Timeout => "timeout",
-            Self::Overdue => "overdue",
-            Self::Unreachable => "unreachable",
-            Self::NoRoute => "no_route",
-            Self::NoPort => "no_port",
-            Self::Other => "other",
-        }
-    }
-}
-
-/// Why a client's connection was closed before a backend was connected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rejection {
-    /// No backend was usable, and the queue timeout was over.
-    NoBackend,
-    /// This host has no file descriptor, memory or port left for the connection to the backend.
-    Resources,
-    /// The client reset the connection, or closed it while it waited for a backend.
-    ClientGone,
-    /// The client's source had as many connections as it may have.
-    SourceLimit,
-    /// The service is not for the client's address.
-    NotAllowed,
-}
-
-impl Rejection {
-    /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; 5] =
-        [Self::NoBackend, Self::Resources, Self::ClientGone, Self::SourceLimit, Self::NotAllowed];
-
-    /// The name in logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::NoBackend => "no_backend",
-            Self::Resources => "resources",
-            Self::ClientGone => "client_gone",
-            Self::SourceLimit => "source_limit",
-            Self::NotAllowed => "not_allowed",
-        }
-    }
 }
 
 /// The running proxy. Dropping it cuts all connections; [`stop`](Self::stop) gives them time to end.

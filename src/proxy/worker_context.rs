@@ -1,8 +1,7 @@
 //! What the connections of one worker share: plan, pools, counters, buffers and the time.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::net::TcpStream;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,10 +92,8 @@ impl WorkerContext {
     pub(super) fn take_place(
         &mut self,
         service: ServiceIndex,
-        client: &TcpStream,
-    ) -> Result<Option<Box<SourcePlace>>, Rejection> {
-        // Fails if the client has reset the connection.
-        let address = client.peer_addr().map_err(|_| Rejection::ClientGone)?.ip();
+        address: IpAddr,
+    ) -> Result<Option<SourcePlace>, Rejection> {
         let allow = &self.plan.services[service.position()].allow;
         if !allow.is_empty() && !allow.iter().any(|network| network.contains(address)) {
             return Err(Rejection::NotAllowed);
@@ -107,7 +104,7 @@ impl WorkerContext {
         }
         let limits = self.plan.services[service.position()].source_limits;
         if let Some(place) = self.plan.sources[service.position()].take_place(source, limits, self.now) {
-            return Ok(Some(Box::new(place)));
+            return Ok(Some(place));
         }
         if self.source_limit_reports.is_due(self.now) {
             self.report(Report::SourceLimit { service: self.service_id(service), source });
@@ -117,7 +114,13 @@ impl WorkerContext {
 
     /// Whether it depends on the client's address whether it is served.
     pub(super) fn judges_clients(&self, service: ServiceIndex) -> bool {
-        self.limits_sources(service) || !self.plan.services[service.position()].allow.is_empty()
+        let plan = &self.plan.services[service.position()];
+        self.limits_sources(service) || !plan.allow.is_empty() || !plan.accept_proxy.is_empty()
+    }
+
+    /// Whether connections from this address must begin with a PROXY header.
+    pub(super) fn needs_header(&self, service: ServiceIndex, address: IpAddr) -> bool {
+        self.plan.services[service.position()].accept_proxy.iter().any(|network| network.contains(address))
     }
 
     /// Whether the service has limits per source.
@@ -126,8 +129,8 @@ impl WorkerContext {
     }
 
     /// Counts a connection that is open already, also above the limit.
-    pub(super) fn add_place(&self, service: ServiceIndex, source: Source) -> Option<Box<SourcePlace>> {
-        self.plan.sources[service.position()].take_place(source, SourceLimits::NONE, self.now).map(Box::new)
+    pub(super) fn add_place(&self, service: ServiceIndex, source: Source) -> Option<SourcePlace> {
+        self.plan.sources[service.position()].take_place(source, SourceLimits::NONE, self.now)
     }
 
     /// A new tag for a registered socket. Tags repeat after 2³² registrations and are never 0.
@@ -137,8 +140,12 @@ impl WorkerContext {
     }
 
     /// Starts the selection of a backend for a new connection.
-    pub(super) fn select_backend(&self, service: ServiceIndex, client: &TcpStream) -> BackendSelection {
-        let address = if self.pools.needs_address(service) { client.peer_addr().ok() } else { None };
+    pub(super) fn select_backend(
+        &self,
+        service: ServiceIndex,
+        client: impl FnOnce() -> Option<SocketAddr>,
+    ) -> BackendSelection {
+        let address = if self.pools.needs_address(service) { client() } else { None };
         let turn = self.plan.shared[service.position()].take_turn();
         BackendSelection::new(service, turn, address.map(|address| address.ip()))
     }
@@ -147,10 +154,10 @@ impl WorkerContext {
     pub(super) fn begin_record(
         &self,
         service: ServiceIndex,
-        client: &TcpStream,
+        client: impl FnOnce() -> Option<SocketAddr>,
     ) -> Option<Box<ConnectionRecord>> {
         let service = self.plan.services[service.position()].logged.as_ref()?;
-        Some(Box::new(ConnectionRecord::new(Arc::clone(service), client.peer_addr().ok())))
+        Some(Box::new(ConnectionRecord::new(Arc::clone(service), client())))
     }
 
     /// The open connections of a service, and those of all services.

@@ -8,6 +8,10 @@ const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2, and whether the connection is a client's.
 const LOCAL: u8 = 0x20;
 const PROXY: u8 = 0x21;
+/// The longest header of version 1, with its line end (section 2.1).
+const LONGEST_LINE: usize = 107;
+/// The longest accepted header of version 2, as in haproxy.
+pub(crate) const LONGEST: usize = 16 * 1024;
 
 /// The text header of version 1 for a connection from `client` to `target`. `None`: the connection is no client's.
 pub(crate) fn version_1(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
@@ -38,12 +42,129 @@ pub(crate) fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> 
     header
 }
 
+/// What the first bytes of a connection are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Header {
+    /// A header of `length` bytes. It has no addresses of client and target if the connection is no TCP client's.
+    Complete { length: usize, addresses: Option<(SocketAddr, SocketAddr)> },
+    /// The beginning of a header.
+    Incomplete,
+    /// No header.
+    Malformed,
+}
+
+/// Reads a header of either version. Data may follow it.
+pub(crate) fn read(bytes: &[u8]) -> Header {
+    let begins_like = |start: &[u8]| bytes.iter().zip(start).all(|(byte, expected)| byte == expected);
+    let header = if begins_like(b"PROXY ") {
+        read_version_1(bytes)
+    } else if begins_like(&SIGNATURE) {
+        read_version_2(bytes)
+    } else {
+        None
+    };
+    header.unwrap_or(Header::Malformed)
+}
+
+fn read_version_1(bytes: &[u8]) -> Option<Header> {
+    let Some(end) = bytes.iter().take(LONGEST_LINE).position(|byte| *byte == b'\n') else {
+        return (bytes.len() < LONGEST_LINE).then_some(Header::Incomplete);
+    };
+    let line = str::from_utf8(&bytes[..end]).ok()?.strip_suffix('\r')?;
+    let addresses = match line.split(' ').collect::<Vec<_>>()[..] {
+        [_, "UNKNOWN", ..] => None,
+        [_, family @ ("TCP4" | "TCP6"), client, target, client_port, target_port] => {
+            let address = |ip: &str, port: &str| {
+                let address = SocketAddr::new(ip.parse().ok()?, port.parse().ok()?);
+                (address.is_ipv4() == (family == "TCP4") && !port.starts_with('+')).then_some(address)
+            };
+            Some((address(client, client_port)?, address(target, target_port)?))
+        }
+        _ => return None,
+    };
+    Some(Header::Complete { length: end + 1, addresses })
+}
+
+fn read_version_2(bytes: &[u8]) -> Option<Header> {
+    let Some((start @ &[.., command, family, high, low], _)) = bytes.split_first_chunk::<16>() else {
+        return Some(Header::Incomplete);
+    };
+    let length = start.len() + usize::from(u16::from_be_bytes([high, low]));
+    if length > LONGEST || !matches!(command, LOCAL | PROXY) {
+        return None;
+    }
+    let Some(body) = bytes.get(start.len()..length) else { return Some(Header::Incomplete) };
+    let addresses = match (command, family) {
+        (PROXY, 0x11) => Some(read_addresses::<4>(body)?),
+        (PROXY, 0x21) => Some(read_addresses::<16>(body)?),
+        // The sender's own connection, an unknown protocol, UDP, or a Unix socket.
+        (LOCAL, _) | (_, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => None,
+        _ => return None,
+    };
+    Some(Header::Complete { length, addresses })
+}
+
+/// Ignores the further fields (TLVs) behind the ports.
+fn read_addresses<const LENGTH: usize>(body: &[u8]) -> Option<(SocketAddr, SocketAddr)>
+where
+    IpAddr: From<[u8; LENGTH]>,
+{
+    let (client, rest) = body.split_first_chunk::<LENGTH>()?;
+    let (target, rest) = rest.split_first_chunk::<LENGTH>()?;
+    let (client_port, rest) = rest.split_first_chunk()?;
+    let address = |ip: [u8; LENGTH], port| SocketAddr::new(ip.into(), u16::from_be_bytes(port));
+    Some((address(*client, *client_port), address(*target, *rest.first_chunk()?)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn addresses(client: &str, target: &str) -> (SocketAddr, SocketAddr) {
         (client.parse().expect("an address"), target.parse().expect("an address"))
+    }
+
+    #[test]
+    fn a_header_is_read_back_when_its_last_byte_has_arrived() {
+        let both = [("192.0.2.1:1", "192.0.2.69:80"), ("[2001:db8::1]:65535", "[::1]:80")];
+        for addresses in
+            both.map(|(client, target)| Some(addresses(client, target))).into_iter().chain([None])
+        {
+            for header in [version_1(addresses), version_2(addresses)] {
+                let length = header.len();
+                assert!((0..length).all(|end| read(&header[..end]) == Header::Incomplete));
+                assert_eq!(
+                    read(&[&header[..], b"data\r\n"].concat()),
+                    Header::Complete { length, addresses }
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn malformed_headers_are_recognized() {
+        let lines = [
+            "G",
+            "PROXY \r\n",
+            "PROXY TCP4 192.0.2.1 192.0.2.2 1 2\n",
+            "PROXY TCP4 192.0.2.1 192.0.2.2 1 65536\r\n",
+            "PROXY TCP4 192.0.2.1 192.0.2.2 +1 2\r\n",
+            "PROXY TCP4 192.0.2.1 ::1 1 2\r\n",
+            "PROXY TCP6 ::1 ::1 1 2 3\r\n",
+            &"PROXY ".repeat(18),
+        ];
+        for line in lines {
+            assert_eq!(read(line.as_bytes()), Header::Malformed, "{line}");
+        }
+        for rest in [
+            [0x11, 0x11, 0, 12],
+            [0x22, 0, 0, 0],
+            [PROXY, 0x11, 0, 0],
+            [PROXY, 0x41, 0, 0],
+            [PROXY, 0x11, 255, 255],
+        ] {
+            assert_eq!(read(&[&SIGNATURE[..], &rest].concat()), Header::Malformed, "{rest:?}");
+        }
     }
 
     #[test]

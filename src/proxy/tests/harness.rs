@@ -89,6 +89,7 @@ impl Setup {
             max_connections: self.service_max_connections,
             source_limits: SourceLimits { open: self.max_connections_per_source, rate: None },
             allow: self.allow.into(),
+            accept_proxy: [].into(),
             keepalive: None,
             logged: self.logged,
             timeouts: self.timeouts,

@@ -28,6 +28,7 @@ fn plan(
         max_connections,
         source_limits: SourceLimits::default(),
         allow: [].into(),
+        accept_proxy: [].into(),
         keepalive: None,
         logged: None,
         timeouts,

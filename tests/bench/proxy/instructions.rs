@@ -192,6 +192,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
             id: SERVICE,
             max_connections: None,
             allow: [].into(),
+            accept_proxy: [].into(),
             keepalive: None,
             logged: None,
             source_limits: SourceLimits::default(),
