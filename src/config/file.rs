@@ -10,8 +10,8 @@ use toml::de::{DeArray, DeString, DeTable, DeValue};
 
 use super::options::{Absent, Kind, SETTINGS, Setting};
 use super::report::{Findings, did_you_mean, shown};
-use super::syntax;
 use super::values::{self, Misfit, Scalar};
+use super::{MAX_RANGE_PORTS, syntax};
 
 /// A value with its position in the text, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(super) enum Value {
 pub(super) fn read(text: &str, findings: &mut Findings<'_>) -> Section {
     let (table, errors) = DeTable::parse_recoverable(text);
     syntax::note(&errors, findings);
-    Reader { findings }.section("", table.get_ref(), 0..0)
+    Reader { findings, range_ports: 0 }.section("", table.get_ref(), 0..0)
 }
 
 /// Whether the option `path` exists and accepts `value`, written as in the file.
@@ -63,7 +63,7 @@ pub fn accepts(path: &str, value: &str) -> bool {
     let setting = SETTINGS.iter().find(|setting| setting.path == path);
     let (Some(setting), Ok(value)) = (setting, DeValue::parse(value)) else { return false };
     let mut findings = Findings::new("");
-    Reader { findings: &mut findings }.value(setting, &value).is_some() && !findings.any()
+    Reader { findings: &mut findings, range_ports: 0 }.value(setting, &value).is_some() && !findings.any()
 }
 
 impl Section {
@@ -164,11 +164,14 @@ from_scalar! {
     super::VipAddress, Vip;
     super::Network, Network;
     Option<std::net::SocketAddr>, Socket;
+    values::Ports, Ports;
     super::Endpoint, Endpoint;
 }
 
 struct Reader<'f, 't> {
     findings: &'f mut Findings<'t>,
+    /// The number of ports in all ranges so far.
+    range_ports: usize,
 }
 
 impl Reader<'_, '_> {
@@ -301,7 +304,7 @@ impl Reader<'_, '_> {
         kind: Kind,
         value: &Spanned<DeValue<'_>>,
     ) -> Option<At<Scalar>> {
-        match values::scalar(kind, value.get_ref()) {
+        match values::scalar(kind, value.get_ref()).and_then(|scalar| self.count_ports(scalar)) {
             Ok(scalar) => Some(At { value: scalar, span: value.span() }),
             Err(misfit) => {
                 let hint = misfit.hint.or_else(|| example(setting));
@@ -309,6 +312,20 @@ impl Reader<'_, '_> {
                 None
             }
         }
+    }
+
+    fn count_ports(&mut self, scalar: Scalar) -> Result<Scalar, Misfit> {
+        if let Scalar::Ports(ports) = scalar
+            && ports.is_range()
+        {
+            self.range_ports += ports.addresses().len();
+            if self.range_ports > MAX_RANGE_PORTS {
+                let message =
+                    format!("the ranges of this file have more than {MAX_RANGE_PORTS} ports together");
+                return Err(Misfit::new(message, "use fewer ports: each needs a socket for each worker"));
+            }
+        }
+        Ok(scalar)
     }
 
     fn misfit(&mut self, setting: &Setting, span: &Range<usize>, misfit: Misfit) {

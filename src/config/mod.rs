@@ -53,6 +53,9 @@ pub const MAX_VIPS: usize = 500;
 /// See [`MAX_VIPS`].
 pub const MAX_VIP_ADDRESSES: usize = 1000;
 
+/// The largest accepted number of ports in all ranges of a file together. Each is a socket for each worker.
+pub const MAX_RANGE_PORTS: usize = 1024;
+
 /// The largest accepted file in bytes.
 pub const LARGEST_FILE: usize = 1 << 20;
 

@@ -78,7 +78,7 @@ pub enum Kind {
     VipAddress,
     /// An IP address, or a network with its prefix length.
     Network,
-    /// An address and port to listen on.
+    /// An address to listen on, with a port or a range of ports.
     Listen,
     /// An address and port to listen on, or `""` for none.
     ListenOrNone,
@@ -286,7 +286,9 @@ settings! {
     "service.enabled", Kind::Flag, Default("true"), Reload,
         "Whether clients are served. With false, the status shows only the name, and entries of `track` for the service have no effect.";
     "service.listen", Kind::NonEmpty(&Kind::Listen), Required("[\"0.0.0.0:80\"]"), Reload,
-        "Addresses and ports for clients. Every node listens on them, also without a virtual IP.";
+        "Addresses and ports for clients, or ranges of ports: \"0.0.0.0:8000-8099\". Every node listens on them, also without a virtual IP.";
+    "service.keep_port", Kind::Flag, Default("false"), Reload,
+        "Send each client to the same port of the backend that it has used in `listen`. The port in the backend's `address` is then only for health checks.";
     "service.protocol", Kind::Word(&["tcp", "udp"], &[]), Default("\"tcp\""), Reload,
         "What clients speak. udp needs `forward = \"kernel\"`. The datagrams of one client address and port go to the same backend until none has passed for two minutes.";
     "service.forward", Kind::Word(&["proxy", "kernel"], &[]), Default("\"proxy\""), Reload,

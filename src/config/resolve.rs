@@ -238,9 +238,9 @@ fn tracks(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vec<
 
 pub(super) fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr>> {
     section
-        .list::<Option<SocketAddr>>("listen")
+        .list::<super::values::Ports>("listen")
         .into_iter()
-        .filter_map(|at| Some(At { value: at.value?, span: at.span }))
+        .flat_map(|at| at.value.addresses().map(move |value| At { value, span: at.span.clone() }))
 }
 
 pub(super) fn size(section: &Section, key: &str) -> Option<usize> {

@@ -10,6 +10,7 @@ use super::file::{At, Section};
 use super::health_check::health_check;
 use super::report::{Findings, shown};
 use super::resolve::{Unique, enabled_services, listeners, positioned_addresses, size};
+use super::values::Ports;
 use super::{Admin, Endpoint, HealthCheck};
 
 /// `[[service]]`
@@ -19,6 +20,8 @@ pub struct Service {
     pub name: String,
     /// At least one address with its port.
     pub listen: Vec<SocketAddr>,
+    /// Whether backends get each client at the port that it has used.
+    pub keep_port: bool,
     /// What clients speak.
     pub transport: Transport,
     /// Who forwards its connections.
@@ -213,6 +216,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
     Service {
         name: section.get("name").unwrap_or_default(),
         listen: listeners(section).map(|at| at.value).collect(),
+        keep_port: section.get("keep_port").unwrap_or_default(),
         transport: match section.get::<String>("protocol").as_deref() {
             Some("udp") => Transport::Udp,
             _ => Transport::Tcp,
@@ -340,6 +344,19 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
         for (key, reason) in PROXY_ONLY.iter().filter(|(key, _)| service.mentions(key)) {
             let message = format!("`service.{key}` excludes `forward = \"kernel\"`: {reason}");
             findings.problem(&service.span_of(key), message, "remove one of them".to_owned());
+        }
+        let ranges = service.list::<Ports>("listen").into_iter().filter(|at| at.value.is_range());
+        let kept =
+            service.get_at::<bool>("keep_port").filter(|at| at.value).map(|at| ("`keep_port`", at.span));
+        for (what, span) in ranges.map(|at| ("a range of ports", at.span)).chain(kept) {
+            let message = format!(
+                "{what} excludes `forward = \"kernel\"`: the kernel's rules lead from one port to one port"
+            );
+            findings.problem(
+                &span,
+                message,
+                "write a service for each port, or use `forward = \"proxy\"`".to_owned(),
+            );
         }
         if service.get::<String>("when_backend_down").as_deref() == Some("close") {
             let message = "`when_backend_down = \"close\"` excludes `forward = \"kernel\"`: the kernel can't close connections";

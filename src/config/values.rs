@@ -28,7 +28,25 @@ pub(super) enum Scalar {
     Vip(VipAddress),
     Network(Network),
     Socket(Option<SocketAddr>),
+    Ports(Ports),
     Endpoint(Endpoint),
+}
+
+/// An address with one port, or with several consecutive ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Ports {
+    first: SocketAddr,
+    last: u16,
+}
+
+impl Ports {
+    pub(super) fn is_range(self) -> bool {
+        self.last > self.first.port()
+    }
+
+    pub(super) fn addresses(self) -> impl ExactSizeIterator<Item = SocketAddr> {
+        (self.first.port()..=self.last).map(move |port| SocketAddr::new(self.first.ip(), port))
+    }
 }
 
 impl Display for Scalar {
@@ -43,6 +61,8 @@ impl Display for Scalar {
             Self::Vip(VipAddress { ip, prefix: None }) => ip.fmt(f),
             Self::Network(network) => network.fmt(f),
             Self::Socket(Some(address)) => address.fmt(f),
+            Self::Ports(ports) if ports.is_range() => write!(f, "{}-{}", ports.first, ports.last),
+            Self::Ports(ports) => ports.first.fmt(f),
             Self::Socket(None) => Ok(()),
             Self::Endpoint(endpoint) => endpoint.fmt(f),
         }
@@ -77,7 +97,7 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Misfit> 
         Kind::Address => address(text(kind, value)?).map(Scalar::Ip),
         Kind::VipAddress => vip_address(text(kind, value)?).map(Scalar::Vip),
         Kind::Network => network(text(kind, value)?).map(Scalar::Network),
-        Kind::Listen => listen(text(kind, value)?).map(|at| Scalar::Socket(Some(at))),
+        Kind::Listen => ports(text(kind, value)?).map(Scalar::Ports),
         Kind::ListenOrNone => match text(kind, value)? {
             "" => Ok(Scalar::Socket(None)),
             at => listen(at).map(|at| Scalar::Socket(Some(at))),
@@ -381,6 +401,18 @@ fn why_no_vip(ip: IpAddr, prefix: Option<u8>) -> Option<&'static str> {
             }
         }
     }
+}
+
+fn ports(text: &str) -> Result<Ports, Misfit> {
+    let range = text.rsplit_once('-').and_then(|(first, last)| Some((listen(first).ok()?, last)));
+    let Some((first, last)) = range else {
+        return listen(text).map(|first| Ports { first, last: first.port() });
+    };
+    let last = port(text, last)?;
+    if last < first.port() {
+        return Err(Misfit::new(format!("the range {} is empty", shown(text)), "write the lower port first"));
+    }
+    Ok(Ports { first, last })
 }
 
 fn listen(text: &str) -> Result<SocketAddr, Misfit> {

@@ -200,6 +200,7 @@ fn open(
     let config::Proxy { workers, backlog, congestion_control, .. } = &config.proxy;
     let workers = workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let bind = |socket: &socket2::Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
+    proxy::raise_open_files_limit();
     let mut all = Vec::new();
     for _worker in 0..workers {
         let mut listeners = Vec::new();

@@ -122,7 +122,9 @@ impl Connection {
             Stage::Connecting(connecting) => match &mut connecting.attempt {
                 Some(attempt) if attempt.side.writable => {
                     let side = &attempt.side;
-                    match connect_attempt::result(side.socket(), side.has_error, attempt.target.address) {
+                    let entrance = || self.client.socket().local_addr().ok();
+                    let address = context.destination(self.service, &attempt.target, entrance);
+                    match connect_attempt::result(side.socket(), side.has_error, address) {
                         Ok(connected) => {
                             attempt.side.is_reset = connected == Connected::Reset;
                             self.start_relaying(context);
@@ -190,7 +192,7 @@ impl Connection {
     }
 
     /// Whether its backend has one of these addresses.
-    pub(super) fn is_at(&self, addresses: &[(ServiceIndex, SocketAddr)]) -> bool {
+    pub(super) fn is_at(&self, addresses: &[(ServiceIndex, SocketAddr)], context: &WorkerContext) -> bool {
         let address = match &self.stage {
             Stage::Connecting(connecting) => {
                 connecting.attempt.as_ref().map(|attempt| attempt.target.address)
@@ -198,7 +200,10 @@ impl Connection {
             Stage::Accepted | Stage::Waiting { .. } => None,
             Stage::Relaying(relay) => relay.backend_address(),
         };
-        address.is_some_and(|address| addresses.contains(&(self.service, address)))
+        let Some(own) = address else { return false };
+        let is_own =
+            |other: SocketAddr| other == own || context.keeps_port(self.service) && other.ip() == own.ip();
+        addresses.iter().any(|(service, address)| *service == self.service && is_own(*address))
     }
 
     /// Ends the connection to a backend that is down. A client that is not connected to it yet gets another one.
@@ -330,7 +335,8 @@ impl Connection {
             let tag = context.next_tag();
             let token = EventSource::Connection { slot, tag }.token();
             let congestion_control = context.config.settings.congestion_control.as_deref();
-            let side = connect_attempt::start(target.address, congestion_control).and_then(|socket| {
+            let address = context.destination(service, &target, || self.client.socket().local_addr().ok());
+            let side = connect_attempt::start(address, congestion_control).and_then(|socket| {
                 Side::connecting(socket, &context.registry, token, tag).map_err(|_| StartError::Resources)
             });
             match side {
@@ -352,7 +358,7 @@ impl Connection {
                 }
                 Err(StartError::Failed(reason)) => {
                     selection.exclude(target);
-                    context.report_connect_failure(target, reason);
+                    context.report_connect_failure(self.service, target, reason);
                 }
             }
         }
@@ -372,7 +378,9 @@ impl Connection {
         }
         let duration = context.now.since(started);
         if let Some(record) = &mut self.record {
-            let Target { backend, address, .. } = target;
+            let backend = target.backend;
+            let address =
+                context.destination(self.service, &target, || self.client.socket().local_addr().ok());
             let waited = started.since(self.accepted_at);
             record.served = Some(Served { backend, address, waited, connected_after: duration });
         }
@@ -398,7 +406,7 @@ impl Connection {
         let Stage::Connecting(connecting) = &mut self.stage else { return Outcome::Wait };
         let Some(attempt) = connecting.attempt.take() else { return Outcome::Wait };
         connecting.selection.exclude(attempt.target);
-        context.report_connect_failure(attempt.target, reason);
+        context.report_connect_failure(self.service, attempt.target, reason);
         attempt.abandon();
         self.connect(slot, context)
     }
@@ -409,7 +417,9 @@ impl Connection {
         let Some(attempt) = &connecting.attempt else { return Outcome::Wait };
         let (target, started) = (attempt.target, attempt.started);
         let Target { backend, address, .. } = target;
-        context.report(Report::ConnectOverdue { backend, address });
+        if !context.keeps_port(self.service) {
+            context.report(Report::ConnectOverdue { backend, address });
+        }
         if !connecting.selection.exclude_slow(target, &context.pools) {
             return Outcome::Wait;
         }

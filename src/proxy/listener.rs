@@ -63,10 +63,15 @@ fn new_socket(address: SocketAddr) -> io::Result<Socket> {
 /// How many connections may be open at once: as `configured`, or as many as the limit of open files allows.
 ///
 /// Raises the soft limit of open files to the hard limit. Logs a warning if it is too low for `configured`.
-pub(super) fn max_connections(configured: Option<usize>, workers: usize, splice: bool) -> usize {
+pub(super) fn max_connections(
+    configured: Option<usize>,
+    workers: usize,
+    listeners: usize,
+    splice: bool,
+) -> usize {
     let descriptors = raise_open_files_limit();
     let pipes = if splice { 2 * MAX_PIPES * workers } else { 0 };
-    let reserved = RESERVED_DESCRIPTORS + pipes as u64;
+    let reserved = RESERVED_DESCRIPTORS + (pipes + listeners.saturating_sub(USUAL_LISTENERS)) as u64;
     let possible = connections_for(descriptors, reserved);
     if let Some(max_connections) = configured.filter(|configured| *configured > possible) {
         tracing::warn!(
@@ -82,7 +87,7 @@ pub(super) fn max_connections(configured: Option<usize>, workers: usize, splice:
 }
 
 /// Returns the new soft limit. If the kernel refuses to raise it, it stays as it is.
-fn raise_open_files_limit() -> u64 {
+pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     let is_raised = limit.current == limit.maximum || setrlimit(Resource::Nofile, raised).is_ok();
@@ -97,6 +102,8 @@ fn connections_for(descriptors: u64, reserved: u64) -> usize {
 
 /// File descriptors for listeners, health checks, peers, the admin server and logs.
 const RESERVED_DESCRIPTORS: u64 = 256;
+/// This many of them are for listeners.
+const USUAL_LISTENERS: usize = 64;
 
 /// Limit where the number of open files is unlimited. A connection takes about 16 kB of kernel memory.
 const MAX_CONNECTIONS: usize = 1_000_000;

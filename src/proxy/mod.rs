@@ -60,7 +60,7 @@ pub use counters::{
     BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch, Counters,
     Forwarded, Histogram, ServiceCounters,
 };
-pub use listener::{check_congestion_control, check_port_is_free, listen};
+pub use listener::{check_congestion_control, check_port_is_free, listen, raise_open_files_limit};
 pub use report::{ConnectFailure, Rejection, Report};
 pub use sources::{Source, SourceLimits};
 
@@ -92,6 +92,8 @@ pub struct ServicePlan {
     pub allow: Arc<[Network]>,
     /// Clients from these networks must send a PROXY header.
     pub accept_proxy: Arc<[Network]>,
+    /// Whether backends get each client at the port that it has used.
+    pub keep_port: bool,
     /// Time without data until TCP looks for the other side. `None` if the timeouts end all connections before that.
     pub keepalive: Option<Duration>,
     /// Set if its finished connections are logged, for the names in the log.
@@ -114,6 +116,7 @@ impl Plan {
             },
             allow: service.allow.clone().into(),
             accept_proxy: service.accept_proxy.clone().into(),
+            keep_port: service.keep_port,
             keepalive: Some(service.keepalive)
                 .filter(|time| *time < service.timeout.client.max(service.timeout.server)),
             logged: (service.log != ConnectionLog::None).then(|| Arc::new(service.clone())),
@@ -156,7 +159,9 @@ impl Proxy {
         log: impl Fn(Box<ConnectionRecord>) + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let workers = listeners.len().max(1);
-        let max_connections = listener::max_connections(settings.max_connections, workers, settings.splice);
+        let sockets = listeners.iter().map(Vec::len).sum();
+        let max_connections =
+            listener::max_connections(settings.max_connections, workers, sockets, settings.splice);
         let worker_max_connections = max_connections.div_ceil(workers).max(1);
         let config = Arc::new(WorkerConfig {
             settings,

@@ -25,7 +25,10 @@ use crate::core::Time;
 
 pub(super) struct Worker {
     poll: Poll,
+    /// Ordered by their numbers.
     listeners: Vec<Listener>,
+    /// False if none of them is ready. That saves the search through a range of ports.
+    has_ready_listener: bool,
     next_listener: usize,
     connections: ConnectionTable,
     timers: Timers,
@@ -67,6 +70,7 @@ impl Worker {
         let waker = Waker::new(poll.registry(), EventSource::Inbox.token())?;
         let mut worker = Self {
             listeners: Vec::with_capacity(listeners.len()),
+            has_ready_listener: false,
             next_listener: 0,
             connections: ConnectionTable::new(config.max_connections),
             timers: Timers::new(),
@@ -137,9 +141,11 @@ impl Worker {
                 match EventSource::of(event.token()) {
                     EventSource::Inbox => inbox_changed = true,
                     EventSource::Listener(number) => {
-                        let listener = self.listeners.iter_mut().find(|listener| listener.number == number);
-                        if let Some(listener) = listener {
-                            listener.is_ready = true;
+                        if let Ok(index) =
+                            self.listeners.binary_search_by_key(&number, |listener| listener.number)
+                        {
+                            self.listeners[index].is_ready = true;
+                            self.has_ready_listener = true;
                         }
                     }
                     EventSource::Connection { slot, tag } => {
@@ -170,7 +176,7 @@ impl Worker {
                     connection.is_waiting_for_place() && pools.has_place_below_limit(connection.service)
                 });
             }
-            if self.listeners.iter().any(|listener| listener.is_ready) {
+            if self.has_ready_listener {
                 self.accept_clients();
             }
             if self.has_stopped() {
@@ -213,7 +219,8 @@ impl Worker {
         }
         // The connections of other workers can end without an event here.
         let mut waits_for_place = self.context.has_clients_waiting_for_places();
-        for listener in self.listeners.iter().filter(|listener| listener.is_ready) {
+        let listeners = if self.has_ready_listener { &self.listeners[..] } else { &[] };
+        for listener in listeners.iter().filter(|listener| listener.is_ready) {
             if self.can_accept(listener) {
                 return Duration::ZERO;
             }
@@ -372,7 +379,7 @@ impl Worker {
         }
         for slot in 0..self.connections.slots() {
             if let Some(connection) =
-                self.connections.get_mut(slot).filter(|connection| connection.is_at(closed))
+                self.connections.get_mut(slot).filter(|connection| connection.is_at(closed, &self.context))
             {
                 let outcome = connection.leave_backend(slot, &mut self.context);
                 self.apply(slot, outcome);

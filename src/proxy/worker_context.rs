@@ -84,6 +84,26 @@ impl WorkerContext {
         &self.plan.services[service.position()].timeouts
     }
 
+    pub(super) fn keeps_port(&self, service: ServiceIndex) -> bool {
+        self.plan.services[service.position()].keep_port
+    }
+
+    /// The address at which `target` gets a client that has connected to `entrance`.
+    pub(super) fn destination(
+        &self,
+        service: ServiceIndex,
+        target: &Target,
+        entrance: impl FnOnce() -> Option<SocketAddr>,
+    ) -> SocketAddr {
+        let mut address = target.address;
+        if self.keeps_port(service)
+            && let Some(entrance) = entrance()
+        {
+            address.set_port(entrance.port());
+        }
+        address
+    }
+
     pub(super) fn keepalive(&self, service: ServiceIndex) -> Option<Duration> {
         self.plan.services[service.position()].keepalive
     }
@@ -215,12 +235,20 @@ impl WorkerContext {
         (self.config.report)(report);
     }
 
-    pub(super) fn report_connect_failure(&self, target: Target, reason: ConnectFailure) {
+    pub(super) fn report_connect_failure(
+        &self,
+        service: ServiceIndex,
+        target: Target,
+        reason: ConnectFailure,
+    ) {
         let Target { backend, address, .. } = target;
         if let Some(counters) = self.backend_counters(backend) {
             counters.count_connect_failure(reason);
         }
-        self.report(Report::ConnectFailed { backend, address, reason });
+        // If clients choose the port, a closed one is no failure of the whole backend.
+        if !self.keeps_port(service) {
+            self.report(Report::ConnectFailed { backend, address, reason });
+        }
     }
 
     pub(super) fn connect_time(&mut self, backend: BackendId) -> &mut ConnectTime {

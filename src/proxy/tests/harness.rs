@@ -90,6 +90,7 @@ impl Setup {
             source_limits: SourceLimits { open: self.max_connections_per_source, rate: None },
             allow: self.allow.into(),
             accept_proxy: [].into(),
+            keep_port: false,
             keepalive: None,
             logged: self.logged,
             timeouts: self.timeouts,

@@ -29,6 +29,7 @@ fn plan(
         source_limits: SourceLimits::default(),
         allow: [].into(),
         accept_proxy: [].into(),
+        keep_port: false,
         keepalive: None,
         logged: None,
         timeouts,

@@ -29,6 +29,7 @@ impl Worker {
         if self.accept_paused_until.is_some_and(|until| until <= self.context.now) {
             self.accept_paused_until = None;
         }
+        self.has_ready_listener = false;
         for index in 0..self.listeners.len() {
             if !self.listeners[index].is_ready {
                 continue;
@@ -53,6 +54,7 @@ impl Worker {
                 self.accept_client(index, has_waited);
             }
             self.listeners[index].has_backlog = self.listeners[index].is_ready;
+            self.has_ready_listener |= self.listeners[index].is_ready;
         }
     }
 

@@ -193,6 +193,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
             max_connections: None,
             allow: [].into(),
             accept_proxy: [].into(),
+            keep_port: false,
             keepalive: None,
             logged: None,
             source_limits: SourceLimits::default(),
