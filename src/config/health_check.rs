@@ -43,6 +43,8 @@ pub enum HealthCheckKind {
         /// What is sent and expected.
         protocol: Protocol,
     },
+    /// Datagrams and their answers; may be empty.
+    Udp(Vec<Step>),
     /// A request and its answer.
     Http(HttpCheck),
     /// As `Connect`. In addition, an agent on this port decides.
@@ -102,10 +104,10 @@ const ONLY_FOR: [(&str, &[&str]); 10] = [
     ("status", &["http"]),
     ("body", &["http"]),
     ("tls", &["http", "tcp", "redis", "smtp"]),
-    ("steps", &["tcp"]),
+    ("steps", &["tcp", "udp"]),
     ("user", &["mysql", "postgres"]),
     ("command", &["exec"]),
-    ("port", &["tcp", "http", "tls", "redis", "smtp", "mysql", "postgres", "agent"]),
+    ("port", &["tcp", "udp", "http", "tls", "redis", "smtp", "mysql", "postgres", "agent"]),
 ];
 
 /// Every `PostgreSQL` server has this user at first.
@@ -198,6 +200,7 @@ fn kind(options: &Options<'_>, findings: &mut Findings<'_>) -> HealthCheckKind {
     match options.kind.as_str() {
         "http" => HealthCheckKind::Http(http(options, findings)),
         "tls" => HealthCheckKind::Talk { tls: true, protocol: Protocol::Steps(Vec::new()) },
+        "udp" => HealthCheckKind::Udp(steps(options, findings)),
         "redis" => talk(Protocol::Redis),
         "smtp" => talk(Protocol::Smtp),
         "mysql" => talk(Protocol::Mysql(user(options, findings))),

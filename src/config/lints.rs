@@ -32,6 +32,16 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 format!("service {} has no backends: it closes every connection", shown(&service.name));
             findings.lint(&section.span, message, "add a `[[service.backend]]`".to_owned());
         }
+        let has_check = |section: &Section| section.mentions("check");
+        if service.transport == super::Transport::Udp
+            && !has_check(section)
+            && !section.sections("backend").iter().all(has_check)
+        {
+            let message = format!("UDP service {} checks its backends by TCP", shown(&service.name));
+            let hint =
+                "add `check = { type = \"udp\" }`, or `check = { type = \"tcp\" }` if they accept both";
+            findings.lint(&section.span_of("protocol"), message, hint.to_owned());
+        }
         for (backend, place) in service.backends.iter().zip(section.sections("backend")) {
             let Endpoint::Address(to) = backend.address else { continue };
             let held = config.vips.iter().flat_map(|vip| &vip.addresses).any(|address| address.ip == to.ip());

@@ -280,7 +280,7 @@ settings! {
         "VRRP on the wire, beside keepalived nodes.";
 
     "service", Kind::Tables, Optional(""), Reload,
-        "A TCP service: listeners, and the backends that share their connections. HAProxy: `listen`, or `frontend` with its `backend`.";
+        "A TCP or UDP service: listeners, and the backends that share their connections. HAProxy: `listen`, or `frontend` with its `backend`.";
     "service.name", Kind::Name, Required("\"myweb\""), Reload,
         "The name in `track`, metrics and commands.";
     "service.enabled", Kind::Flag, Default("true"), Reload,
@@ -290,7 +290,7 @@ settings! {
     "service.keep_port", Kind::Flag, Default("false"), Reload,
         "Send each client to the same port of the backend that it has used in `listen`. The port in the backend's `address` is then only for health checks.";
     "service.protocol", Kind::Word(&["tcp", "udp"], &[]), Default("\"tcp\""), Reload,
-        "What clients speak. udp needs `forward = \"kernel\"`. The datagrams of one client address and port go to the same backend until none has passed for two minutes.";
+        "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`; with `forward = \"kernel\"` for two minutes.";
     "service.forward", Kind::Word(&["proxy", "kernel"], &[]), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: this program. kernel: the kernel. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     "service.balance", Kind::Word(&["roundrobin", "leastconn", "source", "first", "random"], &["hash"]), Default("\"roundrobin\""), Reload,
@@ -329,8 +329,8 @@ settings! {
         "For a health check without a `timeout` of its own. Default: the check's `interval`.";
     "service.check", Kind::Inline, Optional(""), Reload,
         "The health check of the backends.";
-    "service.check.type", Kind::Word(&["tcp", "http", "tls", "redis", "smtp", "mysql", "postgres", "exec", "agent", "none"], &[]), Default("\"tcp\""), Reload,
-        "tcp: the backend accepts a TCP connection. The connection is reset at once, so the backend's program doesn't notice it. http: it answers a request. tls: it completes a TLS handshake. redis, smtp, mysql, postgres: it answers in this protocol. exec: `command` succeeds. agent: as tcp, and a program on `port` says how the backend is. none: backends are never checked and count as up.";
+    "service.check.type", Kind::Word(&["tcp", "udp", "http", "tls", "redis", "smtp", "mysql", "postgres", "exec", "agent", "none"], &[]), Default("\"tcp\""), Reload,
+        "tcp: the backend accepts a TCP connection. The connection is reset at once, so the backend's program doesn't notice it. udp: it answers the datagrams of `steps`; without `expect`, its host does not report a closed port. http: it answers a request. tls: it completes a TLS handshake. redis, smtp, mysql, postgres: it answers in this protocol. exec: `command` succeeds. agent: as tcp, and a program on `port` says how the backend is. none: backends are never checked and count as up.";
     "service.check.port", Kind::Integer(1, 65_535), Commented("8008"), Reload,
         "The port that is checked; with agent, that of the agent. Default: the backend's own.";
     "service.check.method", Kind::Text, Commented("\"GET\""), Reload,
@@ -346,7 +346,7 @@ settings! {
     "service.check.tls", Kind::Flag, Commented("true"), Reload,
         "http, tcp, redis, smtp: speak TLS. The certificate is not verified. Default: false.";
     "service.check.steps", Kind::Rows, Commented("[{ expect = \"^220 \" }, { send = \"QUIT\\r\\n\" }]"), Reload,
-        "tcp: a conversation instead of the connection alone. The steps follow one after the other.";
+        "tcp, udp: a conversation instead of the connection alone. The steps follow one after the other.";
     "service.check.steps.send", Kind::Text, Commented("\"PING\\r\\n\""), Reload,
         "Send this text.";
     "service.check.steps.send_hex", Kind::Text, Commented("\"0a 00 ff\""), Reload,

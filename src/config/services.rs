@@ -53,6 +53,11 @@ pub struct Service {
 }
 
 impl Service {
+    /// Whether the proxy has this socket for the service.
+    pub fn has_listener(&self, transport: Transport, address: &SocketAddr) -> bool {
+        self.transport == transport && self.listeners().contains(address)
+    }
+
     /// The addresses on which the proxy listens.
     pub fn listeners(&self) -> &[SocketAddr] {
         match self.forward {
@@ -333,10 +338,15 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
         file.sections("vip").iter().flat_map(positioned_addresses).map(|address| address.value.ip).collect();
     for service in enabled_services(file) {
         let is = |key, word| service.get::<String>(key).as_deref() == Some(word);
-        if is("protocol", "udp") && !is("forward", "kernel") {
-            let message =
-                "`protocol = \"udp\"` needs `forward = \"kernel\"`: the proxy has only TCP".to_owned();
-            findings.problem(&service.span_of("protocol"), message, "add `forward = \"kernel\"`".to_owned());
+        if !is("protocol", "udp") || is("forward", "kernel") {
+            continue;
+        }
+        for section in std::iter::once(service).chain(service.sections("backend")) {
+            for key in ["accept_proxy", "send_proxy"].into_iter().filter(|key| section.mentions(key)) {
+                let message =
+                    format!("`{key}` excludes `protocol = \"udp\"`: only connections have a PROXY header");
+                findings.problem(&section.span_of(key), message, "remove one of them".to_owned());
+            }
         }
     }
     let is_kernel = |service: &&Section| service.get::<String>("forward").as_deref() == Some("kernel");

@@ -25,7 +25,12 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     for service in &case.config.services {
         for address in service.listeners() {
             let what = format!("{address}, service `{}`", service.name);
-            findings.push(judge(case, &what, *address, proxy::check_port_is_free(*address)));
+            findings.push(judge(
+                case,
+                &what,
+                *address,
+                proxy::check_port_is_free(service.transport, *address),
+            ));
         }
     }
     findings

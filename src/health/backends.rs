@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::conversation::Conversation;
 use super::names::{Addresses, Known};
 use super::{
-    CommandFailure, HealthCheckFailure, Report, Reporter, Task, agent, commands, connection, http, protocols,
+    CommandFailure, HealthCheckFailure, Report, Reporter, Task, agent, commands, connection, datagrams, http,
+    protocols,
 };
 use crate::config::{Endpoint, HealthCheck, HealthCheckKind, Service};
 use crate::core::{BackendId, Health, Verdict};
@@ -223,6 +224,7 @@ async fn check_address(
     let host = target.endpoint.host();
     match &target.check.kind {
         HealthCheckKind::Connect | HealthCheckKind::Agent(_) => connection::handshake(address).await,
+        HealthCheckKind::Udp(steps) => datagrams::exchange(address, steps, target.check.timeout).await,
         HealthCheckKind::Http(check) => http::request(check, target.check.proxy_header, address, &host).await,
         HealthCheckKind::Talk { tls, protocol } => {
             let stream = connection::open(address, target.check.proxy_header, tls.then_some(&host)).await?;

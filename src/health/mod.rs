@@ -16,6 +16,7 @@ mod backends;
 mod commands;
 mod connection;
 mod conversation;
+mod datagrams;
 mod failure;
 mod http;
 mod names;

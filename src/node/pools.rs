@@ -30,8 +30,11 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let endpoints = service.backends().iter().flat_map(Backend::endpoints);
     let mut ready =
         service.backends().iter().filter(|backend| backend.admin() == AdminState::Ready).peekable();
+    let checked = service.backends().iter().filter(|backend| backend.admin() != AdminState::Maint);
+    let alive = checked.flat_map(Backend::endpoints).filter(|endpoint| endpoint.verdict() != Verdict::Down);
     Pool {
         balance: configured.balance,
+        alive: alive.filter_map(Endpoint::address).collect(),
         is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
         closed: endpoints.filter(is_closed).filter_map(Endpoint::address).collect(),
         fallback,

@@ -65,7 +65,7 @@ fn closed_listeners(before: &Config, after: &Config) -> Vec<(ServiceId, SocketAd
     for service in &before.services {
         let after = after.services.iter().find(|after| after.name == service.name);
         for address in service.listeners() {
-            if after.is_none_or(|after| !after.listeners().contains(address)) {
+            if after.is_none_or(|after| !after.has_listener(service.transport, address)) {
                 closed.push((service_id(&service.name), *address));
             }
         }

@@ -6,17 +6,21 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use socket2::Socket;
+
 use super::RunError;
 use super::guard_supervisor::GuardSupervisor;
 use crate::admin;
 use crate::config::identity::{ThisHost, configured_address};
-use crate::config::{self, Config, Endpoint, Forward, HealthCheckKind, Identity, Lint, Secret, Service};
+use crate::config::{
+    self, Config, Endpoint, Forward, HealthCheckKind, Identity, Lint, Secret, Service, Transport,
+};
 use crate::core::{
     self, BackendAddress, Core, Incarnation, Input, Placement, PreemptPolicy, ServiceId, Settings,
     VipSettings,
@@ -44,7 +48,7 @@ pub(super) struct Prepared {
     pub(super) peers: Peers,
     pub(super) guard: GuardSupervisor,
     /// For each worker of the proxy.
-    pub(super) listeners: Vec<Vec<(ServiceId, TcpListener)>>,
+    pub(super) listeners: Vec<Vec<(ServiceId, Socket)>>,
     pub(super) admin: admin::Listeners,
     pub(super) token: Option<admin::Token>,
     pub(super) gossip: gossip::Settings,
@@ -77,8 +81,7 @@ pub(super) fn prepare(
     } else {
         vip_interfaces(&config, &identity)?
     };
-    let addresses = config.services.iter().flat_map(Service::listeners);
-    addresses.copied().try_for_each(check_port)?;
+    check_new_ports(&[], &config.services)?;
     if let Some(name) = &config.proxy.congestion_control {
         proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
     }
@@ -146,7 +149,7 @@ pub(super) fn reduce_to_witness(config: &mut Config) {
 
 /// The interface of each VIP on this node.
 fn vip_interfaces(config: &Config, identity: &Identity) -> Result<Vec<String>, RunError> {
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
+    let socket = Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
         .map_err(|error| RunError::new(format!("can't open a socket: {error}"), "see `ulimit -n`"))?;
     let mut interfaces = Vec::new();
     for vip in &config.vips {
@@ -166,12 +169,20 @@ fn vip_interfaces(config: &Config, identity: &Identity) -> Result<Vec<String>, R
 }
 
 /// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
-fn check_port(address: SocketAddr) -> Result<(), RunError> {
-    match proxy::check_port_is_free(address) {
-        // The launcher may have the permission.
-        Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(listener_error(address, &error)),
-        Ok(()) | Err(_) => Ok(()),
+fn check_new_ports(before: &[Service], after: &[Service]) -> Result<(), RunError> {
+    for service in after {
+        let is_open = |address| before.iter().any(|before| before.has_listener(service.transport, address));
+        for address in service.listeners().iter().filter(|address| !is_open(*address)) {
+            match proxy::check_port_is_free(service.transport, *address) {
+                // The launcher may have the permission.
+                Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
+                    return Err(listener_error(*address, &error));
+                }
+                Ok(()) | Err(_) => {}
+            }
+        }
     }
+    Ok(())
 }
 
 /// Opens the listeners that `after` has and `before` does not have.
@@ -179,14 +190,11 @@ pub(super) fn open_new_listeners(
     before: &Config,
     after: &Config,
     launcher: &Launcher,
-) -> Result<Vec<Vec<(ServiceId, TcpListener)>>, RunError> {
-    let is_open =
-        |address: &SocketAddr| before.services.iter().any(|service| service.listeners().contains(address));
-    let addresses = after.services.iter().flat_map(Service::listeners);
-    addresses.filter(|address| !is_open(address)).copied().try_for_each(check_port)?;
+) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
+    check_new_ports(&before.services, &after.services)?;
     let is_new = |service: &config::Service, address: &SocketAddr| {
         let before = before.services.iter().find(|before| before.name == service.name);
-        before.is_none_or(|before| !before.listeners().contains(address))
+        before.is_none_or(|before| !before.has_listener(service.transport, address))
     };
     open(after, is_new, launcher)
 }
@@ -196,17 +204,20 @@ fn open(
     config: &Config,
     selected: impl Fn(&config::Service, &SocketAddr) -> bool,
     launcher: &Launcher,
-) -> Result<Vec<Vec<(ServiceId, TcpListener)>>, RunError> {
+) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
     let config::Proxy { workers, backlog, congestion_control, .. } = &config.proxy;
     let workers = workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let bind = |socket: &socket2::Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
+    let bind = |socket: &Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
     proxy::raise_open_files_limit();
     let mut all = Vec::new();
     for _worker in 0..workers {
         let mut listeners = Vec::new();
         for service in &config.services {
             for address in service.listeners().iter().filter(|address| selected(service, address)) {
-                let listener = proxy::listen(*address, *backlog, congestion_control.as_deref(), bind);
+                let listener = match service.transport {
+                    Transport::Tcp => proxy::listen(*address, *backlog, congestion_control.as_deref(), bind),
+                    Transport::Udp => proxy::listen_udp(*address, bind),
+                };
                 let listener = listener.map_err(|error| listener_error(*address, &error))?;
                 listeners.push((service_id(&service.name), listener));
             }

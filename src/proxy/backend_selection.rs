@@ -31,6 +31,8 @@ pub struct Pool {
     pub is_down: bool,
     /// Open connections to these addresses are closed, because the backend is down.
     pub closed: Vec<SocketAddr>,
+    /// UDP sessions may stay at these addresses: they are neither down nor in maintenance.
+    pub alive: Vec<SocketAddr>,
 }
 
 impl Pool {
@@ -94,6 +96,7 @@ struct BalancedPool {
     has_unchecked: bool,
     is_down: bool,
     closed: Vec<SocketAddr>,
+    alive: Vec<SocketAddr>,
     /// Since when the service has had neither a target nor an unchecked backend.
     unserved_since: Option<Time>,
 }
@@ -142,6 +145,11 @@ impl PoolTable {
     /// Whether the health checks have marked all backends of the service as down.
     pub(super) fn is_down(&self, service: ServiceIndex) -> bool {
         self.services.get(service.position()).is_some_and(|service| service.is_down)
+    }
+
+    /// Whether UDP sessions may stay at this address.
+    pub(super) fn is_alive(&self, service: ServiceIndex, address: SocketAddr) -> bool {
+        self.services.get(service.position()).is_some_and(|service| service.alive.contains(&address))
     }
 
     /// Whether the choice of a backend depends on the client's address.
@@ -225,6 +233,7 @@ impl BalancedPool {
             has_unchecked: pool.has_unchecked,
             is_down: pool.is_down,
             closed: pool.closed,
+            alive: pool.alive,
             unserved_since: None,
         }
     }
@@ -381,6 +390,11 @@ impl BackendSelection {
     /// Excludes a target to which the connect failed.
     pub(super) fn exclude(&mut self, target: Target) {
         self.tried.push((target.backend, target.address));
+    }
+
+    /// Makes the excluded targets possible again.
+    pub(super) fn forget_failures(&mut self) {
+        self.tried.clear();
     }
 
     /// Excludes a target whose answer is overdue, if there is another one to try. Returns whether there is.

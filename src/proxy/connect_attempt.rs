@@ -116,7 +116,7 @@ pub(super) fn send_header(
     }
 }
 
-fn start_error(error: &io::Error) -> StartError {
+pub(super) fn start_error(error: &io::Error) -> StartError {
     match Errno::from_io_error(error) {
         Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => StartError::Resources,
         Some(_) | None => StartError::Failed(failure(error)),

@@ -1,12 +1,14 @@
 //! Listening sockets, and how many connections the limit of open files allows.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::datagram;
 use super::side::MAX_PIPES;
+use crate::config::Transport;
 
 /// Opens a non-blocking listener for one worker.
 ///
@@ -20,8 +22,8 @@ pub fn listen(
     backlog: u16,
     congestion_control: Option<&str>,
     bind: impl FnOnce(&Socket, SocketAddr) -> io::Result<()>,
-) -> io::Result<TcpListener> {
-    let socket = new_socket(address)?;
+) -> io::Result<Socket> {
+    let socket = new_socket(Transport::Tcp, address)?;
     socket.set_reuse_port(true)?;
     // Accepted sockets inherit this option too.
     socket.set_tcp_nodelay(true)?;
@@ -31,12 +33,28 @@ pub fn listen(
     }
     bind(&socket, address)?;
     socket.listen(backlog.into())?;
-    Ok(socket.into())
+    Ok(socket)
+}
+
+/// The same for a UDP service. The kernel gives all datagrams of one client address and port to the same worker.
+pub fn listen_udp(
+    address: SocketAddr,
+    bind: impl FnOnce(&Socket, SocketAddr) -> io::Result<()>,
+) -> io::Result<Socket> {
+    /// For bursts of many clients. `net.core.rmem_max` is the upper limit.
+    const RECEIVE_BUFFER: usize = 4 << 20;
+    let socket = new_socket(Transport::Udp, address)?;
+    socket.set_reuse_port(true)?;
+    socket.set_nonblocking(true)?;
+    socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+    datagram::request_targets(&socket, address)?;
+    bind(&socket, address)?;
+    Ok(socket)
 }
 
 /// Fails with [`io::ErrorKind::AddrInUse`] if any process, including this one, listens at `address`.
-pub fn check_port_is_free(address: SocketAddr) -> io::Result<()> {
-    new_socket(address)?.bind(&address.into())
+pub fn check_port_is_free(transport: Transport, address: SocketAddr) -> io::Result<()> {
+    new_socket(transport, address)?.bind(&address.into())
 }
 
 /// Fails with [`io::ErrorKind::NotFound`] if the kernel does not have this TCP congestion control, and with
@@ -45,10 +63,12 @@ pub fn check_congestion_control(name: &str) -> io::Result<()> {
     Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?.set_tcp_congestion(name.as_bytes())
 }
 
-fn new_socket(address: SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Connections of an earlier process in TIME_WAIT must not block the port.
-    socket.set_reuse_address(true)?;
+fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
+    let is_tcp = transport == Transport::Tcp;
+    let socket =
+        Socket::new(Domain::for_address(address), if is_tcp { Type::STREAM } else { Type::DGRAM }, None)?;
+    // Connections of an earlier process in TIME_WAIT must not block the port. With UDP, other programs could share it.
+    socket.set_reuse_address(is_tcp)?;
     match address {
         SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
         SocketAddr::V6(_) => {
@@ -121,11 +141,11 @@ mod tests {
     #[test]
     fn workers_share_a_port_and_a_second_daemon_sees_that_it_is_in_use() {
         let first = listen((Ipv4Addr::LOCALHOST, 0).into(), 16, None, bind).unwrap();
-        let address = first.local_addr().unwrap();
+        let address = first.local_addr().unwrap().as_socket().unwrap();
         let second = listen(address, 16, None, bind).unwrap();
-        assert_eq!(check_port_is_free(address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(check_port_is_free(Transport::Tcp, address).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop((first, second));
-        check_port_is_free(address).unwrap();
+        check_port_is_free(Transport::Tcp, address).unwrap();
     }
 
     #[test]
@@ -143,7 +163,7 @@ mod tests {
     #[test]
     fn ipv4_and_ipv6_listen_at_the_same_port() {
         let v4 = listen((Ipv4Addr::UNSPECIFIED, 0).into(), 16, None, bind).unwrap();
-        let port = v4.local_addr().unwrap().port();
+        let port = v4.local_addr().unwrap().as_socket().unwrap().port();
         match listen((Ipv6Addr::UNSPECIFIED, port).into(), 16, None, bind) {
             // This host has no IPv6.
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}

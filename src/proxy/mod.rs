@@ -1,4 +1,4 @@
-//! The TCP proxy: accepts clients and relays bytes between each client and one backend.
+//! The proxy: accepts clients and relays bytes between each client and one backend.
 //!
 //! ```text
 //!                  Plan, Pools              Counters, loop counts
@@ -22,6 +22,8 @@
 //! 5. Timeouts count the time without a byte in either direction, as in `HAProxy`'s TCP mode. After the client timeout
 //!    the backend receives an end of stream and may still answer. After the server timeout both sides are closed.
 //!
+//! A UDP service has a `session` for each client instead of a connection.
+//!
 //! Workers never wait for other threads: they get immutable plans and pools, and write counters that others read. Only
 //! limits per source need numbers that all workers change (`sources`).
 
@@ -32,11 +34,13 @@ mod connection;
 mod connection_record;
 mod connection_table;
 mod counters;
+mod datagram;
 mod flow;
 mod listener;
 mod relay;
 mod report;
 mod service_table;
+mod session;
 mod side;
 mod sources;
 mod spin;
@@ -47,12 +51,13 @@ mod worker;
 mod worker_context;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mio::Waker;
+use socket2::Socket;
 
 pub use backend_selection::{Pool, Pools, Target};
 pub use connection_record::{ConnectionRecord, End, Served};
@@ -60,7 +65,9 @@ pub use counters::{
     BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch, Counters,
     Forwarded, Histogram, ServiceCounters,
 };
-pub use listener::{check_congestion_control, check_port_is_free, listen, raise_open_files_limit};
+pub use listener::{
+    check_congestion_control, check_port_is_free, listen, listen_udp, raise_open_files_limit,
+};
 pub use report::{ConnectFailure, Rejection, Report};
 pub use sources::{Source, SourceLimits};
 
@@ -131,7 +138,7 @@ impl Plan {
 #[derive(Debug, Default)]
 pub struct Listeners {
     /// New sockets from [`listen`], for each worker.
-    pub opened: Vec<Vec<(ServiceId, TcpListener)>>,
+    pub opened: Vec<Vec<(ServiceId, Socket)>>,
     /// Addresses at which services no longer listen.
     pub closed: Vec<(ServiceId, SocketAddr)>,
 }
@@ -153,7 +160,7 @@ impl Proxy {
     /// Raises the process's soft limit of open files to the hard limit.
     pub fn start(
         plan: Plan,
-        listeners: Vec<Vec<(ServiceId, TcpListener)>>,
+        listeners: Vec<Vec<(ServiceId, Socket)>>,
         settings: config::Proxy,
         report: impl Fn(Report) + Send + Sync + 'static,
         log: impl Fn(Box<ConnectionRecord>) + Send + Sync + 'static,
@@ -366,7 +373,7 @@ struct WorkerShared {
 struct WorkerInbox {
     plan: Option<WorkerPlan>,
     pools: Option<Arc<PoolTable>>,
-    opened: Vec<(ServiceIndex, TcpListener)>,
+    opened: Vec<(ServiceIndex, Socket)>,
     closed: Vec<(ServiceIndex, SocketAddr)>,
     close_all_listeners: bool,
     /// See [`Proxy::abandon_connections`].
@@ -377,8 +384,12 @@ struct WorkerInbox {
 }
 
 /// Whether `closed` contains this listener.
-fn is_closed(closed: &[(ServiceIndex, SocketAddr)], service: ServiceIndex, socket: &TcpListener) -> bool {
-    socket.local_addr().is_ok_and(|address| closed.contains(&(service, address)))
+fn is_closed(closed: &[(ServiceIndex, SocketAddr)], service: ServiceIndex, socket: &Socket) -> bool {
+    socket
+        .local_addr()
+        .ok()
+        .and_then(|address| address.as_socket())
+        .is_some_and(|address| closed.contains(&(service, address)))
 }
 
 /// The time of the monotonic clock. Not with `rustix`, because its way to read the clock crashes under valgrind, which counts

@@ -1,16 +1,18 @@
 //! One worker: a thread with an event loop, its listeners and its connections.
 
 mod accept;
+mod datagrams;
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Waker};
+use socket2::{Socket, Type};
 
 use super::connection::{Connection, Outcome};
 use super::connection_record::End;
@@ -22,6 +24,7 @@ use super::timers::Timers;
 use super::worker_context::{Pace, WorkerContext};
 use super::{Report, WorkerConfig, WorkerShared, is_closed, now};
 use crate::core::Time;
+use datagrams::Sessions;
 
 pub(super) struct Worker {
     poll: Poll,
@@ -32,6 +35,8 @@ pub(super) struct Worker {
     next_listener: usize,
     connections: ConnectionTable,
     timers: Timers,
+    /// `None` until the first datagram of a UDP service.
+    sessions: Option<Box<Sessions>>,
     /// Slots of connections that can continue immediately.
     queue: VecDeque<usize>,
     context: WorkerContext,
@@ -48,7 +53,9 @@ struct Listener {
     /// Identifies the listener in epoll events.
     number: usize,
     service: ServiceIndex,
-    socket: TcpListener,
+    socket: Socket,
+    /// Its port, if it receives datagrams.
+    udp_port: Option<u16>,
     /// Clients may be waiting: set by an event, reset when `accept` finds none.
     is_ready: bool,
     /// Clients were left in the queue at the last attempt to accept.
@@ -64,7 +71,7 @@ impl Worker {
         config: Arc<WorkerConfig>,
         shared: Arc<WorkerShared>,
         plan: WorkerPlan,
-        listeners: Vec<(ServiceIndex, TcpListener)>,
+        listeners: Vec<(ServiceIndex, Socket)>,
     ) -> io::Result<(Self, Waker)> {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), EventSource::Inbox.token())?;
@@ -74,6 +81,7 @@ impl Worker {
             next_listener: 0,
             connections: ConnectionTable::new(config.max_connections),
             timers: Timers::new(),
+            sessions: None,
             queue: VecDeque::new(),
             accept_paused_until: None,
             next_place_check: Time::ZERO,
@@ -88,15 +96,18 @@ impl Worker {
         Ok((worker, waker))
     }
 
-    fn add_listener(&mut self, service: ServiceIndex, socket: TcpListener) -> io::Result<()> {
+    fn add_listener(&mut self, service: ServiceIndex, socket: Socket) -> io::Result<()> {
         let number = self.next_listener;
         let token = EventSource::Listener(number).token();
         self.poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), token, Interest::READABLE)?;
         self.next_listener += 1;
+        let port = socket.local_addr()?.as_socket().map(|address| address.port());
+        let udp_port = if socket.r#type()? == Type::DGRAM { port } else { None };
         self.listeners.push(Listener {
             number,
             service,
             socket,
+            udp_port,
             is_ready: false,
             has_backlog: false,
             was_full: false,
@@ -118,6 +129,10 @@ impl Worker {
             self.accept_clients();
         }
         self.listeners.retain(|listener| !is_selected(listener));
+        if let Some(sessions) = &mut self.sessions {
+            let is_closed = |number| datagrams::find_listener(&self.listeners, number).is_none();
+            sessions.end_all(End::Cut, &self.context, |session| is_closed(session.client.listener));
+        }
     }
 
     /// The event loop. Returns after the worker was stopped and all connections are closed.
@@ -148,6 +163,7 @@ impl Worker {
                             self.has_ready_listener = true;
                         }
                     }
+                    EventSource::Session(slot) => self.relay_answers(slot),
                     EventSource::Connection { slot, tag } => {
                         let connection = self.connections.get_mut(slot);
                         if connection.is_some_and(|connection| connection.record_event(tag, event)) {
@@ -165,6 +181,9 @@ impl Worker {
                 }
             }
             self.check_timeouts();
+            if let Some(sessions) = &mut self.sessions {
+                sessions.check_timeouts(&self.context);
+            }
             if std::mem::take(&mut self.context.retry_waiting) {
                 self.retry_waiting_clients(|_| true);
             } else if self.context.has_clients_waiting_for_places()
@@ -232,17 +251,19 @@ impl Worker {
         limit_to(self.timers.next());
         limit_to(self.accept_paused_until);
         limit_to(self.stop_at);
+        limit_to(self.sessions.as_ref().and_then(|sessions| sessions.next_timeout()));
         until.since(now)
     }
 
     fn can_accept(&self, listener: &Listener) -> bool {
         let is_paused = self.accept_paused_until.is_some_and(|until| until > self.context.now);
-        listener.is_ready && !self.is_full(listener) && !is_paused
+        listener.is_ready && (listener.udp_port.is_some() || !self.is_full(listener) && !is_paused)
     }
 
     /// Whether the worker or the listener's service has reached its limit of connections.
     fn is_full(&self, listener: &Listener) -> bool {
-        self.connections.len() >= self.context.config.max_connections
+        self.connections.len() + self.sessions.as_ref().map_or(0, |sessions| sessions.len())
+            >= self.context.config.max_connections
             || self.context.is_service_full(listener.service)
     }
 
@@ -267,6 +288,9 @@ impl Worker {
         if let Some(pools) = pools {
             let closed = self.context.set_pools(pools);
             self.leave_backends(&closed);
+            if let Some(sessions) = &mut self.sessions {
+                sessions.follow_pools(&self.context);
+            }
         }
         if let Some(plan) = plan {
             self.context.set_plan(plan);
@@ -284,6 +308,12 @@ impl Worker {
             }
         }
         for (service, addresses) in abandoned {
+            if let Some(sessions) = &mut self.sessions {
+                sessions.end_all(End::Cut, &self.context, |session| {
+                    service.is_none_or(|service| service == session.service)
+                        && addresses.contains(&session.client.entrance.ip())
+                });
+            }
             self.cut_connections(|connection| {
                 service.is_none_or(|service| service == connection.service) && connection.is_to(&addresses)
             });

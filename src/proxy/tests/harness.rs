@@ -80,7 +80,7 @@ impl Setup {
         for _ in 0..self.workers {
             let listener =
                 listen(address, 4096, None, |socket, address| socket.bind(&address.into())).unwrap();
-            address = listener.local_addr().unwrap();
+            address = listener.local_addr().unwrap().as_socket().unwrap();
             listeners.push(vec![(SERVICE, listener)]);
         }
         let targets = targets(backends);

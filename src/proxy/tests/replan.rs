@@ -159,7 +159,7 @@ fn a_new_service_is_served_and_open_connections_of_a_removed_service_continue() 
 
     let bind = |socket: &socket2::Socket, address: SocketAddr| socket.bind(&address.into());
     let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 16, None, bind).unwrap();
-    let address = listener.local_addr().unwrap();
+    let address = listener.local_addr().unwrap().as_socket().unwrap();
     let (plan, pools) = plan(NEW, &[(5, named.address)], LONG_TIMEOUTS, None);
     let listeners =
         Listeners { opened: vec![vec![(NEW, listener)]], closed: vec![(SERVICE, service.address)] };

@@ -34,6 +34,11 @@ impl Worker {
             if !self.listeners[index].is_ready {
                 continue;
             }
+            if let Some(port) = self.listeners[index].udp_port {
+                self.receive_datagrams(index, port);
+                self.has_ready_listener |= self.listeners[index].is_ready;
+                continue;
+            }
             let has_waited = self.listeners[index].has_backlog;
             for _ in 0..ACCEPTS_PER_TURN {
                 if self.accept_paused_until.is_some() || !self.listeners[index].is_ready {

@@ -164,7 +164,7 @@ fn exchange(client: &mut TcpStream) -> Result<()> {
 /// Starts a backend that answers all requests.
 fn backend() -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let address = listener.local_addr()?;
+    let address = listener.local_addr()?.as_socket().ok_or(std::io::ErrorKind::InvalidData)?;
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || {

@@ -1,0 +1,66 @@
+//! Health checks by UDP.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+use super::HealthCheckFailure;
+use crate::config::Step;
+
+/// The longest part of an answer that is compared, in bytes.
+const LONGEST_ANSWER: usize = 4096;
+
+/// A host reports a closed port within one round trip.
+const REFUSAL_TIME: Duration = Duration::from_millis(200);
+
+/// Sends a datagram for each `send`, or an empty one, and compares the answers. `limit` is the check's timeout.
+pub(super) async fn exchange(
+    address: SocketAddr,
+    steps: &[Step],
+    limit: Duration,
+) -> Result<(), HealthCheckFailure> {
+    let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    socket.connect(address).await?;
+    if !matches!(steps.first(), Some(Step::Send(_))) {
+        socket.send(&[]).await?;
+    }
+    let mut answer = None;
+    for step in steps {
+        match step {
+            Step::Send(bytes) => {
+                socket.send(bytes).await?;
+                answer = None;
+            }
+            Step::Expect(pattern) => {
+                let bytes = match answer {
+                    Some(bytes) => bytes,
+                    None => receive(&socket).await?,
+                };
+                if !pattern.is_match(&bytes) {
+                    return Err(HealthCheckFailure::answer(&bytes));
+                }
+                answer = Some(bytes);
+            }
+        }
+    }
+    if answer.is_none()
+        && let Ok(Err(failure)) = timeout(REFUSAL_TIME.min(limit / 2), receive(&socket)).await
+    {
+        return Err(failure);
+    }
+    Ok(())
+}
+
+async fn receive(socket: &UdpSocket) -> Result<Vec<u8>, HealthCheckFailure> {
+    socket.ready(Interest::READABLE | Interest::ERROR).await?;
+    if let Some(error) = socket.take_error()? {
+        return Err(error.into());
+    }
+    let mut answer = Vec::with_capacity(LONGEST_ANSWER);
+    socket.recv_buf(&mut answer).await?;
+    Ok(answer)
+}

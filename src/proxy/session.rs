@@ -1,0 +1,233 @@
+//! One UDP session: the datagrams between one address and port of a client, and its backend.
+//!
+//! Each session has its own socket to the backend, so the backend's answers identify the client. The proxy has no queue: it drops
+//! a datagram that a socket does not accept.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mio::unix::SourceFd;
+use mio::{Interest, Token};
+use socket2::{Domain, Socket, Type};
+
+use super::backend_selection::{BackendSelection, Place, Target};
+use super::connect_attempt::{StartError, start_error};
+use super::counters::WorkerBackendCounters;
+use super::service_table::ServiceIndex;
+use super::sources::SourcePlace;
+use super::worker_context::WorkerContext;
+use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, datagram};
+use crate::core::Time;
+
+/// Datagrams from one socket before the others get their turn.
+pub(super) const DATAGRAMS_PER_TURN: usize = 64;
+
+/// The longest datagram that a session keeps for the next backend, in bytes.
+const LONGEST_KEPT: usize = 1500;
+
+/// What identifies a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Client {
+    pub(super) address: SocketAddr,
+    /// Where the client sends its datagrams.
+    pub(super) entrance: SocketAddr,
+    /// The number of the listener that receives them.
+    pub(super) listener: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) service: ServiceIndex,
+    pub(super) client: Client,
+    token: Token,
+    selection: BackendSelection,
+    backend: Backend,
+    /// The latest datagram, until an answer arrives. The next backend gets it if this one refuses it.
+    unanswered: Option<Vec<u8>>,
+    begun_at: Time,
+    last_activity: Time,
+    record: Option<Box<ConnectionRecord>>,
+    _source: Option<SourcePlace>,
+}
+
+/// The backend's side of a session.
+#[derive(Debug)]
+struct Backend {
+    target: Target,
+    socket: UdpSocket,
+    counters: Arc<WorkerBackendCounters>,
+    _place: Place,
+}
+
+impl Backend {
+    /// Opens a socket to the next backend of `selection`.
+    fn open(
+        selection: &mut BackendSelection,
+        service: ServiceIndex,
+        client: Client,
+        token: Token,
+        context: &WorkerContext,
+    ) -> Result<Self, Rejection> {
+        let open_socket = |address: SocketAddr| {
+            let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+            socket.connect(&address.into())?;
+            io::Result::Ok(UdpSocket::from(socket))
+        };
+        loop {
+            let (target, place) = selection.next(&context.pools).ok_or(Rejection::NoBackend)?;
+            let address = context.destination(service, &target, || Some(client.entrance));
+            match open_socket(address).map_err(|error| start_error(&error)) {
+                Ok(socket) => {
+                    let registered = context.registry.register(
+                        &mut SourceFd(&socket.as_raw_fd()),
+                        token,
+                        Interest::READABLE,
+                    );
+                    registered.map_err(|_| Rejection::Resources)?;
+                    let counters = context.backend_counters(target.backend).cloned().unwrap_or_default();
+                    counters.connections.add(1);
+                    counters.active.add(1);
+                    return Ok(Self { target, socket, counters, _place: place });
+                }
+                Err(StartError::Resources) => return Err(Rejection::Resources),
+                Err(StartError::Failed(reason)) => {
+                    selection.exclude(target);
+                    context.report_connect_failure(service, target, reason);
+                }
+            }
+        }
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        self.counters.active.subtract_one();
+    }
+}
+
+impl Session {
+    /// Chooses the backend of a new client. [`WorkerContext::add_connection`] has counted it.
+    pub(super) fn begin(
+        service: ServiceIndex,
+        client: Client,
+        token: Token,
+        context: &mut WorkerContext,
+    ) -> Result<Self, Rejection> {
+        let source = context.take_place(service, client.address.ip())?;
+        let mut selection = context.select_backend(service, || Some(client.address));
+        let backend = Backend::open(&mut selection, service, client, token, context)?;
+        context.counters(service).active.add(1);
+        Ok(Self {
+            service,
+            client,
+            token,
+            selection,
+            backend,
+            unanswered: None,
+            begun_at: context.now,
+            last_activity: context.now,
+            record: context.begin_record(service, || Some(client.address)),
+            _source: source,
+        })
+    }
+
+    /// Passes a datagram of the client on. Fails if no backend is left.
+    pub(super) fn send(&mut self, bytes: &[u8], context: &WorkerContext) -> Result<(), Rejection> {
+        self.unanswered = (bytes.len() <= LONGEST_KEPT).then(|| bytes.to_vec());
+        self.count(Bytes { received: bytes.len() as u64, sent: 0 }, context);
+        match self.backend.socket.send(bytes) {
+            Ok(_) => Ok(()),
+            Err(error) => self.handle_error(&error, context),
+        }
+    }
+
+    /// Passes the backend's datagrams on. Fails if no backend is left.
+    pub(super) fn relay_answers(
+        &mut self,
+        listener: &Socket,
+        buffer: &mut [u8],
+        context: &WorkerContext,
+    ) -> Result<(), Rejection> {
+        let Client { address, entrance, .. } = self.client;
+        for _ in 0..DATAGRAMS_PER_TURN {
+            match self.backend.socket.recv(buffer) {
+                Ok(length) => {
+                    self.unanswered = None;
+                    self.selection.forget_failures();
+                    let sent =
+                        datagram::send(listener, &buffer[..length], entrance.ip(), address).unwrap_or(0);
+                    self.count(Bytes { received: 0, sent: sent as u64 }, context);
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) => self.handle_error(&error, context)?,
+            }
+        }
+        // epoll then reports the remaining datagrams in the next loop.
+        let socket = self.backend.socket.as_raw_fd();
+        context
+            .registry
+            .reregister(&mut SourceFd(&socket), self.token, Interest::READABLE)
+            .map_err(|_| Rejection::Resources)
+    }
+
+    /// Moves to the next backend if ICMP has reported that this one can't be reached. Other errors concern one datagram.
+    fn handle_error(&mut self, error: &io::Error, context: &WorkerContext) -> Result<(), Rejection> {
+        use ConnectFailure::{NoRoute, Refused, Unreachable};
+        let StartError::Failed(reason @ (Refused | Unreachable | NoRoute)) = start_error(error) else {
+            return Ok(());
+        };
+        context.report_connect_failure(self.service, self.backend.target, reason);
+        self.selection.exclude(self.backend.target);
+        self.backend = Backend::open(&mut self.selection, self.service, self.client, self.token, context)?;
+        context.count_retry(self.service, self.record.as_deref_mut());
+        if let Some(bytes) = &self.unanswered {
+            // A refusal arrives as an event.
+            self.backend.counters.received.add(self.backend.socket.send(bytes).unwrap_or(0) as u64);
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, Bytes { received, sent }: Bytes, context: &WorkerContext) {
+        self.last_activity = context.now;
+        context.counters(self.service).received.add(received);
+        context.counters(self.service).sent.add(sent);
+        self.backend.counters.received.add(received);
+        self.backend.counters.sent.add(sent);
+        if let Some(record) = &mut self.record {
+            record.bytes.received += received;
+            record.bytes.sent += sent;
+        }
+    }
+
+    /// When the session ends without a further datagram.
+    pub(super) fn deadline(&self, context: &WorkerContext) -> Time {
+        let timeouts = context.timeouts(self.service);
+        self.last_activity + timeouts.client.min(timeouts.server)
+    }
+
+    /// Whether its backend is down, in maintenance or removed.
+    pub(super) fn has_lost_backend(&self, context: &WorkerContext) -> bool {
+        !context.pools.is_alive(self.service, self.backend.target.address)
+    }
+
+    /// Updates the counters and the log.
+    pub(super) fn end(self, end: End, context: &WorkerContext) {
+        let duration = context.now.since(self.begun_at);
+        if let Some(mut record) = self.record {
+            let target = self.backend.target;
+            let address = context.destination(self.service, &target, || Some(self.client.entrance));
+            let (waited, connected_after) = (Duration::ZERO, Duration::ZERO);
+            record.served = Some(Served { backend: target.backend, address, waited, connected_after });
+            (record.end, record.duration) = (end, duration);
+            (record.service_connections, record.node_connections) = context.open_connections(self.service);
+            record.backend_connections = self.backend.counters.load.open();
+            (context.config.log)(record);
+        }
+        context.counters(self.service).count_closed(duration);
+        context.counters(self.service).active.subtract_one();
+        context.remove_connection(self.service);
+    }
+}
