@@ -2,23 +2,23 @@
 //!
 //! The proxy's workers only put a record into a queue. A thread of its own writes the lines.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use serde_json::{Map, Value};
 
 use crate::config::ConnectionLog;
 use crate::proxy::{ConnectionRecord, End, Rejection, Served};
+use crate::telemetry::lines::{Field, Lines};
 use crate::telemetry::log::LineWriter;
-use crate::telemetry::record::Text;
+use crate::telemetry::milliseconds;
 use crate::telemetry::syslog::Syslog;
-use crate::telemetry::{Record, milliseconds};
 use crate::wire;
 
 /// About 2 MB. Enough for a pause of the writer at 50,000 connections per second.
@@ -27,23 +27,8 @@ const QUEUE: usize = 8192;
 /// The writer wakes up at most this often, so that a wake-up serves many records.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Where the lines go.
-#[derive(Debug)]
-enum Destination {
-    /// The daemon's log.
-    Log(LineWriter),
-    /// `log.syslog`
-    Syslog(Syslog),
-}
-
-impl Destination {
-    fn write(&self, record: &Record) {
-        match self {
-            Self::Log(lines) => lines.write(record),
-            Self::Syslog(syslog) => syslog.send(record),
-        }
-    }
-}
+/// How long a stop waits for the last lines. Standard error may be blocked.
+const LAST_LINES: Duration = Duration::from_secs(1);
 
 /// The queue and the thread. Dropping it writes the records that are left.
 #[derive(Debug)]
@@ -60,14 +45,11 @@ pub(super) fn start(
     node: &str,
     lines: LineWriter,
 ) -> io::Result<ConnectionWriter> {
-    let destination = match syslog {
-        Some(server) => Destination::Syslog(Syslog::new(server, node)?),
-        None => Destination::Log(lines),
-    };
+    let lines = Lines::new(lines, syslog.map(|server| Syslog::new(server, node)).transpose()?);
     let (sender, records) = mpsc::sync_channel(QUEUE);
     let missing = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&missing);
-    let write = move || write_all(&records, &counter, &destination);
+    let write = move || write_all(&records, &counter, lines);
     let thread = thread::Builder::new().name("connections".into()).spawn(write)?;
     Ok(ConnectionWriter { records: Some(sender), missing, thread: Some(thread) })
 }
@@ -85,19 +67,28 @@ impl ConnectionWriter {
 impl Drop for ConnectionWriter {
     fn drop(&mut self) {
         self.records = None;
-        if let Some(thread) = self.thread.take() {
-            // It has reported its panic itself.
-            let _ = thread.join();
+        let deadline = Instant::now() + LAST_LINES;
+        while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) && Instant::now() < deadline {
+            thread::park_timeout(Duration::from_millis(1));
         }
     }
 }
 
-fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, destination: &Destination) {
+fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut lines: Lines) {
     while let Ok(first) = records.recv() {
-        destination.write(&line(&first));
-        for record in records.try_iter() {
-            destination.write(&line(&record));
+        // The search for a name computes hashes.
+        let mut names = BTreeMap::new();
+        for record in std::iter::once(first).chain(records.try_iter().take(QUEUE)) {
+            let backend = record.served.as_ref().map(|served| {
+                names.entry(served.backend).or_insert_with(|| backend_name(&record, served)).as_str()
+            });
+            if record.service.log == ConnectionLog::Tcplog {
+                lines.add(&tcplog(&record, backend, Timestamp::now()), &[]);
+            } else {
+                lines.add("connection", &fields(&record, backend));
+            }
         }
+        lines.flush();
         let connections = missing.swap(0, Ordering::Relaxed);
         if connections > 0 {
             tracing::warn!(
@@ -109,29 +100,24 @@ fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, des
     }
 }
 
-fn line(record: &ConnectionRecord) -> Record {
-    let mut line = Record::message("connection", Map::new());
-    if record.service.log == ConnectionLog::Tcplog {
-        line.text = Text::Message(tcplog(record, line.at));
-        return line;
-    }
-    let mut add = |name: &str, value: Value| line.fields.insert(name.to_owned(), value);
-    add("service", record.service.name.as_str().into());
-    if let Some(client) = record.client {
-        add("client", client.to_string().into());
-    }
-    if let Some(served) = &record.served {
-        add("backend", backend_name(record, served).into());
-        add("address", served.address.to_string().into());
-        add("wait_ms", milliseconds(served.waited).into());
-        add("connect_ms", milliseconds(served.connected_after).into());
-    }
-    add("duration_ms", milliseconds(record.duration).into());
-    add("received_bytes", record.bytes.received.into());
-    add("sent_bytes", record.bytes.sent.into());
-    add("retries", record.retries.into());
-    add("end", record.end.as_str().into());
-    line
+fn fields<'a>(
+    record: &'a ConnectionRecord,
+    backend: Option<&'a str>,
+) -> [(&'static str, Option<Field<'a>>); 11] {
+    let time = |duration| Field::Number(milliseconds(duration));
+    [
+        ("service", Some(Field::Text(&record.service.name))),
+        ("client", record.client.map(Field::Address)),
+        ("backend", backend.map(Field::Text)),
+        ("address", record.served.map(|served| Field::Address(served.address))),
+        ("wait_ms", record.served.map(|served| time(served.waited))),
+        ("connect_ms", record.served.map(|served| time(served.connected_after))),
+        ("duration_ms", Some(time(record.duration))),
+        ("received_bytes", Some(Field::Count(record.bytes.received))),
+        ("sent_bytes", Some(Field::Count(record.bytes.sent))),
+        ("retries", Some(Field::Count(record.retries.into()))),
+        ("end", Some(Field::Text(record.end.as_str()))),
+    ]
 }
 
 /// The address, if a reload has added the backend since the client was accepted.
@@ -143,19 +129,15 @@ fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
 }
 
 /// A line in the format of `HAProxy`'s `option tcplog`. The time is that of the accepted client, in UTC.
-fn tcplog(record: &ConnectionRecord, now: Timestamp) -> String {
+fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> String {
     let service = &record.service.name;
     let client =
         record.client.map_or_else(|| "-:0".to_owned(), |client| format!("{}:{}", client.ip(), client.port()));
     let accepted = now.checked_sub(record.duration).unwrap_or(now).strftime("%d/%b/%Y:%H:%M:%S%.3f");
-    let (backend, waited, connected) = match &record.served {
-        Some(served) => (
-            backend_name(record, served),
-            served.waited.as_millis().to_string(),
-            served.connected_after.as_millis().to_string(),
-        ),
-        None => ("<NOSRV>".to_owned(), "-1".to_owned(), "-1".to_owned()),
-    };
+    let backend = backend.unwrap_or("<NOSRV>");
+    let [waited, connected] = record.served.map_or([-1, -1], |served| {
+        [served.waited, served.connected_after].map(|time| time.as_millis() as i64)
+    });
     format!(
         "{client} [{accepted}] {service} {service}/{backend} {waited}/{connected}/{total} {bytes} {end} \
          {node}/{open}/{open}/{at_backend}/{retries} 0/0",
@@ -220,25 +202,24 @@ mod tests {
     fn a_tcplog_line_has_the_fields_of_haproxy() {
         let now = "2026-12-23T04:05:06.5Z".parse().expect("a time");
         assert_eq!(
-            tcplog(&record(), now),
+            tcplog(&record(), Some("web1"), now),
             "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/web1 2/1/1500 212 -- 5/4/4/3/1 0/0"
         );
         let refused = ConnectionRecord { served: None, end: End::Rejected(Rejection::NoBackend), ..record() };
         assert_eq!(
-            tcplog(&refused, now),
+            tcplog(&refused, None, now),
             "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/<NOSRV> -1/-1/1500 212 SC 5/4/4/3/1 0/0"
         );
     }
 
     #[test]
     fn a_line_has_named_fields() {
-        let mut service = (*record().service).clone();
-        service.log = ConnectionLog::Connections;
-        let record = ConnectionRecord { service: Arc::new(service), ..record() };
-        let line = line(&record).line(false);
-        let (_, fields) = line.split_once(" INFO ").expect("a level");
+        let record = record();
+        let backend = backend_name(&record, &record.served.unwrap());
+        let fields = fields(&record, Some(&backend))
+            .map(|(name, value)| format!("{name}={}", serde_json::json!(value)));
         assert_eq!(
-            fields,
+            format!("connection {}", fields.join(" ")),
             "connection service=\"web\" client=\"192.0.2.7:50123\" backend=\"web1\" address=\"10.0.0.3:80\" \
              wait_ms=2.0 connect_ms=1.0 duration_ms=1500.0 received_bytes=70 sent_bytes=212 retries=1 end=\"closed\""
         );

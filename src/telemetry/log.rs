@@ -232,7 +232,7 @@ fn variable(name: &str) -> Option<String> {
 /// Writes records to the log, in its format.
 #[derive(Debug, Clone)]
 pub struct LineWriter {
-    format: Format,
+    pub(super) format: Format,
     colour: bool,
     lines: NonBlocking,
 }

@@ -24,6 +24,7 @@ mod families;
 mod haproxy;
 mod journal;
 mod keepalived;
+pub mod lines;
 pub mod log;
 pub mod metrics;
 pub mod record;

@@ -32,6 +32,8 @@ pub(crate) enum Contender {
     ChintheCubic,
     /// `spin = "200us"`.
     ChintheSpin,
+    /// This option of the service, for `--costs`. The number is unique among the running nodes.
+    ChintheWith(u8, &'static str),
 }
 
 impl Contender {
@@ -56,6 +58,7 @@ impl Contender {
             Self::Chinthe => "chinthe",
             Self::ChintheCubic => "chinthe-cubic",
             Self::ChintheSpin => "chinthe-spin",
+            Self::ChintheWith(_, option) => option,
         }
     }
 
@@ -65,6 +68,7 @@ impl Contender {
             Self::ChintheCubic => matches!(job, Job::Down | Job::Up),
             Self::ChintheSpin => job == Job::Requests && clients == 1,
             Self::HaproxySplice => matches!(job, Job::Down | Job::Up | Job::Requests),
+            Self::ChintheWith(..) => job == Job::Connections,
             Self::Direct => job != Job::Idle,
             Self::Haproxy | Self::Nginx | Self::Tokio | Self::Chinthe => true,
         }
@@ -74,7 +78,12 @@ impl Contender {
         match self {
             Self::Haproxy | Self::HaproxySplice => "haproxy",
             Self::Nginx => "nginx",
-            Self::Direct | Self::Tokio | Self::Chinthe | Self::ChintheCubic | Self::ChintheSpin => "",
+            Self::Direct
+            | Self::Tokio
+            | Self::Chinthe
+            | Self::ChintheCubic
+            | Self::ChintheSpin
+            | Self::ChintheWith(..) => "",
         }
     }
 
@@ -129,11 +138,16 @@ impl Running {
             }
             Contender::Nginx => nginx(threads, address, backends, &folder)?,
             Contender::Tokio => tokio(threads, address, backends)?,
-            Contender::Chinthe => chinthe("", 1, threads, address, backends, &folder)?,
+            Contender::Chinthe => chinthe(["", ""], 1, threads, address, backends, &folder)?,
             Contender::ChintheCubic => {
-                chinthe("congestion_control = \"cubic\"", 2, threads, address, backends, &folder)?
+                chinthe(["congestion_control = \"cubic\"", ""], 2, threads, address, backends, &folder)?
             }
-            Contender::ChintheSpin => chinthe("spin = \"200us\"", 3, threads, address, backends, &folder)?,
+            Contender::ChintheSpin => {
+                chinthe(["spin = \"200us\"", ""], 3, threads, address, backends, &folder)?
+            }
+            Contender::ChintheWith(number, option) => {
+                chinthe(["", option], number, threads, address, backends, &folder)?
+            }
         };
         let words = File::create(folder.join("words"))?;
         command.stdin(Stdio::null()).stdout(words.try_clone()?).stderr(words);
@@ -271,7 +285,7 @@ fn tokio(threads: usize, address: SocketAddr, backends: &[SocketAddr]) -> Result
 }
 
 fn chinthe(
-    option: &str,
+    [option, service_option]: [&str; 2],
     number: u8,
     threads: usize,
     address: SocketAddr,
@@ -294,7 +308,7 @@ fn chinthe(
          [cluster.nodes]\nbench = \"127.77.{run}.{number}\"\n\
          [admin]\nlisten = \"\"\nsocket = \"\"\n\
          [proxy]\nworkers = {threads}\n{option}\n\
-         [[service]]\nname = \"web\"\nlisten = [\"{address}\"]\n{servers}",
+         [[service]]\nname = \"web\"\nlisten = [\"{address}\"]\n{service_option}\n{servers}",
         secret.display()
     );
     let file = folder.join("chinthe.toml");

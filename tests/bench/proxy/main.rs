@@ -8,6 +8,7 @@
 
 mod contenders;
 mod copy;
+mod costs;
 mod instructions;
 mod kernel;
 mod load;
@@ -74,6 +75,9 @@ struct Options {
     /// Only compare `forward = "kernel"` with haproxy, in network namespaces.
     #[arg(long)]
     kernel: bool,
+    /// Only measure what `leastconn` and the connection log cost, in about a minute.
+    #[arg(long)]
+    costs: bool,
     /// Write the record.
     #[arg(long)]
     record_instructions: bool,
@@ -103,6 +107,9 @@ fn main() -> Result<()> {
     }
     if options.instructions || options.record_instructions {
         return instructions::main(options.record_instructions, tempdir::Folder::new()?.path());
+    }
+    if options.costs {
+        return costs::main(&options);
     }
     let modes = MODES.iter().filter(|mode| chosen(&options.modes, mode.name)).copied().collect::<Vec<_>>();
     let mut contenders = Vec::new();
