@@ -241,7 +241,7 @@ fn a_line_that_protects_something_disables_its_service_and_is_named_in_the_new_f
         (" server s 10.0.0.3:5432 ssl verify none", "`ssl` of server s"),
         (" server s $DB:5432", "server s: `$DB:5432`"),
         (
-            " acl inside src 10.0.0.0/8\n tcp-request connection reject if !inside\n server s 10.0.0.3:5432",
+            " acl inside src -f /etc/inside\n tcp-request connection reject if !inside\n server s 10.0.0.3:5432",
             "`tcp-request connection reject if !inside`",
         ),
         (
@@ -503,6 +503,69 @@ fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules
 }
 
 #[test]
+fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
+    let with = |rules: &str| {
+        let rules = rules.replace("; ", "\n tcp-request ");
+        listen(&format!(
+            " acl in src 10.0.0.0/8\n acl in src ::1\n tcp-request {rules}\n server a 10.0.0.3:80"
+        ))
+    };
+    let text = |networks: Vec<config::Network>| {
+        networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    };
+    for rules in [
+        "connection reject if !in",
+        "content reject unless in",
+        "session reject if ! { src 10.0.0.0/8 ::1 }",
+        "connection accept if in; connection reject",
+    ] {
+        assert_eq!(text(only_service(&with(rules)).allow), "10.0.0.0/8 ::1/128", "{rules}");
+    }
+    assert_eq!(
+        text(only_service(&with("connection expect-proxy layer4 if in")).accept_proxy),
+        "10.0.0.0/8 ::1/128"
+    );
+    for rules in [
+        "connection reject if in",
+        "connection reject if !unknown",
+        "connection reject if !in; connection reject if !{ src 10.0.0.1 }",
+        "connection reject if !in; content reject if !{ src 10.0.0.1 }",
+        "content accept if WAIT_END; content reject if !in",
+        "connection expect-proxy layer4; connection reject if !in",
+    ] {
+        assert_eq!(config(&with(rules)).disabled_services, ["web"], "{rules}");
+    }
+}
+
+#[test]
+fn a_long_range_of_ports_stays_one_service() {
+    let imported = listen(" bind *:2000-2999\n server a 10.0.0.3 check port 21");
+    assert!(imported.toml.contains("\"0.0.0.0:2000-2999\"]\nkeep_port = true"), "{}", imported.toml);
+    assert_eq!(only_service(&imported).listen.len(), 1001);
+}
+
+#[test]
+fn default_server_applies_to_the_servers_below_it() {
+    let service =
+        only_service(&listen(" server a 10.0.0.3:80\n default-server backup\n server b 10.0.0.4:80"));
+    assert_eq!([service.backends[0].backup, service.backends[1].backup], [false, true]);
+}
+
+const UDP_SERVER: &str = "virtual_server 10.0.0.9 53 {\n protocol UDP\n persistence_timeout 9\n real_server 10.0.0.3 53 {\n UDP_CHECK {\n payload 01 02\n require_reply\n }\n }\n}\n";
+
+#[test]
+fn a_virtual_server_for_udp_shares_its_port_with_one_for_tcp() {
+    let tcp = "virtual_server 10.0.0.9 53 {\n real_server 10.0.0.3 53 {\n }\n}\n";
+    let services =
+        config(&import_texts(&format!("{tcp}{UDP_SERVER}"), "").expect("it has services")).services;
+    assert_eq!(
+        (services[1].transport, services[1].balance),
+        (config::Transport::Udp, config::Balance::Source)
+    );
+    assert!(matches!(&services[1].backends[0].check.kind, HealthCheckKind::Udp(steps) if steps.len() == 2));
+}
+
+#[test]
 fn dispatch_and_server_template_are_backends() {
     assert_eq!(only_service(&listen(" dispatch 10.0.0.3:80")).backends.len(), 1);
     let service = only_service(&listen(" server-template web 1-3 web.example.net:80 check weight 7"));
@@ -595,7 +658,6 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "metrics",
     "service.drain_timeout",
     "service.forward",
-    "service.protocol",
     "service.send_proxy",
     "service.max_rate_per_source",
     "service.timeout.check",
@@ -648,7 +710,7 @@ listen web
  option httpchk HEAD /ready HTTP/1.1\r\nHost:\ a
  http-check expect status 200
  http-check expect string ready
- default-server check port 81 check-ssl inter 3s downinter 4s rise 5 slowstart 5s on-marked-down shutdown-sessions
+ default-server check port 81 check-ssl inter 3s downinter 4s fastinter 1s rise 5 slowstart 5s on-marked-down shutdown-sessions
  server s 10.0.0.3:80 weight 6 backup maxconn 20 send-proxy
  server t 10.0.0.4:80 fall 4
 listen redis
@@ -668,11 +730,15 @@ listen script
  option external-check
  external-check command /bin/true
  server s 10.0.0.3:82 check port 83
+listen ftp
+ bind *:2000-2099 accept-proxy
+ server s 10.0.0.3
 listen old
  disabled
  bind *:81
  server s 10.0.0.3:81
 ";
+    let keepalived = &format!("{keepalived}{UDP_SERVER}");
     let imported = import_texts(keepalived, haproxy).expect("the files make a configuration");
     let mut found = Vec::new();
     let toml = DeTable::parse(&imported.toml).expect("it is TOML");
@@ -749,7 +815,7 @@ fn a_virtual_server_becomes_a_service() {
     assert_eq!((service.backends.len(), service.backends[0].weight), (2, 3));
     let check = &service.backends[0].check;
     assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (6, 3, 3, 1));
-    for line in ["protocol UDP", "real_server web 80"] {
+    for line in ["protocol SCTP", "real_server web 80"] {
         let imported = import_texts(&text.replace("protocol TCP", line), "").expect("the file has a service");
         assert_eq!(config(&imported).disabled_services.len(), 1, "{line}");
     }

@@ -19,6 +19,8 @@ pub struct HealthCheck {
     pub interval: Duration,
     /// The same while the backend is down.
     pub interval_down: Duration,
+    /// The same while the backend is going down or coming up.
+    pub interval_fast: Duration,
     /// The longest check.
     pub timeout: Duration,
     /// Successes in a row after which a backend is up.
@@ -132,6 +134,7 @@ pub(super) fn health_check(
         kind,
         interval,
         interval_down: options.get("interval_down").unwrap_or(interval),
+        interval_fast: options.get("interval_fast").unwrap_or(interval),
         timeout: options.get("timeout").or(timeout).unwrap_or(interval),
         rise: count("rise"),
         fall: count("fall"),

@@ -363,6 +363,8 @@ settings! {
         "The time from the end of one check to the start of the next.";
     "service.check.interval_down", INTERVAL, Commented("\"5s\""), Reload,
         "The same while the backend is down. Default: `interval`.";
+    "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
+        "The same after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
     "service.check.timeout", INTERVAL, Commented("\"2s\""), Reload,
         "A check that takes longer has failed. Default: `interval`.";
     "service.check.fall", COUNT, Default("3"), Reload,

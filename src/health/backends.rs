@@ -152,12 +152,14 @@ impl AddressCheck {
             let started_at = Instant::now();
             let outcome = self.run().await;
             health.record(outcome.is_ok());
-            // A backend that is coming up again is checked as often as one that is up.
-            let is_down = health.verdict() == Verdict::Down && outcome.is_err();
-            let HealthCheck { interval, interval_down, .. } = self.target.check;
+            let pause = match (health.verdict() == Verdict::Down, outcome.is_err()) {
+                (false, false) => self.target.check.interval,
+                (true, true) => self.target.check.interval_down,
+                (false, true) | (true, false) => self.target.check.interval_fast,
+            };
             (self.report)(Report::Backend(HealthCheckResult { backend, address, outcome }));
             tokio::select! {
-                () = sleep(if is_down { interval_down } else { interval }) => {}
+                () = sleep(pause) => {}
                 _ = self.requested.changed() => sleep_until(started_at + MIN_INTERVAL).await,
             }
         }

@@ -25,6 +25,7 @@ fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> Target {
         port,
         interval,
         interval_down: interval,
+        interval_fast: interval,
         timeout,
         rise: 2,
         fall: 3,

@@ -1,4 +1,4 @@
-//! TCP services of all files.
+//! The services of all files.
 
 use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +14,7 @@ const ADMIN_PORT: u16 = 7781;
 const CHECK: &str = "service.check";
 pub(super) const CHECK_TYPE: &str = "service.check.type";
 
-/// A TCP service with its backends.
+/// A service with its backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Service {
     /// Name of the `frontend` or `listen` section, or a made-up one.
@@ -105,7 +105,8 @@ impl Service {
             self.options.extend(common);
         }
         let special = ["service.check.port", "service.check.tls", "service.check.steps"];
-        let is_special = self.options.get(CHECK_TYPE) != Some("\"tcp\"")
+        let is_special = self.is_udp()
+            || self.options.get(CHECK_TYPE) != Some("\"tcp\"")
             || special.iter().any(|option| self.options.get(option).is_some());
         for (backend, check) in self.backends.iter_mut().zip(checks) {
             if backend.is_checked {
@@ -114,6 +115,10 @@ impl Service {
                 backend.options.set_text(CHECK_TYPE, "none");
             }
         }
+    }
+
+    pub(super) fn is_udp(&self) -> bool {
+        self.options.get("service.protocol").is_some()
     }
 
     pub(super) fn is_enabled(&self) -> bool {
@@ -160,7 +165,7 @@ pub(super) fn merge_services(services: Vec<Service>, report: &mut Report) -> Vec
     }
     let explicit: HashSet<SocketAddr> = merged
         .iter()
-        .filter(|service| service.is_enabled())
+        .filter(|service| service.is_enabled() && !service.is_udp())
         .flat_map(|service| &service.listen)
         .filter_map(|listener| (!listener.is_implied).then_some(listener.address))
         .collect();
@@ -175,7 +180,7 @@ pub(super) fn merge_services(services: Vec<Service>, report: &mut Report) -> Vec
 fn remove_taken_addresses(
     service: &mut Service,
     explicit: &HashSet<SocketAddr>,
-    taken: &mut HashSet<SocketAddr>,
+    taken: &mut HashSet<(bool, SocketAddr)>,
     report: &mut FileReport<'_>,
 ) {
     let all = std::mem::take(&mut service.listen);
@@ -186,7 +191,7 @@ fn remove_taken_addresses(
         if listener.is_implied && explicit.contains(&address) {
             continue;
         }
-        if !is_admin && taken.insert(address) {
+        if !is_admin && taken.insert((service.is_udp(), address)) {
             service.listen.push(*listener);
             continue;
         }

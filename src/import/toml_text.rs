@@ -3,8 +3,8 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use crate::config::duration_text;
 use crate::config::options::{Kind, Setting};
+use crate::config::{MAX_RANGE_PORTS, duration_text};
 
 use super::cluster::Cluster;
 use super::keepalived::Script;
@@ -40,8 +40,9 @@ pub(super) fn write(cluster: &Cluster) -> String {
     for vip in &cluster.vips {
         write_vip(&mut out, vip);
     }
+    let mut range_ports = 0;
     for service in &cluster.services {
-        write_service(&mut out, service, &cluster.sources[service.file]);
+        write_service(&mut out, service, &cluster.sources[service.file], &mut range_ports);
     }
     out.0
 }
@@ -120,7 +121,7 @@ fn vrrp_table(vip: &Vip) -> Option<String> {
     Some(format!("{{ {} }}", cells.join(", ")))
 }
 
-fn write_service(out: &mut Lines, service: &Service, source: &str) {
+fn write_service(out: &mut Lines, service: &Service, source: &str, range_ports: &mut usize) {
     out.line("");
     out.line(format_args!("# {}", without_control(&service.origin)));
     let mut options = service.options.clone();
@@ -140,7 +141,7 @@ fn write_service(out: &mut Lines, service: &Service, source: &str) {
         options.set("service.enabled", "false".to_owned());
     }
     options.set_text("service.name", &service.name);
-    options.set("service.listen", list(service.listen.iter().map(|listener| listener.address.to_string())));
+    options.set("service.listen", listen_list(service, range_ports));
     out.line("[[service]]");
     out.options("service", &options);
     for backend in &service.backends {
@@ -149,6 +150,27 @@ fn write_service(out: &mut Lines, service: &Service, source: &str) {
         out.header("[[service.backend]]");
         out.options("service.backend", &options);
     }
+}
+
+/// Writes consecutive ports as a range, as long as the file may have more `range_ports`.
+fn listen_list(service: &Service, range_ports: &mut usize) -> String {
+    let mut addresses: Vec<_> = service.listen.iter().map(|listener| listener.address).collect();
+    addresses.sort_by_cached_key(|address| {
+        service.listen.iter().position(|first| first.address.ip() == address.ip())
+    });
+    let mut texts = Vec::new();
+    for run in addresses
+        .chunk_by(|one, next| one.ip() == next.ip() && one.port().checked_add(1) == Some(next.port()))
+    {
+        match run {
+            [first, .., last] if *range_ports + run.len() <= MAX_RANGE_PORTS => {
+                *range_ports += run.len();
+                texts.push(format!("{first}-{}", last.port()));
+            }
+            _ => texts.extend(run.iter().map(ToString::to_string)),
+        }
+    }
+    list(texts.into_iter())
 }
 
 struct Lines(String);

@@ -129,6 +129,7 @@ impl Situation {
         for backend in self.config.services.iter_mut().flat_map(|service| &mut service.backends) {
             let check = &mut backend.check;
             (check.interval, check.interval_down, check.timeout) = (INTERVAL, INTERVAL, INTERVAL);
+            check.interval_fast = INTERVAL;
             (check.rise, check.fall) = (1, 1);
         }
         for check in &mut self.config.checks {

@@ -295,7 +295,7 @@ fn backend_settings(service: &config::Service, backend: &config::Backend) -> cor
             Endpoint::Address(address) => BackendAddress::Fixed(*address),
             name @ (Endpoint::Name(..) | Endpoint::Service(_)) => BackendAddress::Name(name.to_string()),
         },
-        check_interval: check.interval.max(check.interval_down) + check.timeout,
+        check_interval: check.interval.max(check.interval_down).max(check.interval_fast) + check.timeout,
         rise: check.rise,
         fall: check.fall,
         slow_start: check.slow_start,

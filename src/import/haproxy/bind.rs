@@ -2,18 +2,16 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::config::parse_listen;
+use crate::config::{MAX_RANGE_PORTS, parse_listen};
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity};
 use super::super::services::{Listener, Service};
+use super::access::{ACCEPT_PROXY, EVERYWHERE, set_networks};
 use super::keywords::{BIND, BIND_WITH_VALUE};
 use super::proxy::Proxy;
 use super::server::Parameters;
 use super::syntax::Line;
-
-/// The most ports of a range such as `bind *:8000-8010`. Each is a socket for each worker.
-const MAX_PORTS: u16 = 64;
 
 /// Reads all addresses of `front` into `service`.
 pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, report: &mut FileReport<'_>) {
@@ -22,16 +20,37 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
     let has_address = header.words.len() > 2 && header.word(2) != "from";
     let old_style = has_address.then_some((header, 2));
     let binds = lines.iter().filter(|line| line.word(0) == "bind").map(|line| (*line, 1));
+    let (mut with_header, mut has_plain) = (Vec::new(), false);
     for (line, position) in old_style.into_iter().chain(binds) {
         let addresses = line.word(position);
         let mut parameters = Parameters::default();
         parameters.add(line, position + 1, BIND_WITH_VALUE);
+        if parameters.has("accept-proxy") {
+            with_header.push((line.number, addresses));
+        } else {
+            has_plain = true;
+        }
         let is_ipv6_only = parameters.has("v6only");
         let mut options = Options::default();
         parameters.apply(BIND, &format!("`bind {addresses}`"), service, &mut options, report);
         service.options.extend(options);
         for text in addresses.split(',').filter(|text| !text.is_empty()) {
             add_addresses(text, is_ipv6_only, line.number, service, report);
+        }
+    }
+    for (line, addresses) in with_header {
+        if has_plain {
+            let reason =
+                "`accept_proxy` applies to all addresses of a service: write a second service for this one";
+            service.remark(
+                line,
+                Severity::Decide,
+                &format!("`accept-proxy` of `bind {addresses}`"),
+                reason,
+                report,
+            );
+        } else {
+            set_networks(ACCEPT_PROXY, &EVERYWHERE, service);
         }
     }
     let explicit: Vec<SocketAddr> =
@@ -58,7 +77,7 @@ fn add_addresses(
     };
     let mut first_address = None;
     // A range that is too long, or an address that is not one, has to be written by hand.
-    let is_too_long = last - first >= MAX_PORTS;
+    let is_too_long = first < last && service.listen.len() + usize::from(last - first) >= MAX_RANGE_PORTS;
     for port in first..=(if is_too_long { first } else { last }) {
         let address = parse_listen(&format!("{host}:{port}"));
         let is_valid = address.is_some();

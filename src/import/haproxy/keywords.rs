@@ -107,7 +107,10 @@ const NOT_NEEDED: &str = "not needed";
 /// Lines of `frontend`.
 pub(super) const FRONT: &[Row] = &[
     (Structure, "bind default_backend use_backend timeout/client"),
-    (Sets(|words, options| options.set("service.max_connections", number(words))), "maxconn"),
+    (
+        Sets(|words, options| words == ["0"] || options.set("service.max_connections", number(words))),
+        "maxconn",
+    ),
     (Sets(|words, options| options.set("proxy.backlog", number(words))), "backlog"),
     (Reported(LeftOut, "not supported; `timeout client` ends these connections"), "timeout/client-fin"),
     (Http(LeftOut, "an outer load balancer can ask chinthe's `/readyz` or `/active`"), "monitor-uri monitor"),
@@ -126,7 +129,7 @@ pub(super) const BACK: &[Row] = &[
          option/tcp-check",
     ),
     (Sets(set_balance), "balance"),
-    (Reported(Note, RETRIES), "retries retry-on option/redispatch"),
+    (Reported(Note, RETRIES), "retries retry-on redispatch option/redispatch"),
     (Check(Note, NOT_NEEDED), "tcp-check/comment http-check/comment external-check/path"),
     (Check(Note, "a server with this status gets no new connections"), "http-check/disable-on-404"),
     (Check(LeftOut, "servers don't learn their own state"), "http-check/send-state"),
@@ -139,6 +142,11 @@ pub(super) const BACK: &[Row] = &[
     (
         Sets(|_, options| options.set_text("service.balance", "source")),
         "stick/on/src stick/match/src stick/store-request/src",
+    ),
+    // The id of a TLS session. A client that keeps its server can resume its sessions.
+    (
+        Sets(|_, options| options.set_text("service.balance", "source")),
+        "stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
     ),
     (Reported(Decide, "chinthe doesn't remember which server a client had"), "stick"),
     (Http(Decide, "chinthe doesn't remember which server a client had"), "cookie appsession"),
@@ -182,9 +190,11 @@ pub(super) const ANY: &[Row] = &[
         Reported(Note, "has an effect only through the lines that use it"),
         "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc*",
     ),
-    (Protects(refuse), "tcp-request/connection/reject"),
+    (Protects(limit_source), "tcp-request/connection/reject"),
     (Reported(Decide, NO_ROUTING), "tcp-request tcp-response filter"),
     (Reported(Note, KEEPALIVE), "option/tcpka"),
+    (Reported(LeftOut, "data in either direction restarts both timeouts"), "option/independent-streams"),
+    (Reported(Note, HAPROXYS_LOGS), "tcp-request/content/capture tcp-request/content/set-log-level"),
     (
         Logs(
             |_, options| options.set_text("service.log", "tcplog"),
@@ -255,14 +265,14 @@ pub(super) const GLOBAL: &[Row] = &[
 
 /// Parameters of `bind`.
 pub(super) const BIND: &[Row] = &[
-    (Structure, "v4v6 v6only"),
+    (Structure, "v4v6 v6only accept-proxy"),
     (Sets(|words, options| options.set("service.max_connections", number(words))), "maxconn"),
     (Sets(|words, options| options.set("proxy.backlog", number(words))), "backlog"),
     (Sets(|words, options| options.set_text("proxy.congestion_control", &number(words))), "cc"),
     (Reported(Decide, TERMINATION), "ssl"),
     (
-        Reported(Decide, "chinthe would relay the PROXY header of its clients to the servers"),
-        "accept-proxy accept-netscaler-cip",
+        Reported(Decide, "chinthe would relay this header of its clients to the servers"),
+        "accept-netscaler-cip",
     ),
     (
         Reported(
@@ -308,12 +318,12 @@ pub(super) const SERVER: &[Row] = &[
     (Reported(Decide, "chinthe connects directly"), "socks4"),
     (Reported(Decide, "chinthe connects from its own network namespace"), "namespace"),
     (HealthCheck, "port addr check-ssl check-sni agent-check agent-port"),
-    (Check(Decide, "health checks have no PROXY header"), "check-send-proxy"),
+    (Check(Decide, "only health checks of the server's own port have its PROXY header"), "check-send-proxy"),
     (Sets(set_when_down), "on-marked-down/shutdown-sessions"),
     (Check(LeftOut, "open connections stay where they are"), "on-marked-up/shutdown-backup-sessions"),
     (Sets(|words, options| set_duration("service.check.interval_down", words, options)), "downinter"),
     (Sets(|words, options| set_duration("service.check.slow_start", words, options)), "slowstart"),
-    (Check(LeftOut, "after a failure, chinthe waits for the usual `interval`, too"), "fastinter"),
+    (Sets(|words, options| set_duration("service.check.interval_fast", words, options)), "fastinter"),
     (
         Reported(
             Decide,
@@ -365,6 +375,7 @@ fn set_balance(words: &[&str], options: &mut Options) -> bool {
         // `stick on src` decides before the algorithm.
         return true;
     }
+    let words = if words == ["hash", "src"] { &["source"] } else { words };
     let algorithm = words.first().copied().unwrap_or("roundrobin");
     let algorithm = algorithm.split('(').next().unwrap_or(algorithm);
     options.set_text("service.balance", if algorithm == "static-rr" { "roundrobin" } else { algorithm })
@@ -378,17 +389,6 @@ fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
 fn set_duration(path: &'static str, words: &[&str], options: &mut Options) -> bool {
     let duration = words.first().and_then(|text| parse_duration(text));
     duration.is_some_and(|duration| options.set_duration(path, duration))
-}
-
-/// A condition under which a client is refused.
-fn refuse(words: &[&str], options: &mut Options) -> bool {
-    match words {
-        ["if", "!{", "src", networks @ .., "}"] | ["unless", "{", "src", networks @ .., "}"] => {
-            let networks: Vec<String> = networks.iter().map(|network| format!("{network:?}")).collect();
-            options.set("service.allow", format!("[{}]", networks.join(", ")))
-        }
-        _ => limit_source(words, options),
-    }
 }
 
 /// `if { src_conn_cur ge 100 }`. The `sc…` counters include the new connection.

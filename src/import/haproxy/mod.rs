@@ -1,10 +1,11 @@
 //! Reads haproxy.cfg: frontends with their backends, and `listen` sections, become TCP services.
 //!
 //! ```text
-//!   syntax ── sections ──> proxy (inherits from `defaults`) ──> service ──┬── bind
+//!   syntax ── sections ──> proxy (inherits from `defaults`) ──> service ──┬── bind, access
 //!                                                  keywords (tables) ─────┴── server ── health_check ── http_check
 //! ```
 
+mod access;
 mod bind;
 mod health_check;
 mod http_check;
@@ -41,6 +42,10 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Proxies {
             "defaults" | "frontend" | "backend" | "listen" => {}
             "resolvers" => {
                 report.note(header.number, format!("{}: chinthe uses the host's resolver", header.quote()));
+            }
+            "peers" => {
+                let reason = "not needed; with `balance = \"source\"` all nodes choose the same backend";
+                report.note(header.number, format!("{}: {reason}", header.quote()));
             }
             "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring" | "log-forward"
             | "log-profile" | "traces" => {

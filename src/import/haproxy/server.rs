@@ -80,6 +80,11 @@ pub(super) fn has_relative_port(line: &Line) -> bool {
     port.is_none_or(|port| port.starts_with(['+', '-']))
 }
 
+/// Whether it leaves the whole port to the listener.
+pub(super) fn has_no_port(line: &Line) -> bool {
+    split_port(address(line)).1.is_none() && !address(line).starts_with('_')
+}
+
 /// Whether a line has a health check, also by `default-server`.
 pub(super) fn is_checked(line: &Line, defaults: &Parameters<'_>) -> bool {
     parameters(line, defaults).is_checked()
@@ -129,9 +134,11 @@ pub(super) fn read(
         service.remark(line.number, Severity::Decide, &owner, &reason, report);
         return;
     };
-    // The interval after a failure is the usual one.
-    let interval = parameters.value("inter").unwrap_or("2s");
-    parameters.0.retain(|parameter| parameter.words != ["fastinter", interval]);
+    let has_header = parameters.has("send-proxy") || parameters.has("send-proxy-v2");
+    if has_header && parameters.value("port").is_none_or(|checked| checked.parse() == Ok(port)) {
+        // Such a health check has the header anyway.
+        parameters.0.retain(|parameter| parameter.words != ["check-send-proxy"]);
+    }
     let mut options = Options::default();
     let is_record = host.starts_with('_') && split_port(address(line)).1.is_none();
     // A service record (SRV) has the ports.

@@ -14,10 +14,13 @@ use super::keywords::{
 use super::proxy::Proxy;
 use super::server::{self, Parameters};
 use super::syntax::Line;
-use super::{bind, parse_duration};
+use super::{access, bind, parse_duration};
 
 /// Without this timeout, haproxy waits until the kernel gives up after about two minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Up to this many ports become services of their own, each with its own health checks.
+const MAX_SERVICES: usize = 64;
 
 /// A backend of a frontend.
 struct Route<'p, 's> {
@@ -108,6 +111,14 @@ fn routes<'p, 's>(
             None => conditional.push(Route { back, conditions: vec![line] }),
         }
     }
+    if let ([only], Some(other)) = (&conditional[..], unconditional.or(default))
+        && std::ptr::eq(only.back, other)
+    {
+        for line in &only.conditions {
+            report.note(line.number, format!("{}: all other clients get this backend, too", line.quote()));
+        }
+        conditional.clear();
+    }
     let conditions = conditional.iter().flat_map(|route| route.conditions.iter().copied());
     let conditions = conditions.chain(unknown).collect();
     let first = unconditional.or(default).map(|back| Route { back, conditions });
@@ -141,18 +152,26 @@ fn service(
     if !is_one {
         service.origin = format!("{}, {}", front.title(), back.title());
     }
-    let mut defaults = Parameters::default();
-    for line in back_lines.iter().filter(|line| line.word(0) == "default-server") {
-        defaults.add(line, 1, SERVER_WITH_VALUE);
+    // Each server has the `default-server` lines above it.
+    let (mut defaults, mut servers) = (Parameters::default(), Vec::new());
+    for line in &back_lines {
+        match line.word(0) {
+            "default-server" => defaults.add(line, 1, SERVER_WITH_VALUE),
+            "server" | "server-template" | "dispatch" => servers.push((*line, defaults.clone())),
+            _ => {}
+        }
     }
-    let is_server = |line: &&&Line| matches!(line.word(0), "server" | "server-template" | "dispatch");
-    let servers: Vec<&Line> = back_lines.iter().filter(is_server).copied().collect();
+    for line in back_lines.iter().filter(|line| line.word(0) == "default-server") {
+        if servers.last().is_some_and(|(last, _)| last.number < line.number) {
+            report.note(line.number, format!("{}: has no effect below the last server", line.quote()));
+        }
+    }
     let mode = |lines: &[&Line]| {
         lines.iter().rfind(|line| line.word(0) == "mode").map_or("tcp", |line| line.word(1)) == "http"
     };
     let context = Context {
         is_http: mode(front_lines) || mode(&back_lines),
-        is_checked: servers.iter().any(|line| server::is_checked(line, &defaults)),
+        is_checked: servers.iter().any(|(line, defaults)| server::is_checked(line, defaults)),
         has_log_server,
     };
     if context.is_http {
@@ -176,7 +195,17 @@ fn service(
         HealthCheck::default()
     };
     let ports: BTreeSet<u16> = common.listen.iter().map(|listener| listener.address.port()).collect();
-    let is_port_relative = ports.len() > 1 && servers.iter().any(|line| server::has_relative_port(line));
+    let mut is_port_relative =
+        ports.len() > 1 && servers.iter().any(|(line, _)| server::has_relative_port(line));
+    if is_port_relative && ports.len() > MAX_SERVICES {
+        is_port_relative = false;
+        if servers.iter().all(|(line, _)| server::has_no_port(line)) {
+            service.options.set("service.keep_port", "true".to_owned());
+        } else {
+            let reason = "the servers' ports depend on the client's port; `keep_port` can only keep it for all servers";
+            service.remark(common.line, Severity::Decide, &common.origin, reason, report);
+        }
+    }
     let mut services = Vec::new();
     for &port in &ports {
         let mut service = service.clone();
@@ -184,10 +213,18 @@ fn service(
             service.name = format!("{}-{port}", service.name);
             service.listen.retain(|listener| listener.address.port() == port);
         }
-        for line in &servers {
-            server::read(line, &defaults, port, &check, &mut service, report);
+        for (line, defaults) in &servers {
+            server::read(line, defaults, port, &check, &mut service, report);
         }
         service.share_checks();
+        let has_queue = service
+            .backends
+            .iter()
+            .any(|backend| backend.options.get("service.backend.max_connections").is_some());
+        if has_queue && service.options.get("service.timeout.queue").is_none() {
+            // haproxy's default is the connect timeout.
+            service.options.set_duration("service.timeout.queue", check_timeouts.0);
+        }
         if service.backends.is_empty() && service.is_enabled() {
             let (line, origin) = (service.line, service.origin.clone());
             service.remark(line, Severity::Decide, &origin, "there is no server that can be used", report);
@@ -208,7 +245,7 @@ fn read_lines(
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) {
-    for line in lines {
+    for line in access::read(lines, service, report) {
         let words: Vec<&str> = line.after(0).collect();
         let keyword = Keyword::find(tables, &words);
         if keyword.is_none() && Keyword::find(&[FRONT, BACK], &words).is_some() {

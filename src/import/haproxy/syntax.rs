@@ -49,7 +49,7 @@ impl Line {
 /// Reads all sections. Lines before the first section are reported.
 pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Vec<Section> {
     let mut sections: Vec<Section> = Vec::new();
-    for (index, line) in text.lines().enumerate() {
+    for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         let mut words = split_words(line, FORMAT);
         if words.is_empty() {
             continue;

@@ -7,13 +7,14 @@ use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
 use super::super::report::{FileReport, Unconverted, contains};
 use super::super::services::{Backend, CHECK_TYPE, Listener, Service};
-use super::super::toml_text::list;
+use super::super::toml_text::{self, list};
 use super::super::words::{quote, unique_name, valid_name};
 use super::syntax::Statement;
 use super::{parse_seconds, script};
 
 /// After this time without traffic, the kernel forgets a connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
+const UDP_TIMEOUT: Duration = Duration::from_secs(300);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// keepalived's default interval between health checks.
@@ -22,12 +23,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const OTHER_CHECK: &str = "chinthe has no health check that does the same";
 
 const SETTINGS: &Unconverted = &[
-    (Note, "chinthe relays connections itself", "lb_kind lvs_method ops"),
+    (Note, "chinthe relays connections itself", "lb_kind lvs_method"),
     (
         LeftOut,
-        "each connection of a client can get another backend",
-        "persistence_timeout persistence_engine persistence_granularity",
+        "only single client addresses keep their backend",
+        "persistence_engine persistence_granularity",
     ),
+    (LeftOut, "all datagrams of a client's port get the same backend", "ops"),
     (
         LeftOut,
         "not supported; see `chinthe events` and the metrics",
@@ -44,12 +46,15 @@ const SETTINGS: &Unconverted = &[
 ];
 
 const SERVER_SETTINGS: &Unconverted = &[
-    (Decide, "chinthe doesn't limit the connections to one backend", "uthreshold lthreshold"),
-    (Decide, OTHER_CHECK, "DNS_CHECK UDP_CHECK BFD_CHECK FILE_CHECK"),
+    (Note, "a backend gets connections again as soon as it is below its limit", "lthreshold"),
+    (Decide, OTHER_CHECK, "DNS_CHECK BFD_CHECK FILE_CHECK"),
 ];
 
-const CHECK_SETTINGS: &Unconverted =
-    &[(Decide, OTHER_CHECK, "digest regex_no_match regex_options misc_dynamic connect_ip")];
+const CHECK_SETTINGS: &Unconverted = &[(
+    Decide,
+    OTHER_CHECK,
+    "digest regex_no_match regex_options misc_dynamic connect_ip require_reply min_reply_length max_reply_length",
+)];
 
 /// Reads one virtual server. Returns `None` if it has no address.
 pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Service> {
@@ -73,9 +78,14 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
             "delay_loop" | "connect_timeout" | "retry" => read_check_setting(statement, &mut service.options),
             "lb_algo" | "lvs_sched" => service.options.set_text("service.balance", algorithm(argument)),
             "protocol" if argument == "TCP" => true,
-            "virtualhost" => true,
+            "protocol" if argument == "UDP" => {
+                service.name = valid_name(&format!("{}-udp", service.name));
+                service.set_timeouts(CONNECT_TIMEOUT, Some(UDP_TIMEOUT), Some(UDP_TIMEOUT));
+                service.options.set_text("service.protocol", "udp")
+            }
+            "virtualhost" | "persistence_timeout" => true,
             "protocol" => {
-                service.remark(line, Decide, &quoted, "chinthe only relays TCP", report);
+                service.remark(line, Decide, &quoted, "chinthe only relays TCP and UDP", report);
                 true
             }
             "sorry_server" => {
@@ -98,6 +108,9 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
         if !is_valid {
             service.remark(line, LeftOut, &quoted, "not supported; the default applies", report);
         }
+    }
+    if setting(block, "persistence_timeout").is_some_and(|seconds| seconds != "0") {
+        service.options.set_text("service.balance", "source");
     }
     service.share_checks();
     if service.backends.is_empty() && service.is_enabled() {
@@ -133,9 +146,13 @@ fn read_server(block: &Statement, host: Option<&str>, service: &mut Service, rep
         let argument = statement.argument();
         match statement.keyword() {
             "weight" if options.set("service.backend.weight", argument.to_owned()) => {}
+            "uthreshold"
+                if argument == "0" || options.set("service.backend.max_connections", argument.to_owned()) => {
+            }
             "virtualhost" => {}
             "delay_loop" | "connect_timeout" | "retry" if read_check_setting(statement, &mut options) => {}
-            "TCP_CHECK" | "HTTP_GET" | "SSL_GET" | "SMTP_CHECK" | "MISC_CHECK" | "PING_CHECK" => {
+            "TCP_CHECK" | "UDP_CHECK" | "HTTP_GET" | "SSL_GET" | "SMTP_CHECK" | "MISC_CHECK"
+            | "PING_CHECK" => {
                 if options.get(CHECK_TYPE).is_some() {
                     let reason = "chinthe has one health check for a backend";
                     service.remark(statement.line, Decide, &quote(&statement.words), reason, report);
@@ -190,11 +207,16 @@ fn read_check(
         "HTTP_GET" | "SSL_GET" => "http",
         "SMTP_CHECK" => "smtp",
         "MISC_CHECK" => "exec",
+        "UDP_CHECK" => "udp",
+        "PING_CHECK" if service.is_udp() => "udp",
         _ => "tcp",
     };
     options.set_text(CHECK_TYPE, kind);
     if block.keyword() == "PING_CHECK" {
         report.note(block.line, "`PING_CHECK`: chinthe checks that the server accepts connections");
+    }
+    if kind == "udp" && !set_datagrams(block, options) {
+        service.remark(block.line, Decide, &quote(&block.words), OTHER_CHECK, report);
     }
     if kind == "exec" {
         options.set("service.check.fall", "1".to_owned());
@@ -220,6 +242,8 @@ fn read_check(
             "connect_port" if argument.parse() == Ok(server.port()) => true,
             "connect_port" => options.set("service.check.port", argument.to_owned()),
             "connect_ip" if argument.parse() == Ok(server.ip()) => true,
+            "require_reply" if statement.words.len() == 1 => true,
+            "payload" => true,
             "path" => options.set_text("service.check.path", argument),
             "virtualhost" => options.set_text("service.check.host", argument),
             "regex" => options.set_text("service.check.body", argument),
@@ -244,6 +268,16 @@ fn read_check(
         options.take("service.check");
         service.remark(block.line, Decide, &quote(&block.words), OTHER_CHECK, report);
     }
+}
+
+/// Reads `payload` and `require_reply` of a `UDP_CHECK`. Returns whether they are valid.
+fn set_datagrams(block: &Statement, options: &mut Options) -> bool {
+    let payload = block.children().iter().find(|child| child.keyword() == "payload");
+    let hex = payload.map(|payload| payload.words[1..].iter().map(|word| &*word.text).collect::<String>());
+    let send = hex.map(|hex| format!("{{ send_hex = {} }}", toml_text::quoted(&hex)));
+    let expect = setting(block, "require_reply").map(|_| r#"{ expect = "^" }"#.to_owned());
+    let steps: Vec<String> = send.into_iter().chain(expect).collect();
+    steps.is_empty() || options.set("service.check.steps", format!("[{}]", steps.join(", ")))
 }
 
 fn remark(
