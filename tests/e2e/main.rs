@@ -13,6 +13,7 @@ mod clients_network;
 mod cluster;
 mod connections;
 mod control_loop;
+mod differential;
 mod doctor;
 mod draining;
 mod explain;
@@ -58,6 +59,7 @@ mod strangers;
 mod survive;
 mod thirty;
 mod traces;
+mod udp;
 mod views;
 mod wall_clock;
 
@@ -91,6 +93,8 @@ fn main() -> ExitCode {
             checks::TESTS,
             like_haproxy::TESTS,
             connections::TESTS,
+            differential::TESTS,
+            udp::TESTS,
             primary::TESTS,
             administration::TESTS,
             privileges::TESTS,

@@ -1,0 +1,145 @@
+//! UDP services of the proxy. Clients and backends use the node's loopback interface, which has many addresses.
+
+use std::error::Error;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, thread};
+
+use chinthe::lab::{ConfigSource, Lab, Node, Sandbox};
+
+use crate::harness::{Outcome, Test};
+use crate::scene::{CHINTHE, PATIENCE, is_ready, sum};
+
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside(
+        "udp::each_of_100000_datagrams_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions",
+        many,
+    ),
+    Test::inside("udp::a_closed_port_costs_no_datagram_and_idle_sessions_free_their_places", limits),
+    Test::inside("udp::a_reload_changes_the_protocol_of_a_port", reload),
+];
+
+fn lab(sandbox: Sandbox, options: &str) -> Result<Lab, Box<dyn Error>> {
+    let config = format!(
+        "[cluster]\nname = \"a\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n[proxy]\nworkers = 3\n\
+         [[service]]\nname = \"dns\"\nlisten = [\"0.0.0.0:53-54\", \"[::]:53\"]\nprotocol = \"udp\"\n{options}\n\
+         [[service.backend]]\nname = \"one\"\naddress = \"127.0.0.1:5301\"\n\
+         [[service.backend]]\nname = \"two\"\naddress = \"127.0.0.1:5302\"\n"
+    );
+    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(1).backends(1);
+    Ok(lab.config(ConfigSource::Text(config)).without_daemons().start()?)
+}
+
+fn start(lab: &Lab, node: &Node) -> Outcome {
+    node.start()?;
+    Ok(lab.wait_for("the node to be ready", PATIENCE, || is_ready(node))?)
+}
+
+/// Starts a backend that returns each datagram behind its own number, until the result is set.
+fn serve(node: &Node, number: u8) -> io::Result<Arc<AtomicBool>> {
+    let socket =
+        node.machine().namespace().within(|| UdpSocket::bind(("127.0.0.1", 5300 + u16::from(number))))?;
+    let switch = Arc::new(AtomicBool::new(false));
+    let is_silent = Arc::clone(&switch);
+    thread::spawn(move || {
+        let mut bytes = vec![number; 65_536];
+        while let Ok((length, from)) = socket.recv_from(&mut bytes[1..]) {
+            if !is_silent.load(Ordering::Relaxed) {
+                let _ = socket.send_to(&bytes[..=length], from);
+            }
+        }
+    });
+    Ok(switch)
+}
+
+/// A connected socket receives only answers from the address that it sends to.
+fn client(node: &Node, to: impl Into<SocketAddr>) -> io::Result<UdpSocket> {
+    let to = to.into();
+    let own: IpAddr = if to.is_ipv4() { [127, 0, 0, 1].into() } else { Ipv6Addr::LOCALHOST.into() };
+    let socket = node.machine().namespace().within(|| UdpSocket::bind((own, 0)))?;
+    socket.connect(to)?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    Ok(socket)
+}
+
+/// Each client sends one datagram. Returns the numbers of their backends.
+fn exchange(clients: &[UdpSocket], text: &str) -> io::Result<Vec<u8>> {
+    let question = |index: usize| format!("{index} {text}").into_bytes();
+    for (index, client) in clients.iter().enumerate() {
+        client.send(&question(index))?;
+    }
+    let mut answer = vec![0; 65_536];
+    let receive = |(index, client): (usize, &UdpSocket)| {
+        let length = client.recv(&mut answer)?;
+        assert_eq!(answer[1..length], question(index));
+        Ok(answer[0])
+    };
+    clients.iter().enumerate().map(receive).collect()
+}
+
+fn wait_for_metric(lab: &Lab, family: &str, value: u64) -> Outcome {
+    let node = lab.node("ha1")?;
+    let is_reached = || sum(node, family, &[]).is_ok_and(|sum| sum as u64 == value);
+    Ok(lab.wait_for(&format!("{family} to be {value}"), PATIENCE, is_reached)?)
+}
+
+fn many(sandbox: Sandbox) -> Outcome {
+    let check = r#"check = { type = "udp", steps = [{ send = "up?" }, { expect = "up" }], interval = "100ms", timeout = "1s", fall = 2 }"#;
+    let lab = lab(sandbox, &format!("balance = \"leastconn\"\n{check}"))?;
+    let node = lab.node("ha1")?;
+    let (one_is_silent, _) = (serve(node, 1)?, serve(node, 2)?);
+    start(&lab, node)?;
+    let ipv6: Ipv6Addr = "2001:db8:53::1".parse()?;
+    node.machine().add_address(ipv6, 128)?;
+    let ipv4 = (1..100).map(|host| client(node, ([127, 0, 1, host], 53 + u16::from(host % 2))));
+    let clients = ipv4.chain([client(node, (ipv6, 53))]).collect::<io::Result<Vec<_>>>()?;
+    let backends = exchange(&clients, "first")?;
+    assert_eq!(backends.iter().sum::<u8>(), 50 + 2 * 50, "each backend has half of the sessions");
+    for round in 0..1000 {
+        assert_eq!(exchange(&clients, &round.to_string())?, backends);
+    }
+    exchange(&clients[..1], &"long".repeat(16_000))?;
+    wait_for_metric(&lab, "chinthe_backend_connections_total", 100)?;
+    one_is_silent.store(true, Ordering::Relaxed);
+    wait_for_metric(&lab, "chinthe_service_connections_active", 50)?;
+    assert_eq!(exchange(&clients, "last")?, [2; 100]);
+    wait_for_metric(&lab, "chinthe_backend_connections_total", 150)
+}
+
+fn limits(sandbox: Sandbox) -> Outcome {
+    let options = "check = { type = \"none\" }\nmax_connections = 4\ntimeout = { client = \"2s\" }\nlog = \"connections\"";
+    let lab = lab(sandbox, options)?;
+    let node = lab.node("ha1")?;
+    serve(node, 2)?;
+    start(&lab, node)?;
+    let clients = (0..5).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    assert_eq!(exchange(&clients[..4], "x")?, [2; 4]);
+    clients[4].send(b"one too many")?;
+    wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 1)?;
+    wait_for_metric(&lab, "chinthe_backend_connections_active", 0)?;
+    assert_eq!(exchange(&clients[4..], "x")?, [2]);
+    let line = "received_bytes=3 sent_bytes=4 retries=1 end=\"closed\"";
+    Ok(lab.wait_for("the log", PATIENCE, || node.log_text().contains(line))?)
+}
+
+fn reload(sandbox: Sandbox) -> Outcome {
+    let lab = lab(sandbox, "check = { type = \"udp\" }")?;
+    let node = lab.node("ha1")?;
+    serve(node, 2)?;
+    start(&lab, node)?;
+    wait_for_metric(&lab, "chinthe_backend_up", 1)?;
+    let clients = [client(node, ([127, 0, 0, 1], 53))?];
+    assert_eq!(exchange(&clients, "x")?, [2]);
+    let udp = fs::read_to_string(node.config())?;
+    fs::write(node.config(), udp.replace("\"udp\"", "\"tcp\""))?;
+    node.reload()?;
+    wait_for_metric(&lab, "chinthe_service_connections_active", 0)?;
+    node.machine().namespace().within(|| TcpStream::connect("127.0.0.1:54"))?;
+    fs::write(node.config(), udp)?;
+    node.reload()?;
+    clients[0].set_read_timeout(Some(Duration::from_millis(100)))?;
+    Ok(lab.wait_for("an answer", PATIENCE, || exchange(&clients, "x").is_ok())?)
+}
