@@ -231,3 +231,15 @@ async fn a_backend_that_is_down_is_checked_after_its_own_interval() {
     // The first of the four may have waited a little before `begun_at`.
     assert!(begun_at.elapsed() >= Duration::from_millis(3 * 50));
 }
+
+#[tokio::test]
+async fn a_backend_that_is_coming_up_is_checked_after_the_fast_interval() {
+    let (socket, address) = closed_port();
+    let mut target = target(ONE, &Endpoint::Address(address), Duration::from_secs(3600));
+    (target.check.interval_down, target.check.interval_fast) = (MILLISECOND, MILLISECOND);
+    let (_health, mut reports) = start(vec![target]);
+    assert!(next(&mut reports).await.outcome.is_err());
+    socket.listen(16).unwrap();
+    while next(&mut reports).await.outcome.is_err() {}
+    assert!(next(&mut reports).await.outcome.is_ok());
+}

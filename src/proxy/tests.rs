@@ -5,6 +5,7 @@ mod connection_log;
 mod distribution;
 mod endings;
 mod harness;
+mod proxy_header;
 mod relay;
 mod replan;
 mod source_limits;

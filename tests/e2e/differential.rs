@@ -37,8 +37,8 @@ const SCENARIOS: &[Scenario] = &[
     ("backend-ends-first", "A", backend_ends_first, "question end, answer end"),
     ("backend-resets", "A", backend_resets, "reset"),
     ("connect-timeout", "timeout connect 2s; retries 0; A", silent_backend, "end after 2 s"),
-    ("client-timeout", "timeout client 2s; A", idle, "end after 2 s, late end"),
-    ("server-timeout", "timeout server 2s; A", idle, "end after 2 s, end"),
+    ("client-timeout", "timeout client 2s; A", client_timeout, "end after 2 s, late end"),
+    ("server-timeout", "timeout server 2s; A", server_timeout, "end after 2 s, end"),
     ("queue-timeout", "timeout queue 2s; A maxconn 1", full_backend, "end after 2 s"),
     ("queue", "A maxconn 1", queue, "1 end, 2 end, 3 end"),
     ("drain", "A; B", drain, "b b b b, question end, answer end"),
@@ -96,6 +96,8 @@ const DIFFERENCES: &[(&str, &str)] = &[
     ("retry-by-default", "refused b refused b"),
     ("refused-without-retries", "end at once"),
     ("backend-resets", "end"),
+    ("server-timeout", "end after 2 s, late end"),
+    ("header-timeout", "end after 2 s"),
 ];
 
 const IPV6: &[u8] = b"PROXY TCP6 2001:db8::1 ::2 3 4\r\n";
@@ -332,13 +334,22 @@ fn silent_backend(stage: &Stage<'_>) -> Seen {
     wait_for_end(stage)
 }
 
-/// The backend answers after the timeout.
-fn idle(stage: &Stage<'_>) -> Seen {
-    let (since, (client, backend)) = (Instant::now(), stage.pair()?);
-    let end = rest_with_time(since, &backend)?;
+/// One side waits for the end of the stream, and then answers.
+fn answer_late(since: Instant, waiting: &TcpStream, silent: &TcpStream) -> Seen {
+    let end = rest_with_time(since, waiting)?;
     // The proxy may have closed both directions.
-    let _ = finish(&backend, b"late");
-    Ok(format!("{end}, {}", rest(&client)?))
+    let _ = finish(waiting, b"late");
+    Ok(format!("{end}, {}", rest(silent)?))
+}
+
+fn client_timeout(stage: &Stage<'_>) -> Seen {
+    let (since, (client, backend)) = (Instant::now(), stage.pair()?);
+    answer_late(since, &backend, &client)
+}
+
+fn server_timeout(stage: &Stage<'_>) -> Seen {
+    let (since, (client, backend)) = (Instant::now(), stage.pair()?);
+    answer_late(since, &client, &backend)
 }
 
 fn full_backend(stage: &Stage<'_>) -> Seen {

@@ -44,6 +44,7 @@ pub(super) struct Setup {
     pub(super) service_max_connections: Option<usize>,
     pub(super) max_connections_per_source: Option<usize>,
     pub(super) allow: Vec<Network>,
+    pub(super) accept_proxy: Vec<Network>,
     pub(super) logged: Option<Arc<config::Service>>,
 }
 
@@ -56,6 +57,7 @@ impl Default for Setup {
             service_max_connections: None,
             max_connections_per_source: None,
             allow: Vec::new(),
+            accept_proxy: Vec::new(),
             logged: None,
         }
     }
@@ -89,7 +91,7 @@ impl Setup {
             max_connections: self.service_max_connections,
             source_limits: SourceLimits { open: self.max_connections_per_source, rate: None },
             allow: self.allow.into(),
-            accept_proxy: [].into(),
+            accept_proxy: self.accept_proxy.into(),
             keep_port: false,
             keepalive: None,
             logged: self.logged,

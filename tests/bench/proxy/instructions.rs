@@ -164,7 +164,7 @@ fn exchange(client: &mut TcpStream) -> Result<()> {
 /// Starts a backend that answers all requests.
 fn backend() -> Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let address = listener.local_addr()?.as_socket().ok_or(std::io::ErrorKind::InvalidData)?;
+    let address = listener.local_addr()?;
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             std::thread::spawn(move || {
@@ -185,7 +185,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
     let [backend] = arguments else { bail!("one backend") };
     let bind = |socket: &socket2::Socket, address: SocketAddr| socket.bind(&address.into());
     let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 64, None, bind)?;
-    let address = listener.local_addr()?;
+    let address = listener.local_addr()?.as_socket().context("no IP address")?;
     let minute = Duration::from_secs(60);
     let plan = Plan {
         services: vec![ServicePlan {

@@ -1,0 +1,39 @@
+//! Clients behind another proxy.
+
+use std::io::{Read, Write};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use super::harness::{Backend, LONG, Setup, exchange_byte};
+use crate::config::{self, Network};
+use crate::proxy::Rejection;
+
+#[test]
+fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_log() {
+    let (mut config, _) = config::parse(&config::example(), "example").unwrap();
+    let setup = Setup {
+        accept_proxy: vec![Network { ip: Ipv4Addr::LOCALHOST.into(), prefix: 32 }],
+        max_connections_per_source: Some(1),
+        logged: config.services.pop().map(Arc::new),
+        ..Setup::default()
+    };
+    let echo = Backend::echo();
+    let service = setup.start(&[(echo.address, 1)]);
+    let connect = |addresses: &str| {
+        let mut client = service.connect();
+        for piece in ["PRO", "XY ", addresses, " 3 4\r", "\n"] {
+            client.write_all(piece.as_bytes()).unwrap();
+            // The worker reads each piece by itself.
+            service.apply(|proxy| drop(proxy.count_connections(&[])));
+        }
+        client
+    };
+    let (mut first, mut other) = (connect("TCP4 10.0.0.1 10.0.0.9"), connect("TCP4 10.0.0.2 10.0.0.9"));
+    exchange_byte(&mut first);
+    exchange_byte(&mut other);
+    assert!(connect("TCP6 ::ffff:10.0.0.1 ::1").read(&mut [0]).is_err());
+    assert_eq!(service.service_counters().rejected[Rejection::SourceLimit as usize], 1);
+    drop(first);
+    let record = service.log.recv_timeout(LONG).unwrap();
+    assert_eq!((record.client, record.bytes.received), ("10.0.0.1:3".parse().ok(), 1));
+}
