@@ -164,7 +164,7 @@ from_scalar! {
     super::VipAddress, Vip;
     super::Network, Network;
     Option<std::net::SocketAddr>, Socket;
-    values::Ports, Ports;
+    super::ports::Ports, Ports;
     super::Endpoint, Endpoint;
 }
 

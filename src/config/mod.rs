@@ -22,6 +22,7 @@ mod lints;
 mod load;
 pub mod options;
 mod pattern;
+mod ports;
 mod report;
 mod resolve;
 pub mod secret;

@@ -238,7 +238,7 @@ fn tracks(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vec<
 
 pub(super) fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr>> {
     section
-        .list::<super::values::Ports>("listen")
+        .list::<super::ports::Ports>("listen")
         .into_iter()
         .flat_map(|at| at.value.addresses().map(move |value| At { value, span: at.span.clone() }))
 }

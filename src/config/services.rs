@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::file::{At, Section};
 use super::health_check::health_check;
+use super::ports::Ports;
 use super::report::{Findings, shown};
 use super::resolve::{Unique, enabled_services, listeners, positioned_addresses, size};
-use super::values::Ports;
 use super::{Admin, Endpoint, HealthCheck};
 
 /// `[[service]]`

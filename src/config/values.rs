@@ -1,12 +1,13 @@
 //! Single values: converts TOML's text and numbers into durations, addresses and names.
 
 use std::fmt::{self, Display};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use toml::de::DeValue;
 
 use super::options::{Kind, NEVER};
+use super::ports::{Ports, listen, ports};
 use super::report::{did_you_mean, shown};
 use super::{Endpoint, Network, VipAddress};
 
@@ -32,23 +33,6 @@ pub(super) enum Scalar {
     Endpoint(Endpoint),
 }
 
-/// An address with one port, or with several consecutive ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ports {
-    first: SocketAddr,
-    last: u16,
-}
-
-impl Ports {
-    pub(super) fn is_range(self) -> bool {
-        self.last > self.first.port()
-    }
-
-    pub(super) fn addresses(self) -> impl ExactSizeIterator<Item = SocketAddr> {
-        (self.first.port()..=self.last).map(move |port| SocketAddr::new(self.first.ip(), port))
-    }
-}
-
 impl Display for Scalar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -61,8 +45,7 @@ impl Display for Scalar {
             Self::Vip(VipAddress { ip, prefix: None }) => ip.fmt(f),
             Self::Network(network) => network.fmt(f),
             Self::Socket(Some(address)) => address.fmt(f),
-            Self::Ports(ports) if ports.is_range() => write!(f, "{}-{}", ports.first, ports.last),
-            Self::Ports(ports) => ports.first.fmt(f),
+            Self::Ports(ports) => ports.fmt(f),
             Self::Socket(None) => Ok(()),
             Self::Endpoint(endpoint) => endpoint.fmt(f),
         }
@@ -328,7 +311,7 @@ fn address(text: &str) -> Result<IpAddr, Misfit> {
     }
 }
 
-fn no_address(text: &str, hint: &str) -> Misfit {
+pub(super) fn no_address(text: &str, hint: &str) -> Misfit {
     Misfit::new(format!("{} is not an address", shown(text)), hint)
 }
 
@@ -403,34 +386,6 @@ fn why_no_vip(ip: IpAddr, prefix: Option<u8>) -> Option<&'static str> {
     }
 }
 
-fn ports(text: &str) -> Result<Ports, Misfit> {
-    let range = text.rsplit_once('-').and_then(|(first, last)| Some((listen(first).ok()?, last)));
-    let Some((first, last)) = range else {
-        return listen(text).map(|first| Ports { first, last: first.port() });
-    };
-    let last = port(text, last)?;
-    if last < first.port() {
-        return Err(Misfit::new(format!("the range {} is empty", shown(text)), "write the lower port first"));
-    }
-    Ok(Ports { first, last })
-}
-
-fn listen(text: &str) -> Result<SocketAddr, Misfit> {
-    let hint = "write it like 0.0.0.0:80 or [::]:80";
-    let Some((host, port)) = split_port(text) else {
-        return Err(Misfit::new(format!("{} has no port", shown(text)), hint));
-    };
-    let ip = match host {
-        "*" => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        "[*]" | "" => return Err(no_address(text, hint)),
-        host => match bare(host).parse::<IpAddr>() {
-            Ok(ip) if ip.is_ipv4() || host.starts_with('[') => ip,
-            _ => return Err(no_address(text, hint)),
-        },
-    };
-    Ok(SocketAddr::new(ip, self::port(text, port)?))
-}
-
 fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Misfit> {
     // The last colon of an IPv6 address without brackets doesn't separate a port.
     if let (Ok(ip), Some(port)) = (text.parse::<Ipv6Addr>(), default) {
@@ -475,16 +430,16 @@ fn syslog(text: &str) -> Result<SocketAddr, Misfit> {
 }
 
 /// Splits host and port, unless the last colon is part of an IPv6 address.
-fn split_port(text: &str) -> Option<(&str, &str)> {
+pub(super) fn split_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     (host.ends_with(']') || !host.contains(':')).then_some((host, port))
 }
 
-fn bare(host: &str) -> &str {
+pub(super) fn bare(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-fn port(whole: &str, text: &str) -> Result<u16, Misfit> {
+pub(super) fn port(whole: &str, text: &str) -> Result<u16, Misfit> {
     match text.parse::<u16>() {
         Ok(0) => Err(Misfit::new(format!("{} has the port 0", shown(whole)), "use a port from 1 to 65535")),
         // `parse` also accepts a plus sign.

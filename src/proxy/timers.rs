@@ -51,6 +51,7 @@ impl Timers {
     }
 
     /// Sets the timer of `slot`, unless it already expires earlier. A timer beyond the end of the wheel expires there.
+    #[inline]
     pub(super) fn set(&mut self, slot: usize, at: Time) {
         if slot >= self.links.len() {
             self.links.resize(slot + 1, NO_LINK);
@@ -95,11 +96,13 @@ impl Timers {
     }
 
     /// When the next timer expires.
+    #[inline]
     pub(super) fn next(&self) -> Option<Time> {
         Some(Time::from_nanos(self.next_tick()?.saturating_mul(TICK_NANOSECONDS)))
     }
 
     /// Removes one timer that has expired by `now`, and returns its slot.
+    #[inline]
     pub(super) fn take_expired(&mut self, now: Time) -> Option<usize> {
         // Rounded down: the current tick is not over yet.
         let now = now.as_nanos() / TICK_NANOSECONDS;
@@ -120,6 +123,7 @@ impl Timers {
     }
 
     /// The first tick after `past` that has timers.
+    #[inline]
     fn next_tick(&self) -> Option<u64> {
         if self.occupied_words == 0 {
             return None;
