@@ -198,7 +198,6 @@ fn every_line_that_is_not_carried_over_is_reported() {
         "left out: haproxy.cfg:3: `magic 1`: unknown keyword",
         "left out: haproxy.cfg:9: `balance hdr(x)`: not supported; the default applies",
         "left out: haproxy.cfg:10: `timeout server-fin 5s`: not supported; `timeout server` ends these connections",
-        "left out: haproxy.cfg:11: `fastinter 1s` of server s1: after a failure, chinthe waits for the usual `interval`, too",
         "left out: haproxy.cfg:13: `peers p`: not supported",
     ];
     assert_eq!(remarks(&imported, Severity::LeftOut), expected);

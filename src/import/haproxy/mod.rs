@@ -43,10 +43,6 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Proxies {
             "resolvers" => {
                 report.note(header.number, format!("{}: chinthe uses the host's resolver", header.quote()));
             }
-            "peers" => {
-                let reason = "not needed; with `balance = \"source\"` all nodes choose the same backend";
-                report.note(header.number, format!("{}: {reason}", header.quote()));
-            }
             "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring" | "log-forward"
             | "log-profile" | "traces" => {
                 report.note(header.number, format!("{}: not needed for TCP", header.quote()));
