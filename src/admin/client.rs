@@ -23,6 +23,7 @@ use super::daemon::Reloaded;
 use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
+use super::reload_api;
 use crate::status::{Status, Vip};
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
@@ -186,11 +187,16 @@ pub fn set_override(
     parse(target, &request(target, with_token(post, token), order.to_json())?)
 }
 
-/// Reloads the configuration of a node, and then of all others if `cluster` is set. Blocks for up to 5 s. After
+/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. After
 /// [`ClientError::Timeout`] the node may have reloaded or not.
 pub fn reload(target: &Target, token: Option<&str>, cluster: bool) -> Result<Reloaded, ClientError> {
     let post = Request::post(if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" });
-    match request(target, with_token(post, token), String::new()) {
+    match request_within(
+        reload_api::ANSWER_TIMEOUT + REQUEST_TIMEOUT,
+        target,
+        with_token(post, token),
+        String::new(),
+    ) {
         Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
             Err(ClientError::NotReloaded { report: detail })
         }
@@ -250,6 +256,15 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
 
 /// Sends one request, and returns the complete body of its reply.
 fn request(target: &Target, request: request::Builder, body: String) -> Result<String, ClientError> {
+    request_within(REQUEST_TIMEOUT, target, request, body)
+}
+
+fn request_within(
+    limit: Duration,
+    target: &Target,
+    request: request::Builder,
+    body: String,
+) -> Result<String, ClientError> {
     let exchange = async {
         let reply = send(target, request, body).await?;
         let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
@@ -257,7 +272,7 @@ fn request(target: &Target, request: request::Builder, body: String) -> Result<S
         String::from_utf8(bytes.into()).map_err(|error| not_a_node(target, &error))
     };
     run(async {
-        timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(target.clone())))
+        timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(target.clone())))
     })
 }
 

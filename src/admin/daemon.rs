@@ -74,9 +74,9 @@ pub struct Reloaded {
     pub config: String,
     /// A short description of each change.
     pub changed: Vec<String>,
-    /// The other members that were asked to reload their own files.
+    /// The other nodes that have reloaded, each with the digest of its configuration.
     #[serde(default)]
-    pub asked: Vec<String>,
+    pub others: BTreeMap<String, String>,
 }
 
 /// Why the node keeps its old configuration.

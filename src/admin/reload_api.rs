@@ -10,10 +10,10 @@ use super::access::{Transport, authorize};
 use super::context::Context;
 use super::http::{Reply, closing, json, parameters, problem};
 
-/// Enough for reading the file on a busy machine or from a slow disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a connection.
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(28);
 
-/// Reloads this node; with `?cluster` then all others, too.
+/// Reloads this node; with `?cluster` all nodes or none.
 pub(super) async fn reload<B: Body>(request: Request<B>, transport: Transport, context: &Context) -> Reply {
     let operator = match authorize(&request, transport, context.token.as_ref()) {
         Ok(operator) => operator,

@@ -281,7 +281,7 @@ pub(super) struct MoveArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct ReloadArguments {
-    /// Then reload all other nodes, each with its own file
+    /// Check the file on every node, then reload all nodes or none
     #[arg(long)]
     pub(super) cluster: bool,
     #[command(flatten)]

@@ -24,22 +24,20 @@ pub(super) fn run(arguments: &ReloadArguments) -> Result<ExitCode, Failure> {
     }
 }
 
-fn summary(Reloaded { config, changed, asked }: &Reloaded) -> String {
+fn summary(Reloaded { config, changed, others }: &Reloaded) -> String {
     let changes = if changed.is_empty() { "no changes".to_owned() } else { changed.join(", ") };
-    let reloaded = format!("reloaded: {changes} (config {})\n", config.get(..8).unwrap_or(config));
-    if asked.is_empty() {
-        return reloaded;
-    }
-    format!("{reloaded}also asked: {}; `chinthe status` shows their configurations\n", asked.join(", "))
+    let others = others.iter().map(|(node, config)| format!("also reloaded: {node} (config {config:.8})\n"));
+    format!("reloaded: {changes} (config {config:.8})\n{}", others.collect::<String>())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn summary_of(changed: &[&str], asked: &[&str]) -> String {
-        let [changed, asked] = [changed, asked].map(|texts| texts.iter().map(ToString::to_string).collect());
-        summary(&Reloaded { config: "5f2c00ab12345678".into(), changed, asked })
+    fn summary_of(changed: &[&str], others: &[&str]) -> String {
+        let changed = changed.iter().map(ToString::to_string).collect();
+        let others = others.iter().map(|node| ((*node).to_owned(), "5f2c00ab12345678".into())).collect();
+        summary(&Reloaded { config: "5f2c00ab12345678".into(), changed, others })
     }
 
     #[test]
@@ -52,10 +50,10 @@ mod tests {
     }
 
     #[test]
-    fn the_summary_names_the_other_nodes_that_were_asked_to_reload() {
+    fn the_summary_names_the_other_nodes_that_have_reloaded() {
         assert_eq!(
             summary_of(&[], &["ha2", "ha3"]),
-            "reloaded: no changes (config 5f2c00ab)\nalso asked: ha2, ha3; `chinthe status` shows their configurations\n"
+            "reloaded: no changes (config 5f2c00ab)\nalso reloaded: ha2 (config 5f2c00ab)\nalso reloaded: ha3 (config 5f2c00ab)\n"
         );
     }
 }

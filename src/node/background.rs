@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::cluster_reload::{ClusterReload, Requests};
 use super::driver_inbox::{InboxSender, Notification};
 use super::start;
 use crate::admin::{self, ReloadResult};
@@ -63,13 +64,15 @@ pub(super) struct Tasks {
     pub(super) sources: admin::Sources,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
     pub(super) reload_requests: (ReloadRequests, Receiver<ReloadRequest>),
+    pub(super) cluster_requests: watch::Receiver<Requests>,
     pub(super) inbox: InboxSender,
     pub(super) launcher: Arc<Launcher>,
 }
 
 impl Background {
     pub(super) fn start(tasks: Tasks) -> io::Result<Self> {
-        let Tasks { file, admin, sources, seed_names, reload_requests, inbox, launcher } = tasks;
+        let Tasks { file, admin, sources, seed_names, reload_requests, cluster_requests, inbox, launcher } =
+            tasks;
         let (stop, stopped) = oneshot::channel();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The handlers have to exist before the node runs, or a signal would kill it.
@@ -85,11 +88,13 @@ impl Background {
         let thread = std::thread::Builder::new().name("background".into()).spawn(move || {
             runtime.block_on(async move {
                 let (request_reload, reload_requests) = reload_requests;
+                let cluster_reload = ClusterReload::new(file.clone(), Arc::clone(&launcher), inbox.clone());
                 let tasks = async {
                     tokio::join!(
                         serve_admin(admin, sources),
                         resolve_seeds(seed_names, &inbox),
-                        read_configuration(reload_requests, &file, &launcher, &inbox),
+                        read_configuration(reload_requests, &file, &launcher, &inbox, &cluster_reload),
+                        cluster_reload.answer_requests(cluster_requests),
                         handle_signals(signals, &request_reload, &inbox),
                     )
                 };
@@ -126,13 +131,22 @@ async fn read_configuration(
     file: &Path,
     launcher: &Arc<Launcher>,
     inbox: &InboxSender,
+    cluster_reload: &ClusterReload,
 ) {
     while let Some(ReloadRequest { by, cluster, answer }) = requests.recv().await {
+        if cluster {
+            // A client that has given up would not get the result.
+            if let Some(answer) = answer.filter(|answer| !answer.is_closed()) {
+                let _ = answer.send(cluster_reload.run(by).await);
+            }
+            continue;
+        }
+        cluster_reload.discard_checked_files();
         let (file, launcher) = (file.to_owned(), Arc::clone(launcher));
         let Ok(read) = tokio::task::spawn_blocking(move || start::read(&file, &launcher)).await else {
             continue;
         };
-        inbox.send(Notification::Reload { read: Box::new(read), by, cluster, answer });
+        inbox.send(Notification::Reload { read: Box::new(read), by, answer });
     }
 }
 

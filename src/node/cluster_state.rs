@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
+use super::cluster_reload::Requests;
 use super::gossip_keys::{self, Clocks, Failover};
 use super::scrape_targets::{ScrapeTargets, reachable_address};
 use crate::config::{Config, Identity};
@@ -15,16 +15,10 @@ use crate::peers::gossip::{Directory, Entry, STATE};
 use crate::status::Problem;
 use crate::wire::{member_id, service_id};
 
-/// A reload request counts if its time differs by less than this from the clock of the node that sent it. A node that starts later
-/// reads the file anyway.
-const RELOAD_REQUEST_VALID: Duration = Duration::from_secs(60);
-
 /// What this node published, and what it made of the others' values.
 pub(super) struct ClusterState {
     /// This node's admin server, if other nodes can reach it.
     admin_address: Option<SocketAddr>,
-    /// When an operator of this node last requested a reload of all nodes, in milliseconds since the epoch.
-    reload_requested_at: Option<u64>,
     published: BTreeMap<String, String>,
     /// The values of the others as they last arrived.
     directory: Directory,
@@ -34,8 +28,6 @@ pub(super) struct ClusterState {
     failovers: BTreeMap<(MemberId, VipId), Failover>,
     /// The problems that each member sees, by the member's name.
     problems: BTreeMap<String, Vec<Problem>>,
-    /// The latest reload request of each member.
-    reload_requests: BTreeMap<MemberId, u64>,
     /// Members whose values have arrived.
     received: BTreeSet<MemberId>,
     is_synced: bool,
@@ -53,8 +45,7 @@ pub(super) struct Changes {
     pub(super) live: Vec<SocketAddr>,
     /// Addresses of members that have left.
     pub(super) left: Vec<IpAddr>,
-    /// Members whose operators request a reload of all nodes.
-    pub(super) reload_requests: Vec<String>,
+    pub(super) reload_requests: Requests,
     /// The status document changes.
     pub(super) status: bool,
 }
@@ -64,14 +55,12 @@ impl ClusterState {
         let admin_address = reachable_address(config.admin.listen, identity.address);
         Self {
             admin_address,
-            reload_requested_at: None,
             published: BTreeMap::new(),
             directory: Directory::default(),
             health_views: BTreeMap::new(),
             check_results: CheckResults::new(),
             failovers: BTreeMap::new(),
             problems: BTreeMap::new(),
-            reload_requests: BTreeMap::new(),
             received: BTreeSet::new(),
             is_synced: false,
             scrape_targets: ScrapeTargets::new(&identity.name, admin_address),
@@ -127,9 +116,8 @@ impl ClusterState {
                 changes.live.push(entry.address);
             }
             problems.insert(name.clone(), gossip_keys::problems(&entry.values));
-            if self.is_new_reload_request(member, entry, clocks.wall_of(member)) {
-                changes.reload_requests.push(name.clone());
-            }
+            let request = gossip_keys::parse_reload_request(&entry.values);
+            changes.reload_requests.extend(request.map(|request| (name.clone(), request)));
             changes.inputs.extend(self.update_health_views(member, entry, config, digest));
         }
         changes.status |= self.failovers != failovers || self.problems != problems;
@@ -140,15 +128,8 @@ impl ClusterState {
         self.received = published.map(|(name, _)| member_id(name)).collect();
         let present: BTreeSet<MemberId> = directory.members.keys().map(|name| member_id(name)).collect();
         self.health_views.retain(|(member, _), _| present.contains(member));
-        self.reload_requests.retain(|member, _| present.contains(member));
         self.directory = directory;
         changes
-    }
-
-    fn is_new_reload_request(&mut self, member: MemberId, entry: &Entry, wall_clock: u64) -> bool {
-        let Some(requested_at) = gossip_keys::reload_requested_at(&entry.values) else { return false };
-        let is_new = self.reload_requests.insert(member, requested_at) != Some(requested_at);
-        is_new && requested_at.abs_diff(wall_clock) < RELOAD_REQUEST_VALID.as_millis() as u64
     }
 
     /// The health views of a member that differ from before.
@@ -193,11 +174,9 @@ impl ClusterState {
         self.is_synced
     }
 
-    /// Requests a reload of all other nodes with the next values.
-    pub(super) fn request_reload(&mut self, wall_clock: u64) {
-        // Two requests in the same millisecond are two requests.
-        let at = self.reload_requested_at.map_or(wall_clock, |before| wall_clock.max(before + 1));
-        self.reload_requested_at = Some(at);
+    /// The values that another member has published.
+    pub(super) fn values_of(&self, name: &str) -> Option<&BTreeMap<String, String>> {
+        self.directory.members.get(name).map(|entry| &entry.values)
     }
 
     /// The values of this node that differ from those of the last call. The value of a removed service stays published: the
@@ -214,7 +193,6 @@ impl ClusterState {
         let mut values = gossip_keys::node_values(core, config, identity, digest, self.admin_address);
         values.extend(failovers.map(|(vip, failover)| gossip_keys::failover(vip, failover)));
         values.extend(gossip_keys::problem_values(problems));
-        values.extend(self.reload_requested_at.map(gossip_keys::reload_request));
         // An empty value only has to replace an earlier one.
         values.retain(|key, value| !value.is_empty() || self.published.contains_key(key));
         let before = std::mem::replace(&mut self.published, values.clone());
@@ -279,9 +257,8 @@ mod tests {
         };
         assert!(publish(&mut state).contains(&("cfg".to_owned(), DIGEST.to_owned())));
         assert_eq!(publish(&mut state), []);
-        state.request_reload(7);
-        state.request_reload(7);
-        assert_eq!(publish(&mut state), [("rl".to_owned(), "8".to_owned())]);
+        state.admin_address = "192.0.2.1:7781".parse().ok();
+        assert_eq!(publish(&mut state), [("addr".to_owned(), "192.0.2.1:7781".to_owned())]);
     }
 
     #[test]
@@ -306,19 +283,5 @@ mod tests {
             [view(Verdict::Up)],
             "the core has dropped the views"
         );
-    }
-
-    #[test]
-    fn a_reload_request_counts_once_and_only_if_it_is_new() {
-        let (config, identity, _) = example::node();
-        let mut state = ClusterState::new(&config, &identity);
-        let mut requests = |at: u64| {
-            let directory = directory(&[("rl", &at.to_string())]);
-            state.update(directory, &config, DIGEST, CLOCKS).reload_requests
-        };
-        assert_eq!(requests(CLOCKS.wall - 1000), ["ha2"]);
-        assert_eq!(requests(CLOCKS.wall - 1000), [""; 0]);
-        assert_eq!(requests(CLOCKS.wall - 90_000), [""; 0], "it is 90 s old");
-        assert_eq!(requests(CLOCKS.wall), ["ha2"]);
     }
 }

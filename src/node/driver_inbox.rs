@@ -9,6 +9,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
+use super::cluster_reload;
 use super::forecast::Situation;
 use super::start::Files;
 use crate::admin::{Operator, OverrideRequest, OverrideResult, ReloadResult};
@@ -45,10 +46,9 @@ pub(super) enum Notification {
         read: Box<Result<Files, String>>,
         /// Who requested the reload.
         by: String,
-        /// All other nodes reload, too, if this node accepts its file.
-        cluster: bool,
         answer: Option<oneshot::Sender<ReloadResult>>,
     },
+    ClusterReload(cluster_reload::Order),
     /// A forecast needs a copy of the node's state.
     CopyState(oneshot::Sender<Situation>),
     /// SIGTERM or SIGINT.

@@ -9,7 +9,8 @@
 //! | `h/ID` | health views of a service: one letter for each backend, `?`, `U` or `D` |
 //! | `vip/ID` | this node's latest takeover of a VIP: `TERM;TRACEPARENT` |
 //! | `pb/N` | a problem that only this node may see, as JSON; empty if there is none any more |
-//! | `rl` | when an operator last requested a reload of all nodes, in milliseconds since the epoch |
+//! | `rl` | this node's request in a reload of all nodes, as JSON; empty if there is none any more |
+//! | `rl/ID` | its answer to the request of another node, in the same way |
 //! | `adm/PLACE` | an operator override: `TARGET;KIND;VALUE;EXPIRES;STAMP;WRITER` |
 //!
 //! `ID` is the hash of a name, 16 digits, so that keys stay short. Keys and values that this version does not know are
@@ -19,6 +20,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::cluster_reload::{Answer, Request};
 use crate::config::{Config, Identity, Service, is_name};
 use crate::core::{
     AdminState, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue, Stamp, Time,
@@ -125,7 +127,6 @@ pub(super) fn problem_values(problems: &[Problem]) -> impl Iterator<Item = (Stri
 
 /// A problem as JSON. Gossip accepts short lines of ASCII, so a long message loses its end.
 fn problem_value(problem: &Problem) -> String {
-    let ascii = |text: &str| text.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?");
     let mut problem = Problem {
         kind: problem.kind,
         subject: ascii(&problem.subject),
@@ -145,19 +146,48 @@ fn problem_value(problem: &Problem) -> String {
     }
 }
 
+fn ascii(text: &str) -> String {
+    text.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?")
+}
+
 /// The problems that a member sees.
 pub(super) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
     let values = values.range(PROBLEM.to_owned()..).take_while(|(key, _)| key.starts_with(PROBLEM));
     values.take(MAX_PROBLEMS).filter_map(|(_, value)| serde_json::from_str(value).ok()).collect()
 }
 
-pub(super) fn reload_request(at: u64) -> (String, String) {
-    (RELOAD.to_owned(), at.to_string())
+pub(super) fn reload_request(request: Option<Request>) -> (String, String) {
+    (RELOAD.to_owned(), request.and_then(|request| serde_json::to_string(&request).ok()).unwrap_or_default())
 }
 
-/// When a member last requested a reload of all nodes, in milliseconds since the epoch.
-pub(super) fn reload_requested_at(values: &BTreeMap<String, String>) -> Option<u64> {
-    values.get(RELOAD)?.parse().ok()
+pub(super) fn parse_reload_request(values: &BTreeMap<String, String>) -> Option<Request> {
+    serde_json::from_str(values.get(RELOAD)?).ok()
+}
+
+/// The answer to a request of `node`. A long error loses its end.
+pub(super) fn reload_answer(node: &str, mut answer: Option<Answer>) -> (String, String) {
+    if let Some(Answer { outcome: Err(error), .. }) = &mut answer {
+        *error = ascii(error);
+        // JSON needs two bytes for some characters, and less than 100 for the other fields.
+        error.truncate((MAX_VALUE_LENGTH - 100) / 2);
+    }
+    (
+        reload_answer_key(node),
+        answer.and_then(|answer| serde_json::to_string(&answer).ok()).unwrap_or_default(),
+    )
+}
+
+pub(super) fn parse_reload_answer(values: &BTreeMap<String, String>, node: &str) -> Option<Answer> {
+    serde_json::from_str(values.get(&reload_answer_key(node))?).ok()
+}
+
+fn reload_answer_key(node: &str) -> String {
+    format!("{RELOAD}/{}", id(node))
+}
+
+/// Whether a member runs with the configuration of `digest`.
+pub(super) fn has_digest(values: &BTreeMap<String, String>, digest: &str) -> bool {
+    values.get(DIGEST).is_some_and(|theirs| theirs == digest)
 }
 
 /// A member's verdicts on the backends of a service. `None` if its configuration is not the one of `digest`.
@@ -394,12 +424,15 @@ mod tests {
     }
 
     #[test]
-    fn a_published_reload_request_parses_to_the_same_time() {
-        let (key, value) = reload_request(1_700_000_000_000);
-        assert_eq!(reload_requested_at(&[(key.clone(), value)].into()), Some(1_700_000_000_000));
-        for invalid in ["", "-1", "soon", "99999999999999999999"] {
-            assert_eq!(reload_requested_at(&[(key.clone(), invalid.to_owned())].into()), None, "{invalid}");
-        }
+    fn a_long_answer_to_a_reload_request_fits_into_a_value() {
+        let request = Request { id: u64::MAX, step: crate::node::cluster_reload::Step::Check };
+        let answer = Answer { request, outcome: Err(format!("é\n{}", "\"".repeat(900))) };
+        let values = BTreeMap::from([reload_request(Some(request)), reload_answer("ha1", Some(answer))]);
+        assert!(values.values().all(|value| value.len() <= MAX_VALUE_LENGTH && value.is_ascii()));
+        assert_eq!(parse_reload_request(&values), Some(request));
+        assert_eq!(parse_reload_answer(&values, "ha1").map(|answer| answer.request), Some(request));
+        assert_eq!(parse_reload_answer(&values, "ha2"), None);
+        assert_eq!(parse_reload_request(&[reload_request(None)].into()), None);
     }
 
     #[test]

@@ -14,6 +14,7 @@
 
 mod admin_daemon;
 mod background;
+mod cluster_reload;
 mod cluster_state;
 mod connection_log;
 mod draining;
@@ -247,6 +248,7 @@ fn assemble(
     health_checks.replace(&config.services, &config.checks);
     let (seed_names, seed_names_receiver) = watch::channel(background::seed_names(&config));
     let (reload_requests, reload_receiver) = background::reload_requests();
+    let (cluster_requests, cluster_receiver) = watch::channel(cluster_reload::Requests::new());
 
     let failovers = FailoverReport::new(&config, &identity, tracing.clone());
     let vips =
@@ -291,7 +293,8 @@ fn assemble(
         admin,
         sources: admin::Sources { daemon: Box::new(daemon), events: Box::pin(events), token, names },
         seed_names: seed_names_receiver,
-        reload_requests: (reload_requests.clone(), reload_receiver),
+        reload_requests: (reload_requests, reload_receiver),
+        cluster_requests: cluster_receiver,
         inbox: inbox_sender,
         launcher: Arc::clone(&launcher),
     })?;
@@ -314,7 +317,7 @@ fn assemble(
         proxy,
         health_checks,
         seed_names,
-        reload_requests,
+        reload_requests: cluster_requests,
         workers: WorkerWatch::default(),
         failovers,
         status,

@@ -11,6 +11,7 @@ mod browser;
 mod checks;
 mod clients_network;
 mod cluster;
+mod cluster_reload;
 mod connections;
 mod control_loop;
 mod doctor;
@@ -101,6 +102,7 @@ fn main() -> ExitCode {
             strangers::TESTS,
             refusals::TESTS,
             cluster::TESTS,
+            cluster_reload::TESTS,
             control_loop::TESTS,
             views::TESTS,
             wall_clock::TESTS,

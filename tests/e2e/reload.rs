@@ -386,7 +386,7 @@ fn the_whole_cluster(sandbox: Sandbox) -> Outcome {
     let (status, said) = cluster(ha1)?;
     assert_eq!(status, Some(0), "{said}");
     assert!(
-        said.starts_with("reloaded: myweb/web1: weight (config ") && said.contains("\nalso asked: ha2;"),
+        said.starts_with("reloaded: myweb/web1: weight (config ") && said.contains("\nalso reloaded: ha2 "),
         "{said}"
     );
     scene

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::admin::{Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded};
 use crate::config::{self, Forward};
-use crate::core::{AdminState, CheckId, Core, Health, Input, MemberId, MemberState, Service, Verdict, VipId};
+use crate::core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
 use crate::forwarding;
 use crate::guard::{Report, VipReport, clock};
 use crate::health::{self, AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, LookupResult};
@@ -175,13 +175,14 @@ impl Driver {
                     let span = tracing::info_span!(parent: span, "driver.said");
                     span.in_scope(|| self.set_override(&request, operator, answer));
                 }
-                Notification::Reload { read, by, cluster, answer } => {
-                    let outcome = self.reload(*read, &by, cluster);
+                Notification::Reload { read, by, answer } => {
+                    let outcome = self.reload(*read, &by);
                     if let Some(answer) = answer {
                         // Fails if the client has closed its connection. The log has the result.
                         let _ = answer.send(outcome);
                     }
                 }
+                Notification::ClusterReload(order) => self.carry_out_reload_order(order),
                 Notification::CopyState(recipient) => {
                     // Fails if the client has closed its connection.
                     let _ = recipient.send(Situation {
@@ -334,9 +335,7 @@ impl Driver {
         if self.peers.add(changes.live) {
             self.update_peers();
         }
-        for member in changes.reload_requests {
-            self.reload_requests.send(format!("operator on {member}"), false, None);
-        }
+        self.reload_requests.send_replace(changes.reload_requests);
         if changes.status {
             self.status.mark_changed();
         }
@@ -364,10 +363,9 @@ impl Driver {
         let _ = answer.send(outcome);
     }
 
-    /// Applies a configuration that was read again. With `cluster` all other nodes reload, too, unless this node refuses
-    /// its own file.
-    fn reload(&mut self, read: Result<Files, String>, by: &str, cluster: bool) -> ReloadResult {
-        let mut outcome = match read {
+    /// Applies a configuration that was read again.
+    fn reload(&mut self, read: Result<Files, String>, by: &str) -> ReloadResult {
+        let outcome = match read {
             Err(report) => Err(ReloadRefused { report }),
             Ok(_) if self.stop.is_some() => Err(ReloadRefused::stopping()),
             Ok(Files { config, secrets }) => {
@@ -381,18 +379,11 @@ impl Driver {
         self.metrics.reloaded(outcome.is_ok());
         self.incidents.reload_error =
             outcome.as_ref().err().map(|refused: &ReloadRefused| refused.first_line().to_owned());
-        match &mut outcome {
+        match &outcome {
             Ok(reloaded) => {
                 let changed =
                     if reloaded.changed.is_empty() { "nothing".into() } else { reloaded.changed.join(", ") };
                 Event::ConfigReloaded { config: &reloaded.config, changed: &changed, by }.emit();
-                if cluster {
-                    let now = clock::now();
-                    self.cluster.request_reload(wall_clock());
-                    let members = self.core.members().iter().map(|(_, member)| member);
-                    let present = members.filter(|member| member.state(now) <= MemberState::Suspect);
-                    reloaded.asked = present.map(|member| member.name().to_owned()).collect();
-                }
             }
             Err(refused) => Event::ConfigReloadFailed { error: refused.first_line(), by }.emit(),
         }
@@ -405,7 +396,7 @@ impl Driver {
     fn apply_config(&mut self, new: NewConfig) -> Reloaded {
         let NewConfig { config, digest, changed, listeners } = new;
         let hex = config::hex(&digest);
-        let reloaded = Reloaded { config: hex[..16].to_owned(), changed, asked: Vec::new() };
+        let reloaded = Reloaded { config: hex[..16].to_owned(), changed, others: BTreeMap::new() };
         if config == self.config && reloaded.config == self.digest {
             return reloaded;
         }

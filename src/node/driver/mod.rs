@@ -11,6 +11,7 @@
 //! `inputs` has the left side of the picture, `outputs` the right side. The loop blocks only while it waits for the next
 //! event or deadline.
 
+mod cluster_reload;
 mod inputs;
 mod network;
 mod outputs;
@@ -25,7 +26,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::watch;
 
 use super::RunError;
-use super::background::{ReloadRequests, SeedName};
+use super::background::SeedName;
+use super::cluster_reload::Requests;
 use super::cluster_state::ClusterState;
 use super::draining::{Draining, NEWS_TIME};
 use super::driver_inbox::DriverInbox;
@@ -86,7 +88,7 @@ pub(super) struct Driver {
     pub(super) proxy: Arc<Proxy>,
     pub(super) health_checks: HealthChecks,
     pub(super) seed_names: watch::Sender<Vec<SeedName>>,
-    pub(super) reload_requests: ReloadRequests,
+    pub(super) reload_requests: watch::Sender<Requests>,
 
     pub(super) workers: WorkerWatch,
     pub(super) cluster: ClusterState,

@@ -11,7 +11,7 @@ pub(super) fn reload(operator: Operator, cluster: bool) -> oneshot::Receiver<Rel
     let (sender, receiver) = oneshot::channel();
     let _ = sender.send(match operator {
         Operator::Socket { .. } if cluster => Ok(reloaded()),
-        Operator::Socket { .. } => Ok(Reloaded { asked: Vec::new(), ..reloaded() }),
+        Operator::Socket { .. } => Ok(Reloaded { others: [].into(), ..reloaded() }),
         Operator::Token { .. } => Err(ReloadRefused { report: REPORT.into() }),
     });
     receiver
@@ -21,7 +21,7 @@ fn reloaded() -> Reloaded {
     Reloaded {
         config: "5f2c00ab12345678".into(),
         changed: vec!["myweb/web1: weight".into()],
-        asked: vec!["ha2".into()],
+        others: [("ha2".into(), "5f2c00ab12345678".into())].into(),
     }
 }
 
@@ -37,7 +37,7 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
     let server = Server::start("reload");
     let target = Target::Socket(server.socket.clone());
     assert_eq!(crate::admin::reload(&target, None, true).expect("it is reloaded"), reloaded());
-    assert!(crate::admin::reload(&target, None, false).expect("it is reloaded").asked.is_empty());
+    assert!(crate::admin::reload(&target, None, false).expect("it is reloaded").others.is_empty());
 }
 
 #[test]

@@ -1,0 +1,45 @@
+//! The driver's part in a reload of all nodes.
+
+use super::Driver;
+use crate::admin::ReloadRefused;
+use crate::config::{self, Config};
+use crate::core::MemberState;
+use crate::guard::clock;
+use crate::node::cluster_reload::{Member, Order, View};
+use crate::node::{gossip_keys, reload};
+
+impl Driver {
+    /// An answer is lost only if the background thread has ended.
+    pub(super) fn carry_out_reload_order(&mut self, order: Order) {
+        match order {
+            Order::Check(config, answer) => drop(answer.send(self.check_config(*config))),
+            Order::Publish((key, value)) => self.gossip.publish(key, value),
+            Order::View(answer) => drop(answer.send(self.reload_view())),
+        }
+    }
+
+    /// Makes all checks of a reload, and changes nothing. Returns the digest.
+    fn check_config(&self, config: Config) -> Result<String, ReloadRefused> {
+        if self.stop.is_some() {
+            return Err(ReloadRefused::stopping());
+        }
+        let digest = config::hex(&config::digest(&config))[..16].to_owned();
+        reload::check(&self.config, config, &self.identity, &self.launcher).map(|_| digest)
+    }
+
+    fn reload_view(&self) -> View {
+        let now = clock::now();
+        let members = self.core.members().iter().filter(|(_, member)| member.state(now) != MemberState::Left);
+        let members = members.map(|(_, member)| {
+            let values = self.cluster.values_of(member.name());
+            let view = Member {
+                is_dead: member.state(now) == MemberState::Dead,
+                has_same_config: values.is_none_or(|values| gossip_keys::has_digest(values, &self.digest)),
+                answer: values
+                    .and_then(|values| gossip_keys::parse_reload_answer(values, &self.identity.name)),
+            };
+            (member.name().to_owned(), view)
+        });
+        View { digest: self.digest.clone(), members: members.collect() }
+    }
+}
