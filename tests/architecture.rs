@@ -69,7 +69,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
 
 /// Where an external library may be used: a folder, or a file without its ending. Libraries that aren't listed may be used
 /// everywhere except in the core.
-const ROOMS: [(&str, &[&str]); 27] = [
+const ROOMS: [(&str, &[&str]); 29] = [
     ("rtnetlink", &["guard/address", "lab/net"]),
     ("hyper", &["admin", "health/http"]),
     ("hickory_resolver", &["health/service_records"]),
@@ -89,6 +89,8 @@ const ROOMS: [(&str, &[&str]); 27] = [
     ("tracing_appender", &["telemetry"]),
     ("mio", &["proxy"]),
     ("clap", &["cli"]),
+    ("clap_complete", &["cli"]),
+    ("clap_mangen", &["cli/reference"]),
     ("toml", &["config"]),
     ("strsim", &["config"]),
     ("regex", &["config/pattern"]),

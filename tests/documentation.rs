@@ -112,6 +112,8 @@ fn every_command_in_the_documentation_exists_with_its_options() {
 fn the_operating_guide_has_the_exit_status_of_every_command() {
     let help = help(&[]);
     let listed = help.lines().skip_while(|line| !line.starts_with("Commands:")).skip(1);
+    // A long description continues in lines with more indentation.
+    let listed = listed.filter(|line| !line.starts_with("   "));
     let commands =
         listed.take_while(|line| !line.is_empty()).filter_map(|line| line.split_whitespace().next());
     let commands: BTreeSet<String> = commands.map(|command| format!("chinthe {command}")).collect();

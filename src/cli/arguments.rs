@@ -11,7 +11,7 @@ const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
 
 /// Virtual IPs, failover and TCP load balancing in one daemon, in place of keepalived and haproxy
 #[derive(Debug, Parser)]
-#[command(name = "chinthe", version, disable_help_subcommand = true)]
+#[command(name = "chinthe", version, disable_help_subcommand = true, max_term_width = 80)]
 pub(super) struct Arguments {
     #[command(subcommand)]
     pub(super) command: Command,
@@ -58,7 +58,7 @@ Examples:
     /// Send no new connections to a backend, or move all VIPs away from a node
     #[command(after_help = "\
 A backend: open connections and health checks continue.
-A node: other nodes take over its VIPs at once, which ends the connections through these VIPs. The node holds no VIP,
+A node: other nodes take over its VIPs at once, which ends the connections through these VIPs. The node holds no VIP, \
 but continues to check the backends and to vote.
 
 `chinthe ready` ends it.
@@ -110,6 +110,27 @@ Examples:
 Add it to the configuration of Prometheus:
   chinthe prometheus-config >> prometheus.yml")]
     PrometheusConfig(PrometheusArguments),
+    /// Print the completions for a shell
+    #[command(after_help = "\
+Example:
+  source <(chinthe completions bash)")]
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages into a folder
+    #[command(after_help = "\
+Example:
+  chinthe man /usr/local/share/man")]
+    Man {
+        /// The folder in which `man1` and `man5` are created
+        folder: PathBuf,
+    },
+    /// Print the JSON schema of the configuration file, for editors
+    #[command(after_help = "\
+Save it as chinthe.schema.json, and begin the configuration file with this line:
+  #:schema ./chinthe.schema.json")]
+    Schema,
     /// The process that does what `run` is for, without privileges. The launcher starts it.
     #[command(hide = true)]
     Daemon(RunArguments),
@@ -186,6 +207,9 @@ pub(super) struct LabArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArguments {
+    /// Show the status again every second until Ctrl-C; with `--json` one line each time
+    #[arg(long, short)]
+    pub(super) watch: bool,
     /// Print the status as JSON
     #[arg(long)]
     pub(super) json: bool,
@@ -210,6 +234,9 @@ pub(super) struct EventsArguments {
     /// Continue with new events until Ctrl-C
     #[arg(long, short)]
     pub(super) follow: bool,
+    /// Only events of the last `30m` or `1h`, or from a time such as `2026-11-22T10:00:00Z`
+    #[arg(long, value_name = "TIME", value_parser = super::events::parse_since)]
+    pub(super) since: Option<jiff::Timestamp>,
     /// Print each event as a JSON object
     #[arg(long)]
     pub(super) json: bool,

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use super::arguments::DoctorArguments;
-use super::output::{FAILED, Failure, print, print_error};
+use super::output::{FAILED, Failure, print_error, print_report};
 use crate::config;
 use crate::doctor::{self, Finding, Level};
 
@@ -23,7 +23,7 @@ pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, Failure> {
             Failure::new(FAILED, message).with_hint(hint)
         })?;
     let report: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
-    print(&format!("{report}\n{}\n", summary(&findings)))?;
+    print_report(&format!("{report}\n{}\n", summary(&findings)))?;
     let has_error = findings.iter().any(|finding| finding.level == Level::Error);
     Ok(if has_error { ExitCode::from(FAILED) } else { ExitCode::SUCCESS })
 }

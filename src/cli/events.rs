@@ -4,10 +4,14 @@ use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 use super::admin_target;
 use super::arguments::EventsArguments;
 use super::output::{Failure, print, print_error};
+use super::terminal::Screen;
 use crate::admin::{Event, Target, fetch_events, follow_events};
+use crate::config::{self, options::NEVER};
 use crate::telemetry::Record;
 
 /// The pause before connecting again.
@@ -16,21 +20,21 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(super) fn run(arguments: &EventsArguments) -> Result<ExitCode, Failure> {
     let target = admin_target::target(&arguments.target)?;
     if arguments.follow {
-        return follow(&target, arguments.json);
+        return follow(&target, arguments);
     }
     let events = fetch_events(&target)?.events;
-    let text: String = events.into_iter().filter_map(|event| line(event, arguments.json)).collect();
+    let text: String = events.into_iter().filter_map(|event| line(&event, arguments)).collect();
     print(&text)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints events until the reader closes the pipe. Connects again after an error, unless no event has arrived before.
-fn follow(target: &Target, json: bool) -> Result<ExitCode, Failure> {
+fn follow(target: &Target, arguments: &EventsArguments) -> Result<ExitCode, Failure> {
     let (mut last_id, mut reported) = (0, false);
     loop {
         let result = follow_events(target, last_id, |event| {
             (last_id, reported) = (event.id, false);
-            match line(event, json).map_or(Ok(true), |line| print(&line)) {
+            match line(&event, arguments).map_or(Ok(true), |line| print(&line)) {
                 Ok(true) => ControlFlow::Continue(()),
                 Ok(false) | Err(_) => ControlFlow::Break(()),
             }
@@ -49,11 +53,24 @@ fn follow(target: &Target, json: bool) -> Result<ExitCode, Failure> {
     }
 }
 
-/// An event as JSON or as in the log. `None` if this version does not know the event's format.
-fn line(event: Event, json: bool) -> Option<String> {
-    if json {
-        let json = serde_json::to_string(&event).expect("text and numbers can be written as JSON");
+/// The value of `--since`: a time in the format of the events, or a duration before now.
+pub(super) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
+    let ago = || Timestamp::now().checked_sub(config::parse_duration(text, Duration::ZERO, NEVER).ok()?).ok();
+    text.parse()
+        .ok()
+        .or_else(ago)
+        .ok_or("use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`")
+}
+
+/// An event as JSON or as in the log. `None` if it is too old, or if this version can't read its format.
+fn line(event: &Event, arguments: &EventsArguments) -> Option<String> {
+    let record = Record::read(event.fields.clone());
+    if record.as_ref().zip(arguments.since).is_some_and(|(record, since)| record.at < since) {
+        return None;
+    }
+    if arguments.json {
+        let json = serde_json::to_string(event).expect("text and numbers can be written as JSON");
         return Some(json + "\n");
     }
-    Some(Record::read(event.fields)?.line(false) + "\n")
+    Some(record?.line(Screen::of(&std::io::stdout()).has_colour) + "\n")
 }

@@ -4,12 +4,14 @@ use std::process::ExitCode;
 
 use super::admin_target;
 use super::arguments::ExplainArguments;
-use super::output::{FAILED, Failure, print};
+use super::output::{FAILED, Failure, print_report};
+use super::terminal::Screen;
 use crate::admin::{ClientError, fetch_forecast, fetch_status};
 use crate::status::{Vip, explanation};
 
 pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
     let target = admin_target::target(&arguments.target)?;
+    let width = Screen::of(&std::io::stdout()).width;
     let name = &arguments.vip;
     let (_, status) = fetch_status(&target)?;
     let Some(vip) = status.vips.iter().find(|vip| vip.name == *name) else {
@@ -22,7 +24,7 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
     };
     let Some(changes) = &arguments.changes else {
         let summary = summary(vip, "holds", "now");
-        print(&format!("{summary}\n\n{}", explanation::render(vip, &status.members)))?;
+        print_report(&format!("{summary}\n\n{}", explanation::render(vip, &status.members, width)))?;
         return Ok(ExitCode::SUCCESS);
     };
     let vip = fetch_forecast(&target, name, changes).map_err(|error| match error {
@@ -33,7 +35,7 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
         other => other.into(),
     })?;
     let summary = summary(&vip, "would hold", &format!("if {changes}"));
-    print(&format!("{summary}\n\n{}", explanation::render(&vip, &[])))?;
+    print_report(&format!("{summary}\n\n{}", explanation::render(&vip, &[], width)))?;
     Ok(ExitCode::SUCCESS)
 }
 

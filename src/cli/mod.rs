@@ -10,8 +10,10 @@ mod import;
 mod output;
 mod overrides;
 mod prometheus_config;
+mod reference;
 mod reload;
 mod status;
+mod terminal;
 
 use std::process::ExitCode;
 
@@ -61,6 +63,9 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Reload(arguments) => reload::run(&arguments),
         Command::Secret => print_secret(),
         Command::PrometheusConfig(arguments) => prometheus_config::run(&arguments),
+        Command::Completions { shell } => reference::print_completions(shell),
+        Command::Man { folder } => reference::write_manual(&folder),
+        Command::Schema => reference::print_schema(),
         Command::Guard => Ok(guard::main()),
         Command::Forwarder => Ok(forwarding::main()),
     }

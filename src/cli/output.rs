@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use super::terminal::Screen;
 use crate::admin::{ClientError, TokenError};
 
 /// The exit status of most commands that fail.
@@ -57,7 +58,13 @@ pub(super) fn print(text: &str) -> Result<bool, Failure> {
     }
 }
 
+/// Prints a text for people to standard output: on a terminal with colour, and within its width.
+pub(super) fn print_report(text: &str) -> Result<bool, Failure> {
+    print(&Screen::of(&io::stdout()).format(text))
+}
+
 /// Prints to standard error, and ignores errors.
 pub(super) fn print_error(text: &str) {
+    let text = Screen::of(&io::stderr()).format(text);
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }

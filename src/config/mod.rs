@@ -24,6 +24,7 @@ pub mod options;
 mod pattern;
 mod report;
 mod resolve;
+mod schema;
 pub mod secret;
 mod services;
 mod syntax;
@@ -38,6 +39,7 @@ pub(crate) use load::load_opened;
 pub use load::{LoadError, load};
 pub use pattern::Pattern;
 pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
+pub use schema::schema;
 pub(crate) use secret::read_secrets;
 pub use secret::{Secret, SecretError, new_secret, next_secret_path, read_secret, secret_path};
 pub use services::{

@@ -94,8 +94,8 @@ pub fn run(options: &Options) -> ExitCode {
         }
         Err(e) => return fail(&e),
     };
-    let Prepared { config, target, script, listener } = prepared;
-    enter(listener, |sandbox| match run_inside(sandbox, options, config, target, script.as_deref()) {
+    let Prepared { config, target, script, listener, page } = prepared;
+    enter(listener, |sandbox| match run_inside(sandbox, options, config, target, script.as_deref(), page) {
         Ok(()) => 0,
         Err(e) => {
             // The logs help to find the cause. An error while printing them is ignored.
@@ -113,6 +113,8 @@ struct Prepared {
     target: SocketAddr,
     script: Option<Vec<Line>>,
     listener: Option<TcpListener>,
+    /// For the status page.
+    page: TcpListener,
 }
 
 fn prepare(options: &Options) -> Result<Prepared, StartError> {
@@ -142,7 +144,10 @@ fn prepare(options: &Options) -> Result<Prepared, StartError> {
     let script = script.map(|text| script::parse(&text)).transpose().map_err(|errors| {
         StartError::Script { script: options.script.clone().unwrap_or_default(), errors }
     })?;
-    Ok(Prepared { config, target, listener: open_listener(options.port, script.is_some())?, script })
+    let listener = open_listener(options.port, script.is_some())?;
+    let page = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .map_err(|source| StartError::Listen { port: 0, source })?;
+    Ok(Prepared { config, target, script, listener, page })
 }
 
 /// The first address of the first VIP, with the port of the service that it tracks, else of the first service.
@@ -195,6 +200,7 @@ fn run_inside(
     config: ConfigSource,
     target: SocketAddr,
     script: Option<&[Line]>,
+    page: TcpListener,
 ) -> Result<(), SandboxError> {
     let began = Instant::now();
     let listener = sandbox.take_listener();
@@ -218,24 +224,46 @@ fn run_inside(
         println!("{}: {summary}", options.script.as_deref().unwrap_or("script"));
         Ok(())
     } else {
-        print_overview(runner.lab(), target, url.as_deref());
+        let page = serve_page(&runner, page).map_err(SandboxError::Forward)?;
+        print_overview(runner.lab(), target, url.as_deref(), page);
         Ok(run_commands(&mut runner)?)
     }
 }
 
+/// Shows the status page of the VIP's holder, else of another node that runs. Returns its address on the host.
+fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> {
+    let (address, monitor) = (listener.local_addr()?, runner.monitor());
+    let nodes: Vec<_> =
+        runner.lab().nodes().iter().map(|node| (node.name().to_owned(), node.admin_socket())).collect();
+    port_forward::start_page(listener, move || {
+        let holder = monitor.holder();
+        let first = nodes.iter().filter(|(name, _)| holder.as_ref() == Some(name));
+        first.chain(&nodes).map(|(_, socket)| socket.clone()).collect()
+    })?;
+    Ok(address)
+}
+
+/// Runs `chinthe status` on the named node, by default on the VIP's holder, else on a node that runs.
+fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
+    let (lab, holder) = (runner.lab(), runner.monitor().holder());
+    let running = lab.nodes().iter().find(|node| node.daemon().is_ok()).map_or("ha1", |node| node.name());
+    let node = lab.node(name.filter(|name| *name != "holder").or(holder.as_deref()).unwrap_or(running))?;
+    let status = node.command().args(["status", "--config"]).arg(node.config()).status();
+    status.map(drop).map_err(|source| LabError::System { doing: "run `chinthe status`".into(), source })
+}
+
 /// Prints the machines and the available commands.
-fn print_overview(lab: &Lab, target: SocketAddr, url: Option<&str>) {
+fn print_overview(lab: &Lab, target: SocketAddr, url: Option<&str>, page: SocketAddr) {
     println!("A cluster on one switch, 192.168.56.0/24:");
     for machine in lab.machines() {
         println!("  {:8} {}", machine.name(), machine.address());
     }
     println!("Its VIP is {target}.");
+    println!("Its status page is http://{page}/");
     if let Some(url) = url {
         println!("\nTry:\n  curl {url}");
     }
-    println!(
-        "\nCommands, one per line, for example `kill holder` (Ctrl-C ends the lab and leaves nothing behind):"
-    );
+    println!("\nCommands, one per line, for example `kill holder`:");
     print!("{}", script::HELP);
     let ways = lab.how_to_enter();
     if !ways.is_empty() {
@@ -271,8 +299,14 @@ fn run_commands(runner: &mut Runner) -> Result<(), LabError> {
                 }
             }
             Ok(None) => {}
-            Err(_) if line.trim() == "help" => print!("{}", script::HELP),
-            Err(problem) => println!("{problem}; `help` lists the commands"),
+            Err(problem) => match line.split_whitespace().collect::<Vec<_>>()[..] {
+                ["help"] => print!("{}", script::HELP),
+                ["quit" | "exit"] => return Ok(()),
+                ["status", ref name @ ..] if name.len() <= 1 => {
+                    print_status(runner, name.first().copied()).unwrap_or_else(|e| println!("{e}"));
+                }
+                _ => println!("{problem}; `help` lists the commands"),
+            },
         }
     }
     // After the end of the input the lab runs until a signal ends it.

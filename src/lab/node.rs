@@ -282,11 +282,16 @@ impl Node {
         Ok(value.and_then(|value| value.trim().parse().ok()))
     }
 
+    /// The path of the daemon's admin socket, outside of its machine.
+    pub(super) fn admin_socket(&self) -> PathBuf {
+        self.machine.run_folder().join(SOCKET)
+    }
+
     /// The body of the daemon's answer to `GET path`. An error if the status is not 200.
     pub fn get(&self, path: &str) -> Result<String, LabError> {
         let refused = |problem| LabError::Answer { node: self.name().into(), problem };
-        let answer = http::get(&self.machine.run_folder().join(SOCKET), path)
-            .map_err(|e| refused(format!("GET {path}: {e}")))?;
+        let answer =
+            http::get(&self.admin_socket(), path).map_err(|e| refused(format!("GET {path}: {e}")))?;
         if answer.status == 200 {
             Ok(answer.body)
         } else {

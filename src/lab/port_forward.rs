@@ -1,12 +1,14 @@
-//! Forwards a port of the host to the VIP, and ends the lab on a signal.
+//! Forwards ports of the host to the VIP and to the status page, and ends the lab on a signal.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -33,7 +35,7 @@ pub(super) fn start(
     let worker = move || {
         runtime.block_on(async {
             if let Some(listener) = listener {
-                tokio::spawn(forward(listener, target));
+                tokio::spawn(forward(listener, move || TcpStream::connect(target)));
             }
             let waits = requests.iter_mut().flatten().map(|request| Box::pin(request.recv()));
             futures_util::future::select_all(waits).await;
@@ -44,19 +46,43 @@ pub(super) fn start(
     Ok(())
 }
 
-async fn forward(listener: TcpListener, target: SocketAddr) {
+/// Starts a thread that forwards each connection from `listener` to the first one of the admin sockets that accepts it.
+pub(super) fn start_page(
+    listener: TcpListener,
+    sockets: impl Fn() -> Vec<PathBuf> + Send + 'static,
+) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let worker = move || runtime.block_on(forward(listener, || connect_to_first(sockets())));
+    thread::Builder::new().name("lab-page".into()).spawn(worker).map(drop)
+}
+
+async fn connect_to_first(sockets: Vec<PathBuf>) -> io::Result<UnixStream> {
+    for socket in sockets {
+        if let Ok(stream) = UnixStream::connect(socket).await {
+            return Ok(stream);
+        }
+    }
+    Err(io::ErrorKind::ConnectionRefused.into())
+}
+
+async fn forward<S, F>(listener: TcpListener, connect: impl Fn() -> F)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send,
+    F: Future<Output = io::Result<S>> + Send + 'static,
+{
     let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
     let listener = match listener {
         Ok(listener) => listener,
-        Err(e) => return eprintln!("error: can't forward connections to the VIP: {e}"),
+        Err(e) => return eprintln!("error: can't forward connections into the lab: {e}"),
     };
     let places = Arc::new(Semaphore::new(MOST_CONNECTIONS));
     loop {
         let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((mut near, _)) => {
+                let connecting = connect();
                 tokio::spawn(async move {
-                    if let Ok(Ok(mut far)) = timeout(PATIENCE, TcpStream::connect(target)).await {
+                    if let Ok(Ok(mut far)) = timeout(PATIENCE, connecting).await {
                         // An error on one side closes both.
                         let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
                     }

@@ -42,18 +42,21 @@ expect progress within 2s
 
 /// The text of `help`.
 pub(super) const HELP: &str = "\
-\x20 kill NODE        kill -9 of its daemon              start NODE     start its daemon
-  killall NODE     the same for daemon and guard      term NODE      stop its daemon with SIGTERM
-  freeze NODE      SIGSTOP for both                   thaw NODE      SIGCONT for both
-  poweroff NODE    switch the machine off             poweron NODE   switch it on
-  unplug MACHINE   pull its network cable             plug MACHINE   plug it in
-  stop WEB         stop a web server                  start WEB      start it again
-  cut FROM TO      drop packets from FROM to TO       heal FROM TO   end this
-  wait 2s          wait                               say TEXT       print a text
-  connect 50       open connections that stay open (needs the configuration of `--script survive`)
-  expect holder NODE within 1s       expect takeover within 1s       expect answer [from WEB] within 1s
-  expect progress within 1s          (on all open connections)
-NODE can also be `holder`, the node that holds the VIP, or `victim`, the machine of the last action.
+\x20 kill NODE       kill -9 of its daemon       start NODE    start its daemon
+  killall NODE    also of its guard           term NODE     SIGTERM: stop it
+  freeze NODE     SIGSTOP for both            thaw NODE     SIGCONT for both
+  poweroff NODE   switch the machine off      poweron NODE  switch it on
+  unplug MACHINE  pull its network cable      plug MACHINE  plug it in
+  stop WEB        stop a web server           start WEB     start it again
+  cut FROM TO     drop packets in between     heal FROM TO  end this
+  wait 2s         wait                        say TEXT      print a text
+  connect 50      open long connections (in the cluster of `--script survive`)
+  expect holder NODE within 1s                expect takeover within 1s
+  expect answer [from WEB] within 1s          expect progress within 1s
+NODE can also be `holder`, the node that holds the VIP, or `victim`, the machine
+of the last action. Not in scripts:
+  status [NODE]   run `chinthe status`
+  quit, exit      end the lab and leave nothing behind, as Ctrl-C does
 ";
 
 /// The action of a line.

@@ -6,7 +6,7 @@ use super::text::{Table, clean};
 use super::{Candidate, Explanation, Member, Vip};
 
 /// For each node its role, its priority and the reason. `members` that aren't configured for the VIP come last.
-pub fn render(vip: &Vip, members: &[Member]) -> String {
+pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     let mut table = Table::new(["NODE", "ROLE", "PRIORITY", "REASON"]);
     for candidate in &vip.candidates {
         let is_holder = vip.holder.as_ref() == Some(&candidate.node);
@@ -24,7 +24,7 @@ pub fn render(vip: &Vip, members: &[Member]) -> String {
         table.row([member.name.clone(), "no candidate".to_owned(), "-".to_owned(), reason]);
     }
     let mut text = String::new();
-    table.write(&mut text);
+    table.write(&mut text, width);
     text
 }
 
@@ -67,7 +67,7 @@ mod tests {
         });
         status.members[1].state = MemberState::Dead;
         assert_eq!(
-            render(&status.vips[0], &status.members),
+            render(&status.vips[0], &status.members, usize::MAX),
             "\
 NODE  ROLE          PRIORITY               REASON
 ha1   holder        103 = 101 + 2 (myweb)  it is the best

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use super::{AdminState, Member, Status, Verdict};
 
-/// The whole status as aligned tables; problems and notes come last.
-pub fn render(status: &Status) -> String {
+/// The whole status as aligned tables; problems and notes come last. The tables are `width` characters wide at most.
+pub fn render(status: &Status, width: usize) -> String {
     let ready = if status.ready { "ready" } else { "not ready" };
     let mut text = format!(
         "cluster {}, seen from {} ({ready}), quorum {}\n",
@@ -16,7 +16,7 @@ pub fn render(status: &Status) -> String {
     for table in [members(status), vips(status), services(status), checks(status)] {
         if table.rows.len() > 1 {
             text.push('\n');
-            table.write(&mut text);
+            table.write(&mut text, width);
         }
     }
     if let Some(forwarding) = &status.forwarding {
@@ -179,19 +179,28 @@ impl Table {
         self.rows.push(cells.map(|cell| clean(&cell)).to_vec());
     }
 
-    /// Makes each column as wide as its widest cell, with two spaces between columns.
-    pub(super) fn write(&self, text: &mut String) {
+    /// Makes each column as wide as its widest cell, with two spaces between columns. The cells of columns beyond
+    /// `max_width` get their own lines below their row.
+    pub(super) fn write(&self, text: &mut String, max_width: usize) {
         let columns = self.rows[0].len();
         let width =
             |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        let widths: Vec<usize> = (0..columns).map(width).collect();
-        for row in &self.rows {
+        let mut widths: Vec<usize> = (0..columns).map(width).collect();
+        while widths.len() > 1 && widths.iter().sum::<usize>() + 2 * (widths.len() - 1) > max_width {
+            widths.pop();
+        }
+        for (index, row) in self.rows.iter().enumerate() {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
                 write!(line, "{cell:width$}  ").expect("a String takes all");
             }
             text.push_str(line.trim_end());
             text.push('\n');
+            for (title, cell) in self.rows[0].iter().zip(row).skip(widths.len()) {
+                if index > 0 && !cell.is_empty() {
+                    writeln!(text, "    {}: {cell}", title.to_lowercase()).expect("a String takes all");
+                }
+            }
         }
     }
 }
@@ -206,6 +215,17 @@ mod tests {
     use super::*;
     use crate::status::tests::pair;
     use crate::status::{Candidate, MemberState};
+
+    fn render(status: &Status) -> String {
+        super::render(status, usize::MAX)
+    }
+
+    #[test]
+    fn columns_that_do_not_fit_move_below_their_row() {
+        let text = super::render(&pair(), 80);
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        assert!(text.contains("  4\n    since: 2026-11-22T10:00:00Z\n    candidates: ha1 103\n"), "{text}");
+    }
 
     #[test]
     fn a_healthy_cluster_is_shown_as_three_tables() {

@@ -12,6 +12,7 @@ mod checks;
 mod clients_network;
 mod cluster;
 mod cluster_reload;
+mod command_line;
 mod connections;
 mod control_loop;
 mod doctor;
@@ -78,6 +79,7 @@ fn main() -> ExitCode {
             left_behind::TESTS,
             pair::TESTS,
             explain::TESTS,
+            command_line::TESTS,
             doctor::TESTS,
             draining::TESTS,
             failover::TESTS,
