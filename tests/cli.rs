@@ -42,8 +42,11 @@ impl Node {
     fn start(name: &str, daemon: TestDaemon) -> Self {
         let folder = std::env::temp_dir().join(format!("chinthe-cli-{name}-{}", std::process::id()));
         let socket = folder.join("admin.sock");
-        let listeners =
-            Listeners { tcp: None, socket: Some(bind_socket(&socket, None).expect("the path is free")) };
+        let listeners = Listeners {
+            tcp: None,
+            socket: Some(bind_socket(&socket, None).expect("the path is free")),
+            node: None,
+        };
         let names = HostNames::new(&[], "");
         let sources =
             Sources { daemon: Box::new(daemon), events: Box::pin(stream::pending()), token: None, names };

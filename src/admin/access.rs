@@ -103,6 +103,7 @@ pub fn read_token_text(path: &Path) -> Result<String, TokenError> {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Transport {
     Tcp(SocketAddr),
+    Tls(SocketAddr),
     /// The Unix socket, with the user id if the kernel reports it.
     Socket(Option<u32>),
 }
@@ -169,14 +170,14 @@ pub(super) fn authorize<B>(
 ) -> Result<Operator, AccessDenied> {
     // Browsers send the origin of the page that makes the request. Other programs do not.
     let page = request.headers().get(header::ORIGIN);
-    if page.is_some_and(|page| !is_own_page(page, request.headers().get(header::HOST))) {
+    if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
         return Err(AccessDenied::ForeignPage);
     }
     let from = match transport {
         // A browser behind a proxy to the socket could send a request of any page with its user's rights.
         Transport::Socket(_) if page.is_some() => return Err(AccessDenied::ForeignPage),
         Transport::Socket(uid) => return Ok(Operator::Socket { uid }),
-        Transport::Tcp(from) => from,
+        Transport::Tcp(from) | Transport::Tls(from) => from,
     };
     let token = token.ok_or(AccessDenied::TcpDisabled)?;
     let presented = request.headers().get(header::AUTHORIZATION).ok_or(AccessDenied::NoToken)?;
@@ -190,8 +191,9 @@ pub(super) fn authorize<B>(
 
 /// Whether the page came from this server. This is no proof, because a foreign name can resolve to this address. The
 /// token is the proof.
-fn is_own_page(origin: &HeaderValue, host: Option<&HeaderValue>) -> bool {
-    let origin = origin.as_bytes().strip_prefix(b"http://");
+fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
+    let scheme = if matches!(transport, Transport::Tls(_)) { "https://" } else { "http://" };
+    let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());
     origin.is_some() && origin == host.map(HeaderValue::as_bytes)
 }
 

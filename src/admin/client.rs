@@ -23,7 +23,7 @@ use super::daemon::Reloaded;
 use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
-use super::reload_api;
+use super::{reload_api, tls};
 use crate::status::{Status, Vip};
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
@@ -36,6 +36,8 @@ const MAX_REPLY: usize = 16 << 20;
 const MAX_EVENT: usize = 8 << 20;
 
 const DEFAULT_PORT: u16 = 7781;
+/// The certificate authorities that this host trusts.
+const SYSTEM_CA_FILE: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// Where a node's admin server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +46,8 @@ pub enum Target {
     Socket(PathBuf),
     /// Host and port.
     Tcp(String, u16),
+    /// Host and port of a server with TLS, and the file with the trusted certificate authorities.
+    Tls(String, u16, PathBuf),
 }
 
 /// Text that is not the URL of an admin server.
@@ -61,12 +65,12 @@ impl InvalidUrl {
 impl FromStr for Target {
     type Err = InvalidUrl;
 
-    /// Reads `http://HOST:PORT`. Scheme and port are optional.
+    /// Reads `http://HOST:PORT` or `https://HOST:PORT`. Scheme and port are optional.
     fn from_str(text: &str) -> Result<Self, InvalidUrl> {
         let invalid = || InvalidUrl(text.to_owned());
         let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let uri: Uri = full.parse().map_err(|_| invalid())?;
-        if uri.scheme_str() != Some("http") || !matches!(uri.path(), "" | "/") || uri.query().is_some() {
+        if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
             return Err(invalid());
         }
         let authority = uri.authority().ok_or_else(invalid)?;
@@ -77,7 +81,11 @@ impl FromStr for Target {
             rest => rest.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or_else(invalid)?,
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        if host.is_empty() { Err(invalid()) } else { Ok(Self::Tcp(host.to_owned(), port)) }
+        match uri.scheme_str().filter(|_| !host.is_empty()) {
+            Some("http") => Ok(Self::Tcp(host.to_owned(), port)),
+            Some("https") => Ok(Self::Tls(host.to_owned(), port, SYSTEM_CA_FILE.into())),
+            Some(_) | None => Err(invalid()),
+        }
     }
 }
 
@@ -85,10 +93,15 @@ impl Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Socket(path) => write!(f, "{}", path.display()),
-            Self::Tcp(host, port) if host.contains(':') => write!(f, "http://[{host}]:{port}"),
-            Self::Tcp(host, port) => write!(f, "http://{host}:{port}"),
+            Self::Tcp(host, port) => write!(f, "http://{}:{port}", url_host(host)),
+            Self::Tls(host, port, _) => write!(f, "https://{}:{port}", url_host(host)),
         }
     }
+}
+
+/// An IPv6 address gets brackets.
+fn url_host(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
 /// Why a request failed.
@@ -140,10 +153,15 @@ impl ClientError {
             Self::Unreachable(Target::Tcp(..), _) => {
                 "check that chinthe runs there, and that its `admin.listen` is reachable from this host"
             }
+            Self::Unreachable(Target::Tls(..), _) => {
+                "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
+            }
             Self::NotReloaded { .. } => "`chinthe check FILE` checks a file without a reload",
             Self::StreamEnded(_) => "the node may be restarting",
             Self::Timeout(_) => "see the log of that node",
-            Self::NotANode(..) => "use the port of `admin.listen`, 7781 by default",
+            Self::NotANode(..) => {
+                "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate"
+            }
             Self::Refused { detail, .. } if detail.is_empty() => {
                 "the node may run another version of chinthe"
             }
@@ -293,8 +311,12 @@ async fn send(
         Target::Tcp(host, port) => {
             (host, Box::new(TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?))
         }
+        Target::Tls(host, port, ca_file) => {
+            let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?;
+            (host, Box::new(tls::connect(stream, host, ca_file).await.map_err(unreachable)?))
+        }
     };
-    let request = request.header(header::HOST, host).body(Full::<Bytes>::from(body));
+    let request = request.header(header::HOST, url_host(host)).body(Full::<Bytes>::from(body));
     let request = request.map_err(|error| not_a_node(target, &error))?;
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| not_a_node(target, &error))?;
@@ -375,7 +397,7 @@ mod tests {
     #[test]
     fn other_urls_are_refused() {
         for text in
-            ["", "https://ha1", "http://ha1/metrics", "http://", "ha1:port", "me@ha1", "http://ha1?x", "a b"]
+            ["", "ftp://ha1", "http://ha1/metrics", "http://", "ha1:port", "me@ha1", "http://ha1?x", "a b"]
         {
             assert!(text.parse::<Target>().is_err(), "{text}");
         }

@@ -12,6 +12,7 @@ use super::access::{Token, Transport};
 use super::daemon::{Daemon, RequestCounts};
 use super::events::EventLog;
 use super::host_names::HostNames;
+use crate::config::Access;
 
 /// Everything that an endpoint needs for its reply.
 pub(super) struct Context {
@@ -26,6 +27,7 @@ pub(super) struct Context {
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) transport: Transport,
+    pub(super) access: Access,
     /// How many clients of the same listener follow the events.
     pub(super) subscribers: Rc<Cell<usize>>,
     /// When it last sent a request or took an event.

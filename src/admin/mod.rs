@@ -25,6 +25,7 @@ mod page;
 mod reload_api;
 mod routes;
 mod server;
+mod tls;
 
 pub use access::{Operator, Token, TokenError, read_token, read_token_text};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp};
@@ -42,7 +43,8 @@ pub use overrides::{
     InvalidOverride, OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend,
     parse_node, parse_override_duration, parse_vip, target_text,
 };
-pub use server::{Listeners, serve};
+pub use server::{Listeners, NodeListener, serve};
+pub use tls::{Certificate, CertificateError};
 
 /// The fuzzing target: reads the bytes as the body and as the query of a request, and as a problem document.
 pub(crate) fn fuzz(bytes: &[u8]) {

@@ -38,7 +38,7 @@ const SECURITY_HEADERS: [(&str, &str); 2] = [
     ("referrer-policy", "no-referrer"),
 ];
 
-pub(super) fn page(context: &Context) -> Reply {
+pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     let mut events = context.events.after(0);
     let last_event = events.last().map_or(0, |event| event.id);
     events.reverse();
@@ -46,7 +46,7 @@ pub(super) fn page(context: &Context) -> Reply {
     let page = Page {
         status: &context.daemon.status(),
         overrides: &context.daemon.overrides(),
-        has_token: context.token.is_some(),
+        has_token: may_write && context.token.is_some(),
         events: &events,
         last_event,
         now: Timestamp::now(),

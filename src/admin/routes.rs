@@ -10,6 +10,7 @@ use super::access::Transport;
 use super::context::{Client, Context};
 use super::http::{Reply, closing, problem};
 use super::{events_api, forecast_api, monitoring_api, overrides_api, page, reload_api};
+use crate::config::Access;
 
 const EVENTS: &str = "/api/v1/events";
 const OVERRIDES: &str = "/api/v1/administration";
@@ -34,8 +35,8 @@ pub(super) const PATHS: [&str; 14] = [
     FORECAST,
 ];
 
-/// Monitoring systems and load balancers may know this node by any name.
-const FOR_ANY_HOST: [&str; 5] = ["/livez", "/readyz", "/active", "/metrics", "/api/v1/prometheus/targets"];
+/// The paths for monitoring systems and load balancers. These may use any name for this node.
+const MONITORING: [&str; 5] = ["/livez", "/readyz", "/active", "/metrics", "/api/v1/prometheus/targets"];
 
 /// Answers one request, and counts it.
 pub(super) async fn answer<B>(request: Request<B>, client: &Client, context: &Context) -> Reply
@@ -44,11 +45,20 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let path = PATHS.into_iter().find(|path| *path == request.uri().path());
+    let is_monitoring = path.is_some_and(|path| MONITORING.contains(&path));
+    let needed = match *request.method() {
+        Method::GET | Method::HEAD if is_monitoring => Access::Metrics,
+        Method::GET | Method::HEAD => Access::Read,
+        _ => Access::Write,
+    };
     let refusal = match client.transport {
-        Transport::Tcp(_) if !path.is_some_and(|path| FOR_ANY_HOST.contains(&path)) => {
-            context.names.refuse(&request)
-        }
-        Transport::Tcp(_) | Transport::Socket(_) => None,
+        _ if client.access < needed => Some(closing(problem(
+            StatusCode::FORBIDDEN,
+            "`admin.node_access` doesn't allow this request on this port",
+        ))),
+        Transport::Tcp(_) if !is_monitoring => context.names.refuse(&request),
+        // With TLS the browser compares the name with the certificate.
+        Transport::Tcp(_) | Transport::Tls(_) | Transport::Socket(_) => None,
     };
     let mut reply = match refusal {
         Some(refusal) => refusal,
@@ -89,7 +99,7 @@ fn read<B: Body>(path: &str, request: &Request<B>, client: &Client, context: &Co
     }
     let query = request.uri().query().unwrap_or_default();
     match path {
-        "/" => page::page(context),
+        "/" => page::page(context, client.access == Access::Write),
         page::STYLE => page::style(),
         page::SCRIPT => page::script(),
         page::ICON => page::icon(),

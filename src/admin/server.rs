@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixDatagram;
 use std::pin::pin;
 use std::rc::Rc;
@@ -20,9 +21,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet, LocalSet};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::access::Transport;
 use super::bind::SocketListener;
@@ -30,14 +32,35 @@ use super::context::{Client, Context, RequestCounter};
 use super::daemon::Sources;
 use super::events::EventLog;
 use super::routes;
+use super::tls::Certificate;
+use crate::config::{Access, Admin};
 
-/// The listeners of the server. Both are optional.
+/// The listeners of the server. All are optional.
 #[derive(Debug, Default)]
 pub struct Listeners {
     /// From [`bind_tcp`](super::bind_tcp).
     pub tcp: Option<std::net::TcpListener>,
     /// From [`bind_socket`](super::bind_socket). The server removes the socket's file at its end.
     pub socket: Option<SocketListener>,
+    /// The server opens this listener itself, and follows its changes.
+    pub node: Option<watch::Receiver<Option<NodeListener>>>,
+}
+
+/// The listener on the node's own address.
+#[derive(Debug, Clone)]
+pub struct NodeListener {
+    /// The node's address with `admin.node_port`.
+    pub address: SocketAddr,
+    access: Access,
+    certificate: Option<Certificate>,
+}
+
+impl NodeListener {
+    /// The listener of the node with this address, if the configuration has one.
+    pub fn new(admin: &Admin, node: IpAddr, certificate: Option<Certificate>) -> Option<Self> {
+        let configured = admin.node_port.as_ref()?;
+        Some(Self { address: SocketAddr::new(node, configured.port), access: configured.access, certificate })
+    }
 }
 
 /// The limits for the clients of one listener.
@@ -89,13 +112,7 @@ async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limit
     };
     let serve_tcp = async {
         let Some(tcp) = tcp else { return pending().await };
-        let next = async || {
-            let (stream, from) = tcp.accept().await?;
-            // Otherwise the kernel keeps unread data for minutes after the connection was closed.
-            SockRef::from(&stream).set_tcp_user_timeout(Some(limits.idle_timeout))?;
-            Ok((stream, Transport::Tcp(from)))
-        };
-        accept(next, &context, limits).await
+        accept(async || accept_tcp(&tcp, limits).await, Access::Write, || None, &context, limits).await
     };
     let serve_socket = async {
         let Some(socket) = socket else { return pending().await };
@@ -104,18 +121,69 @@ async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limit
             let uid = stream.peer_cred().ok().map(|peer| peer.uid());
             Ok((stream, Transport::Socket(uid)))
         };
-        accept(next, &context, limits).await
+        accept(next, Access::Write, || None, &context, limits).await
     };
     // The connections' tasks share values that are not `Send`.
     LocalSet::new()
         .run_until(async {
             tokio::select! {
                 never = serve_tcp => never,
+                never = serve_node(listeners.node, &context, limits) => never,
                 never = serve_socket => never,
                 never = store_events => never,
             }
         })
         .await
+}
+
+/// Serves the node's own address. Open connections continue after a renewal of the certificate, and end after other changes.
+async fn serve_node(
+    settings: Option<watch::Receiver<Option<NodeListener>>>,
+    context: &Rc<Context>,
+    limits: Limits,
+) -> io::Result<Infallible> {
+    let Some(settings) = settings else { return pending().await };
+    let mut changes = settings.clone();
+    let summary = |node: &NodeListener| (node.address, node.access, node.certificate.is_some());
+    loop {
+        let current = settings.borrow().clone();
+        let serve = async {
+            let Some(node) = &current else { return pending().await };
+            let tcp = bind_when_possible(node.address).await;
+            let certificate = || {
+                let renewed = settings.borrow().as_ref().and_then(|latest| latest.certificate.clone());
+                renewed.or_else(|| node.certificate.clone())
+            };
+            accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits).await
+        };
+        tokio::select! {
+            never = serve => return never,
+            Ok(_) = changes.wait_for(|new| new.as_ref().map(summary) != current.as_ref().map(summary)) => {}
+        }
+    }
+}
+
+/// The port was free when the configuration was checked. Since then the node's address can have changed.
+async fn bind_when_possible(address: SocketAddr) -> TcpListener {
+    const REPORTED_ATTEMPT: u64 = 20;
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        match TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(error) if attempt == REPORTED_ATTEMPT => {
+                tracing::warn!(%address, %error, "cannot listen on `admin.node_port`; trying again");
+            }
+            Err(_) => sleep(ACCEPT_PAUSE).await,
+        }
+    }
+}
+
+async fn accept_tcp(listener: &TcpListener, limits: Limits) -> io::Result<(TcpStream, Transport)> {
+    let (stream, from) = listener.accept().await?;
+    // Otherwise the kernel keeps unread data for minutes after the connection was closed.
+    SockRef::from(&stream).set_tcp_user_timeout(Some(limits.idle_timeout))?;
+    Ok((stream, Transport::Tcp(from)))
 }
 
 struct Connection {
@@ -126,6 +194,8 @@ struct Connection {
 /// Accepts the connections of one listener, and starts a task for each.
 async fn accept<S>(
     mut next: impl AsyncFnMut() -> io::Result<(S, Transport)>,
+    access: Access,
+    certificate: impl Fn() -> Option<Certificate>,
     context: &Rc<Context>,
     limits: Limits,
 ) -> io::Result<Infallible>
@@ -166,13 +236,28 @@ where
             }
         }
         let last_active = Rc::new(Cell::new(Instant::now()));
+        let (certificate, context) = (certificate(), Rc::clone(context));
+        let transport = match transport {
+            Transport::Tcp(from) if certificate.is_some() => Transport::Tls(from),
+            other => other,
+        };
         let client = Client {
             transport,
+            access,
             subscribers: Rc::clone(&subscribers),
             last_active: Rc::clone(&last_active),
             idle_timeout: limits.idle_timeout,
         };
-        let task = tasks.spawn_local(serve_connection(stream, client, Rc::clone(context)));
+        let task = tasks.spawn_local(async move {
+            let Some(certificate) = certificate else {
+                return serve_connection(stream, client, context).await;
+            };
+            match timeout(limits.idle_timeout, certificate.accept(stream)).await {
+                Ok(Ok(stream)) => serve_connection(Box::new(stream), client, context).await,
+                Ok(Err(error)) => tracing::debug!(%error, "the TLS handshake of an admin connection failed"),
+                Err(_idle) => {}
+            }
+        });
         connections.push(Connection { task, last_active });
     }
 }

@@ -13,9 +13,16 @@ const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
 /// The node of `--admin` or `--socket`, otherwise the local node.
 pub(super) fn target(arguments: &TargetArguments) -> Result<Target, Failure> {
     if let Some(url) = &arguments.admin {
-        return url.parse().map_err(|error: InvalidUrl| {
+        let target = url.parse().map_err(|error: InvalidUrl| {
             Failure::new(FAILED, format!("`--admin`: {error}")).with_hint(error.hint())
-        });
+        })?;
+        return match (target, &arguments.ca_file) {
+            (target, None) => Ok(target),
+            (Target::Tls(host, port, _), Some(file)) => Ok(Target::Tls(host, port, file.clone())),
+            (_, Some(_)) => {
+                Err(Failure::new(FAILED, "`--ca-file` needs TLS").with_hint("begin the URL with `https://`"))
+            }
+        };
     }
     if let Some(socket) = &arguments.socket {
         return Ok(Target::Socket(socket.clone()));
@@ -33,7 +40,9 @@ pub(super) fn token(
 ) -> Result<Option<String>, Failure> {
     let file = match (token_file, target) {
         (Some(file), _) => Some(file.to_owned()),
-        (None, Target::Tcp(..)) => load_config(&arguments.config).and_then(|config| config.admin.token_file),
+        (None, Target::Tcp(..) | Target::Tls(..)) => {
+            load_config(&arguments.config).and_then(|config| config.admin.token_file)
+        }
         (None, Target::Socket(_)) => None,
     };
     Ok(file.as_deref().map(read_token_text).transpose()?)
@@ -54,7 +63,7 @@ mod tests {
     use super::*;
 
     fn arguments() -> TargetArguments {
-        TargetArguments { config: PathBuf::from("/nonexistent"), socket: None, admin: None }
+        TargetArguments { config: PathBuf::from("/nonexistent"), socket: None, admin: None, ca_file: None }
     }
 
     #[test]
@@ -71,7 +80,8 @@ mod tests {
     #[test]
     fn a_node_without_a_socket_is_asked_over_tcp() {
         let listen = Some("127.0.0.1:7781".parse().expect("an address"));
-        let mut admin = Admin { listen, socket: Some(PathBuf::from("/run/a")), token_file: None };
+        let mut admin =
+            Admin { listen, socket: Some(PathBuf::from("/run/a")), token_file: None, node_port: None };
         assert_eq!(local_target(&admin), Some(Target::Socket(PathBuf::from("/run/a"))));
         admin.socket = None;
         assert_eq!(local_target(&admin), Some(Target::Tcp("127.0.0.1".to_owned(), 7781)));

@@ -263,6 +263,9 @@ pub(super) struct TargetArguments {
     /// Ask another node, such as `http://192.0.2.1:7781`
     #[arg(long, value_name = "URL")]
     pub(super) admin: Option<String>,
+    /// Certificate authority for an `https` URL, instead of those of this host
+    #[arg(long, value_name = "FILE", requires = "admin")]
+    pub(super) ca_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

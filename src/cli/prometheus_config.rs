@@ -81,10 +81,12 @@ impl Continuation {
 }
 
 fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
-    let Some(listen) = config.admin.listen.filter(|listen| !listen.ip().is_loopback()) else {
+    let node_port = config.admin.node_port.as_ref();
+    let listen = config.admin.listen.filter(|listen| !listen.ip().is_loopback());
+    let Some(port) = node_port.map(|node| node.port).or(listen.map(|listen| listen.port())) else {
         let message = "Prometheus cannot reach the admin server: `admin.listen` is a loopback address or off";
         return Err(Failure::new(FAILED, message).with_hint(
-            "set `listen = \"0.0.0.0:7781\"` in `[admin]`, and allow only trusted hosts in the firewall",
+            "set `node_port = 7781` in `[admin]`: it serves only the metrics, and not on the VIPs",
         ));
     };
     let hosts = hosts(config);
@@ -93,13 +95,19 @@ fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
             .with_hint("add one node; the address of this one is enough"));
     }
     let Continuation { start, indent } = Continuation::of(before)?;
+    let has_tls = node_port.is_some_and(|node| node.tls_files.is_some());
+    let scheme = if has_tls { "https" } else { "http" };
+    let tls = |line: &str| if has_tls { format!("{indent}{line}\n") } else { String::new() };
+    let job_tls =
+        tls("  scheme: https") + &tls("  tls_config: { ca_file: chinthe-ca.pem }  # beside this file");
+    let url_tls = tls("      tls_config: { ca_file: chinthe-ca.pem }");
     let mut text = format!(
         "{start}{indent}# All nodes of `{}`. Each URL lists every node, so one that answers is enough.\n\
-         {indent}- job_name: chinthe\n{indent}  http_sd_configs:\n",
+         {indent}- job_name: chinthe\n{job_tls}{indent}  http_sd_configs:\n",
         config.cluster.name
     );
     for host in hosts.iter().take(MAX_URLS) {
-        writeln!(text, "{indent}    - url: http://{host}:{}/api/v1/prometheus/targets", listen.port())
+        write!(text, "{indent}    - url: {scheme}://{host}:{port}/api/v1/prometheus/targets\n{url_tls}")
             .expect("writing to a String cannot fail");
     }
     Ok(text)

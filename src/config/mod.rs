@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+mod admin;
 mod changes;
 mod documentation;
 mod file;
@@ -30,6 +31,7 @@ mod services;
 mod syntax;
 mod values;
 
+pub use admin::{Access, Admin, NodePort};
 pub use changes::{Difference, difference, digest, hex, in_order_of};
 pub use documentation::{example, reference};
 pub use file::accepts;
@@ -158,17 +160,6 @@ impl Quorum {
             Self::Majority { of } => Some(of),
         }
     }
-}
-
-/// `[admin]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admin {
-    /// The TCP address of the HTTP server; `None` for `""`.
-    pub listen: Option<SocketAddr>,
-    /// Its Unix socket; `None` for `""`.
-    pub socket: Option<PathBuf>,
-    /// The file with the token for changes over TCP; `None` refuses them.
-    pub token_file: Option<PathBuf>,
 }
 
 /// `[metrics]`

@@ -193,6 +193,14 @@ settings! {
         "Its Unix socket, which local commands use; \"\" for none. The folder is created.";
     "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Restart,
         "The file with the token that changes over TCP need: at least 16 characters, readable by its owner only. Without a token, changes are accepted on the Unix socket only.";
+    "admin.node_port", Kind::Integer(1024, 65_535), Commented("7781"), Reload,
+        "Also listen on this port of each node's own address, for Prometheus and other machines. Unlike 0.0.0.0 in `listen`, it doesn't open the port on the virtual IPs.";
+    "admin.node_access", Kind::Word(&["metrics", "read", "write"], &[]), Default("\"metrics\""), Reload,
+        "What clients of `node_port` may do. metrics: get metrics, scrape targets, /livez, /readyz and /active. read: also see page, status and events. write: also make changes, with the token.";
+    "admin.certificate_file", Kind::Path, Commented("\"/etc/chinthe/certificate.pem\""), Reload,
+        "Use TLS on `node_port`, with the certificate and its chain in this PEM file. Each reload reads the file again.";
+    "admin.key_file", Kind::Path, Commented("\"/etc/chinthe/key.pem\""), Reload,
+        "The PEM file with the certificate's private key. Default: `certificate_file`.";
 
     "metrics", Kind::Table, Optional(""), Reload,
         "What `/metrics` contains.";

@@ -6,22 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
-use std::path::PathBuf;
 
+use super::admin::admin;
 use super::changes::Values;
 use super::file::{At, FromScalar, Section};
 use super::report::{Findings, did_you_mean, shown};
 use super::services::{check_forwarding, service, unique_listeners};
 use super::{
-    ADDRESS_OWNER, Admin, Check, Cluster, Config, Detail, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics,
-    PerNode, Placement, Proxy, Quorum, Track, Tracked, Vip, VipAddress, VipProbe,
+    ADDRESS_OWNER, Check, Cluster, Config, Detail, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, PerNode,
+    Placement, Proxy, Quorum, Track, Tracked, Vip, VipAddress, VipProbe,
 };
 
 /// Builds the configuration and records mistakes.
 pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     let absent = Section::default();
     let part = |key| file.section(key).unwrap_or(&absent);
-    let admin = admin(part("admin"));
+    let admin = admin(part("admin"), findings);
     let checks: Vec<Check> = file.sections("check").iter().map(check).collect();
     // The mistakes of a disabled service are reported, too.
     let (services, disabled): (Vec<_>, Vec<_>) = file
@@ -110,15 +110,6 @@ fn quorum(section: &Section, named: usize, findings: &mut Findings<'_>) -> Quoru
 
 fn wants_majority(cluster: &Section) -> bool {
     cluster.get::<String>("quorum").is_some_and(|word| word == "majority")
-}
-
-fn admin(section: &Section) -> Admin {
-    let path = |key| section.get::<String>(key).filter(|path| !path.is_empty()).map(PathBuf::from);
-    Admin {
-        listen: section.get::<Option<SocketAddr>>("listen").flatten(),
-        socket: path("socket"),
-        token_file: path("token_file"),
-    }
 }
 
 fn metrics(section: &Section) -> Metrics {

@@ -408,9 +408,14 @@ pub(super) fn unique_listeners(file: &Section, admin: &Admin, findings: &mut Fin
             if is_udp {
                 continue;
             }
-            if admin.listen.is_some_and(|admin| overlap(admin, at.value)) {
+            let on_node = admin
+                .node_port
+                .as_ref()
+                .filter(|node| node.port == at.value.port() && at.value.ip().is_unspecified());
+            let listen = admin.listen.filter(|admin| overlap(*admin, at.value));
+            if let Some(option) = listen.map(|_| "listen").or(on_node.map(|_| "node_port")) {
                 let message =
-                    format!("`service.listen`: {} is also `admin.listen`", shown(&at.value.to_string()));
+                    format!("`service.listen`: {} is also `admin.{option}`", shown(&at.value.to_string()));
                 findings.problem(&at.span, message, "use another port for one of them".to_owned());
             }
         }

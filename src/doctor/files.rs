@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 
 use super::{Case, Finding};
-use crate::admin::read_token;
+use crate::admin::{Certificate, read_token};
 use crate::config::{self, SecretError};
 
 /// Group and others may write.
@@ -16,6 +16,11 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             Ok(_) => Finding::ok(format!("token `{}`: valid", file.display())),
             Err(error) => Finding::error(&error, error.hint()),
         });
+    }
+    match Certificate::read(&case.config.admin, |path| std::fs::File::open(path)) {
+        Ok(None) => {}
+        Ok(Some(_)) => findings.push(Finding::ok("the certificate and its key belong together")),
+        Err(error) => findings.push(Finding::error(&error, error.hint())),
     }
     findings
 }

@@ -22,6 +22,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         let bound = TcpListener::bind(address).map(drop);
         findings.push(judge(case, &format!("{address}, `admin.listen`"), address, bound));
     }
+    if let Some(node) = &case.config.admin.node_port {
+        let address = SocketAddr::new(case.identity.address, node.port);
+        findings.push(judge(
+            case,
+            &format!("{address}, `admin.node_port`"),
+            address,
+            TcpListener::bind(address).map(drop),
+        ));
+    }
     for service in &case.config.services {
         for address in service.listeners() {
             let what = format!("{address}, service `{}`", service.name);

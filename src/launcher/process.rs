@@ -196,7 +196,13 @@ impl LauncherProcess {
         let is_named = || {
             let Ok((config, _)) = config::load(&self.config) else { return false };
             let secret = config::secret_path(&config);
-            path == secret || path == config::next_secret_path(&secret)
+            path == secret
+                || path == config::next_secret_path(&secret)
+                || config
+                    .admin
+                    .node_port
+                    .and_then(|node| node.tls_files)
+                    .is_some_and(|files| files.iter().any(|file| file == path))
         };
         if path != self.config && !is_named() {
             return Err(denied());

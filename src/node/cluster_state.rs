@@ -52,7 +52,7 @@ pub(super) struct Changes {
 
 impl ClusterState {
     pub(super) fn new(config: &Config, identity: &Identity) -> Self {
-        let admin_address = reachable_address(config.admin.listen, identity.address);
+        let admin_address = admin_address(config, identity);
         Self {
             admin_address,
             published: BTreeMap::new(),
@@ -67,9 +67,9 @@ impl ClusterState {
         }
     }
 
-    /// This node has another address.
+    /// This node or its admin server has another address.
     pub(super) fn set_address(&mut self, config: &Config, identity: &Identity) {
-        self.admin_address = reachable_address(config.admin.listen, identity.address);
+        self.admin_address = admin_address(config, identity);
         self.scrape_targets.set_own(&identity.name, self.admin_address);
     }
 
@@ -225,6 +225,11 @@ impl ClusterState {
     pub(super) fn scrape_targets(&self) -> BTreeMap<String, String> {
         self.scrape_targets.addresses()
     }
+}
+
+fn admin_address(config: &Config, identity: &Identity) -> Option<SocketAddr> {
+    let on_node = config.admin.node_port.as_ref().map(|node| SocketAddr::new(identity.address, node.port));
+    reachable_address(on_node.or(config.admin.listen), identity.address)
 }
 
 #[cfg(test)]

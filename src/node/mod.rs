@@ -28,6 +28,7 @@ mod forwarding;
 mod gossip_keys;
 mod guard_supervisor;
 mod incidents;
+mod node_port;
 mod overrides;
 mod pools;
 mod problem_watch;
@@ -217,8 +218,20 @@ fn assemble(
     log: &mut log::Log,
     launcher: Arc<Launcher>,
 ) -> io::Result<(Driver, Background)> {
-    let Prepared { config, digest, identity, core, peers, guard, listeners, admin, token, gossip, tracing } =
-        prepared;
+    let Prepared {
+        config,
+        digest,
+        identity,
+        core,
+        peers,
+        guard,
+        listeners,
+        admin,
+        node_port,
+        token,
+        gossip,
+        tracing,
+    } = prepared;
     let digest = config::hex(&digest);
     let metrics = Arc::new(Metrics::new(&config, &digest));
     let digest = digest[..16].to_owned();
@@ -318,6 +331,7 @@ fn assemble(
         health_checks,
         seed_names,
         reload_requests: cluster_requests,
+        node_port,
         workers: WorkerWatch::default(),
         failovers,
         status,

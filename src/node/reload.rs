@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{RunError, start};
+use super::{RunError, node_port, start};
 use crate::admin::ReloadRefused;
 use crate::config::{self, Config, Forward, Identity};
 use crate::core::ServiceId;
@@ -45,12 +45,16 @@ pub(super) fn check(
         let report = format!("error: the kernel does not forward connections: {reason}\nhint: {hint}");
         return Err(ReloadRefused { report });
     }
-    let opened = start::open_new_listeners(current, &config, launcher).map_err(|error| match error {
-        RunError::Problems(report) => ReloadRefused { report },
-        RunError::Refused { message, hint } => {
-            ReloadRefused { report: format!("error: {message}\nhint: {hint}") }
-        }
-    })?;
+    let is_free = node_port::check_is_free(Some(&current.admin), &config.admin, identity.address);
+    let opened =
+        is_free.and_then(|()| start::open_new_listeners(current, &config, launcher)).map_err(|error| {
+            match error {
+                RunError::Problems(report) => ReloadRefused { report },
+                RunError::Refused { message, hint } => {
+                    ReloadRefused { report: format!("error: {message}\nhint: {hint}") }
+                }
+            }
+        })?;
     Ok(NewConfig {
         digest,
         changed: difference.changed,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::RunError;
 use super::guard_supervisor::GuardSupervisor;
+use super::node_port::{self, NodePort};
 use crate::admin;
 use crate::config::identity::{ThisHost, configured_address};
 use crate::config::{self, Config, Endpoint, Forward, HealthCheckKind, Identity, Lint, Secret, Service};
@@ -46,6 +47,7 @@ pub(super) struct Prepared {
     /// For each worker of the proxy.
     pub(super) listeners: Vec<Vec<(ServiceId, TcpListener)>>,
     pub(super) admin: admin::Listeners,
+    pub(super) node_port: NodePort,
     pub(super) token: Option<admin::Token>,
     pub(super) gossip: gossip::Settings,
     pub(super) tracing: Option<Tracing>,
@@ -97,7 +99,10 @@ pub(super) fn prepare(
         incarnation,
         cookies,
     };
-    let admin = open_admin(&config, user)?;
+    let mut admin = open_admin(&config, user)?;
+    node_port::check_is_free(None, &config.admin, identity.address)?;
+    let node_port = NodePort::new(&config.admin, identity.address)?;
+    admin.node = Some(node_port.subscribe());
 
     let mut core = Core::new(core_settings(&config, &identity, &digest), clock::now());
     let guard = GuardSupervisor::start(&config, interfaces, &identity, keyring, &mut core, launcher);
@@ -107,7 +112,20 @@ pub(super) fn prepare(
         let service = service_id(&service.name);
         core.handle(Input::Listening { service, listening: true }, clock::now());
     }
-    Ok(Prepared { config, digest, identity, core, peers, guard, listeners, admin, token, gossip, tracing })
+    Ok(Prepared {
+        config,
+        digest,
+        identity,
+        core,
+        peers,
+        guard,
+        listeners,
+        admin,
+        node_port,
+        token,
+        gossip,
+        tracing,
+    })
 }
 
 /// The files that a reload reads.
@@ -116,15 +134,18 @@ pub(super) struct Files {
     pub(super) config: Config,
     /// The first one is in use from then on.
     pub(super) secrets: Vec<Secret>,
+    pub(super) certificate: Option<admin::Certificate>,
 }
 
-/// Reads the configuration file and the secrets again, and logs warnings.
+/// Reads the configuration file, the secrets and the certificate again, and logs warnings.
 pub(super) fn read(file: &Path, launcher: &Launcher) -> Result<Files, String> {
     let open = |path: &Path| launcher.open(path);
     let (config, lints) = config::load_opened(file, open(file)).map_err(|error| error.to_string())?;
     log_warnings(&lints);
     let secrets = config::read_secrets(&config::secret_path(&config), open);
-    Ok(Files { config, secrets: secrets.map_err(|error| format!("error: {error}"))? })
+    let certificate = admin::Certificate::read(&config.admin, open);
+    let certificate = certificate.map_err(|error| format!("error: {error}\nhint: {}", error.hint()))?;
+    Ok(Files { config, certificate, secrets: secrets.map_err(|error| format!("error: {error}"))? })
 }
 
 pub(super) fn log_warnings(lints: &[Lint]) {
@@ -226,7 +247,7 @@ fn open_admin(config: &Config, user: &User) -> Result<admin::Listeners, RunError
             }
             socket => socket.map_err(|error| RunError::new(&error, error.hint()))?,
         };
-    Ok(admin::Listeners { tcp, socket })
+    Ok(admin::Listeners { tcp, socket, node: None })
 }
 
 /// The other nodes' addresses that the configuration has. Names of seeds are resolved later.

@@ -121,7 +121,8 @@ fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     listener.set_nonblocking(true).expect("it is a socket");
-    let Err(error) = runtime.block_on(serve(Listeners { tcp: Some(listener), socket: None }, sources));
+    let Err(error) =
+        runtime.block_on(serve(Listeners { tcp: Some(listener), socket: None, node: None }, sources));
     eprintln!("the server has ended: {error}");
 }
 

@@ -4,6 +4,7 @@
 //! runs the tests whose names contain one of the words. `--list` lists all tests, `--nocapture` prints their output, and `--jobs N`
 //! runs N tests at the same time (default: 2).
 
+mod admin_access;
 mod administration;
 mod backends;
 mod boards;
@@ -96,6 +97,7 @@ fn main() -> ExitCode {
             connections::TESTS,
             primary::TESTS,
             administration::TESTS,
+            admin_access::TESTS,
             privileges::TESTS,
             restart::TESTS,
             secrets::TESTS,

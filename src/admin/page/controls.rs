@@ -54,7 +54,7 @@ pub(super) fn section(has_token: bool) -> Markup {
                     button { "Show buttons" }
                 }
             } @else {
-                p { "Actions are disabled: " code { "admin.token_file" } " is not set on this node." }
+                p { "Actions are disabled: " code { "admin.token_file" } " is not set on this node, or this port is read-only." }
             }
             p #result role="status" {}
         }

@@ -121,8 +121,11 @@ impl Server {
         let socket = folder.join("admin.sock");
         let tcp = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let port = tcp.local_addr().expect("it is bound").port();
-        let listeners =
-            Listeners { tcp: Some(tcp), socket: Some(bind_socket(&socket, None).expect("the path is free")) };
+        let listeners = Listeners {
+            tcp: Some(tcp),
+            socket: Some(bind_socket(&socket, None).expect("the path is free")),
+            node: None,
+        };
         let events = Box::pin(stream::iter(events::three()).chain(stream::pending()));
         let sources = Sources { daemon: Box::new(daemon), events, token, names: HostNames::new(&["x"], "") };
         let (stop, stopped) = oneshot::channel();

@@ -368,10 +368,12 @@ impl Driver {
         let outcome = match read {
             Err(report) => Err(ReloadRefused { report }),
             Ok(_) if self.stop.is_some() => Err(ReloadRefused::stopping()),
-            Ok(Files { config, secrets }) => {
+            Ok(Files { config, secrets, certificate }) => {
                 reload::check(&self.config, config, &self.identity, &self.launcher).map(|new| {
                     self.guard.replace_secrets(&secrets, &mut self.core);
                     self.incidents.secret_ids = self.guard.secret_ids();
+                    self.node_port.reload(&new.config.admin, self.identity.address, certificate);
+                    self.cluster.set_address(&new.config, &self.identity);
                     self.apply_config(new)
                 })
             }

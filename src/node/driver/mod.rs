@@ -36,6 +36,7 @@ use super::failover_report::FailoverReport;
 use super::forwarding::Forwarding;
 use super::guard_supervisor::GuardSupervisor;
 use super::incidents::Incidents;
+use super::node_port::NodePort;
 use super::status_publisher::StatusPublisher;
 use super::status_snapshot::{StatusSource, VipFacts};
 use super::throttle::Throttle;
@@ -87,6 +88,7 @@ pub(super) struct Driver {
     pub(super) gossip: Gossip,
     pub(super) proxy: Arc<Proxy>,
     pub(super) health_checks: HealthChecks,
+    pub(super) node_port: NodePort,
     pub(super) seed_names: watch::Sender<Vec<SeedName>>,
     pub(super) reload_requests: watch::Sender<Requests>,
 

@@ -60,6 +60,7 @@ impl Driver {
         self.check_address_at = None;
         self.core.set_address(address);
         self.guard.set_address(address);
+        self.node_port.set_address(address);
         self.gossip.set_address(SocketAddr::new(address, peers::PORT));
         self.cluster.set_address(&self.config, &self.identity);
         self.status.mark_changed();
