@@ -69,14 +69,14 @@ const ARROWS: [(&str, &[&str]); 21] = [
 
 /// Where an external library may be used: a folder, or a file without its ending. Libraries that aren't listed may be used
 /// everywhere except in the core.
-const ROOMS: [(&str, &[&str]); 27] = [
+const ROOMS: [(&str, &[&str]); 29] = [
     ("rtnetlink", &["guard/address", "lab/net"]),
     ("hyper", &["admin", "health/http"]),
     ("hickory_resolver", &["health/service_records"]),
     ("hyper_util", &["admin", "health/http"]),
     ("http_body_util", &["admin", "health/http"]),
-    ("rustls", &["health/connection"]),
-    ("tokio_rustls", &["health/connection"]),
+    ("rustls", &["admin/tls", "health/connection"]),
+    ("tokio_rustls", &["admin/tls", "health/connection"]),
     ("maud", &["admin/page"]),
     ("prometheus", &["telemetry"]),
     ("opentelemetry", &["telemetry"]),
@@ -89,6 +89,8 @@ const ROOMS: [(&str, &[&str]); 27] = [
     ("tracing_appender", &["telemetry"]),
     ("mio", &["proxy"]),
     ("clap", &["cli"]),
+    ("clap_complete", &["cli"]),
+    ("clap_mangen", &["cli/reference"]),
     ("toml", &["config"]),
     ("strsim", &["config"]),
     ("regex", &["config/pattern"]),

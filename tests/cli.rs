@@ -42,8 +42,11 @@ impl Node {
     fn start(name: &str, daemon: TestDaemon) -> Self {
         let folder = std::env::temp_dir().join(format!("chinthe-cli-{name}-{}", std::process::id()));
         let socket = folder.join("admin.sock");
-        let listeners =
-            Listeners { tcp: None, socket: Some(bind_socket(&socket, None).expect("the path is free")) };
+        let listeners = Listeners {
+            tcp: None,
+            socket: Some(bind_socket(&socket, None).expect("the path is free")),
+            node: None,
+        };
         let names = HostNames::new(&[], "");
         let sources =
             Sources { daemon: Box::new(daemon), events: Box::pin(stream::pending()), token: None, names };
@@ -129,7 +132,7 @@ impl Daemon for TestDaemon {
 
     fn reload(&self, _operator: Operator, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
-            Ok(Reloaded { config: "5f2c00ab12345678".into(), changed: Vec::new(), asked: Vec::new() })
+            Ok(Reloaded { config: "5f2c00ab12345678".into(), changed: Vec::new(), others: BTreeMap::new() })
         } else {
             Err(ReloadRefused { report: "error: a.toml:1:2: unknown key\nhint: remove it".into() })
         })

@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+mod admin;
 mod changes;
 mod documentation;
 mod file;
@@ -25,11 +26,13 @@ mod pattern;
 mod ports;
 mod report;
 mod resolve;
+mod schema;
 pub mod secret;
 mod services;
 mod syntax;
 mod values;
 
+pub use admin::{Access, Admin, NodePort};
 pub use changes::{Difference, difference, digest, hex, in_order_of};
 pub use documentation::{example, reference};
 pub use file::accepts;
@@ -39,6 +42,7 @@ pub(crate) use load::load_opened;
 pub use load::{LoadError, load};
 pub use pattern::Pattern;
 pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
+pub use schema::schema;
 pub(crate) use secret::read_secrets;
 pub use secret::{Secret, SecretError, new_secret, next_secret_path, read_secret, secret_path};
 pub use services::{
@@ -160,17 +164,6 @@ impl Quorum {
             Self::Majority { of } => Some(of),
         }
     }
-}
-
-/// `[admin]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admin {
-    /// The TCP address of the HTTP server; `None` for `""`.
-    pub listen: Option<SocketAddr>,
-    /// Its Unix socket; `None` for `""`.
-    pub socket: Option<PathBuf>,
-    /// The file with the token for changes over TCP; `None` refuses them.
-    pub token_file: Option<PathBuf>,
 }
 
 /// `[metrics]`

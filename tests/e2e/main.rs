@@ -4,6 +4,7 @@
 //! runs the tests whose names contain one of the words. `--list` lists all tests, `--nocapture` prints their output, and `--jobs N`
 //! runs N tests at the same time (default: 2).
 
+mod admin_access;
 mod administration;
 mod backends;
 mod boards;
@@ -11,6 +12,8 @@ mod browser;
 mod checks;
 mod clients_network;
 mod cluster;
+mod cluster_reload;
+mod command_line;
 mod connections;
 mod control_loop;
 mod differential;
@@ -79,6 +82,7 @@ fn main() -> ExitCode {
             left_behind::TESTS,
             pair::TESTS,
             explain::TESTS,
+            command_line::TESTS,
             doctor::TESTS,
             draining::TESTS,
             failover::TESTS,
@@ -97,6 +101,7 @@ fn main() -> ExitCode {
             udp::TESTS,
             primary::TESTS,
             administration::TESTS,
+            admin_access::TESTS,
             privileges::TESTS,
             restart::TESTS,
             secrets::TESTS,
@@ -105,6 +110,7 @@ fn main() -> ExitCode {
             strangers::TESTS,
             refusals::TESTS,
             cluster::TESTS,
+            cluster_reload::TESTS,
             control_loop::TESTS,
             views::TESTS,
             wall_clock::TESTS,
