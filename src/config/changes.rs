@@ -177,9 +177,7 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
         let removed = old.difference(&new).map(|name| (*name, "removed"));
         for (name, how) in added.chain(removed) {
             let service = name.split_once('/').map(|(service, _)| service);
-            if table == "vip" {
-                found.needs_restart.push(format!("the list of VIPs (`{name}` {how})"));
-            } else if service.is_none_or(|service| is_in_both(before, after, "service", service)) {
+            if service.is_none_or(|service| is_in_both(before, after, "service", service)) {
                 let kind = table.rsplit('.').next().unwrap_or(table);
                 found.changed.push(format!("{kind} {name} {how}"));
             }
@@ -218,11 +216,6 @@ impl Key {
     }
 
     fn needs_restart(&self, before: &Values, after: &Values, me: &Identity) -> bool {
-        // The guard knows from the start whether a VIP is this node's own address.
-        let is_owner = |values: &Values| values.own(self, me).iter().any(|(_, priority)| *priority == "255");
-        if self.path == "vip.priority" && is_owner(before) != is_owner(after) {
-            return true;
-        }
         let setting = SETTINGS.iter().find(|setting| setting.path == self.path);
         match setting.map(|setting| (setting.change, setting.kind)) {
             Some((Change::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
@@ -232,13 +225,6 @@ impl Key {
             None => false,
         }
     }
-}
-
-/// Puts the VIPs of `config` into the order of `running`, which has the same VIPs. The core keeps them in this order.
-#[must_use]
-pub fn in_order_of(running: &Config, mut config: Config) -> Config {
-    config.vips.sort_by_key(|vip| running.vips.iter().position(|known| known.name == vip.name));
-    config
 }
 
 #[cfg(test)]
@@ -348,6 +334,10 @@ listen = ["*:25"]
             ("ha2 = \"eth2\"", "ha2 = \"eth3\"", "vi_1: interface"),
             ("\"web1\"", "\"web2\"", "backend web/web2 added, backend web/web1 removed"),
             ("name = \"mail\"", "name = \"smtp\"", "service smtp added, service mail removed"),
+            ("192.0.2.69", "192.0.2.68", "vi_1: address"),
+            ("2.69/24", "2.69/25", "vi_1: address"),
+            ("ha1 = \"eth1\"", "ha1 = \"eth0\"", "vi_1: interface"),
+            ("name = \"vi_2\"", "name = \"vi_3\"", "vip vi_3 added, vip vi_2 removed"),
             ("*:80", "*:81", "web: listen"),
             ("192.0.2.11:80", "192.0.2.12:80", "web/web1: address"),
             ("2.11:80\"", "2.11:80\"\nweight = 5", "web/web1: weight"),
@@ -375,15 +365,6 @@ listen = ["*:25"]
             ),
             ("[[check]]", "[admin]\nlisten = \"\"\n[[check]]", "`admin.listen`"),
             ("[[check]]", "[proxy]\nworkers = 3\n[[check]]", "`proxy.workers`"),
-            ("192.0.2.69", "192.0.2.68", "`vip.address` of `vi_1`"),
-            ("2.69/24", "2.69/25", "`vip.address` of `vi_1`"),
-            ("interface = \"eth1\"", "interface = \"eth1\"\npriority = 255", "`vip.priority` of `vi_2`"),
-            ("ha1 = \"eth1\"", "ha1 = \"eth0\"", "`vip.interface` of `vi_1`"),
-            (
-                "name = \"vi_2\"",
-                "name = \"vi_3\"",
-                "the list of VIPs (`vi_3` added), the list of VIPs (`vi_2` removed)",
-            ),
         ] {
             assert_eq!(difference_after(from, to).needs_restart.join(", "), setting);
         }

@@ -33,7 +33,7 @@ mod syntax;
 mod values;
 
 pub use admin::{Access, Admin, NodePort};
-pub use changes::{Difference, difference, digest, hex, in_order_of};
+pub use changes::{Difference, difference, digest, hex};
 pub use documentation::{example, reference};
 pub use file::accepts;
 pub use health_check::{HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};

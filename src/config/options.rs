@@ -176,7 +176,7 @@ settings! {
     "cluster.seeds", Kind::List(&Kind::Endpoint(Some(PEER_PORT))),
         Required("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
         "Addresses or names of nodes to contact first. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. Use [] for a single node.";
-    "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Restart,
+    "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     "cluster.quorum", Kind::Word(&["none", "majority"], &[]), Default("\"none\""), Restart,
         "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder. majority: only with the grants of more than half of `expected_nodes`; the smaller side has no holder.";
@@ -248,19 +248,19 @@ settings! {
     "check.rise", COUNT, Default("2"), Reload,
         "A failed check succeeds again after this many successes in a row.";
 
-    "vip", Kind::Tables, Optional(""), Restart,
+    "vip", Kind::Tables, Optional(""), Reload,
         "A virtual IP. The node with the highest priority among those that can serve holds it. keepalived: `vrrp_instance`.";
-    "vip.name", Kind::Name, Required("\"vi_1\""), Restart,
+    "vip.name", Kind::Name, Required("\"vi_1\""), Reload,
         "The name in logs, metrics and commands.";
-    "vip.address", Kind::VipAddress, Optional("\"192.168.56.69/24\""), Restart,
+    "vip.address", Kind::VipAddress, Optional("\"192.168.56.69/24\""), Reload,
         "The address. The prefix length of its subnet is optional.";
-    "vip.addresses", Kind::NonEmpty(&Kind::VipAddress), Commented("[\"192.168.56.69/24\", \"192.168.56.70/24\"]"), Restart,
+    "vip.addresses", Kind::NonEmpty(&Kind::VipAddress), Commented("[\"192.168.56.69/24\", \"192.168.56.70/24\"]"), Reload,
         "Instead of `address`: several addresses that always move together.";
-    "vip.interface", Kind::PerNode(&Kind::Interface), Required("\"eth1\""), Restart,
+    "vip.interface", Kind::PerNode(&Kind::Interface), Required("\"eth1\""), Reload,
         "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }.";
     "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
-    "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Restart,
+    "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
         "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect the holder.";
     "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";

@@ -88,9 +88,6 @@ use self::reliable::Outbox;
 use self::timing::{fence_time, guard_timeout};
 use self::vip::ElectionContext;
 
-/// The advertisement interval of a node without VIPs.
-const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
-
 /// The state of one node.
 #[derive(Debug, Clone)]
 pub struct Core {
@@ -151,8 +148,7 @@ pub struct Core {
 impl Core {
     /// The state of a node that has just started.
     pub fn new(settings: Settings, now: Time) -> Self {
-        let interval = settings.vips.iter().map(|vip| vip.advertisement_interval).min();
-        let interval = interval.unwrap_or(INTERVAL_WITHOUT_VIPS);
+        let interval = settings.interval();
         let vip_ids = settings.vips.iter().map(|vip| vip.id);
         let checks = settings.checks.iter();
         Self {

@@ -1,19 +1,23 @@
 //! Changes the configuration of a running node.
 
+use std::collections::BTreeMap;
+
 use super::Core;
-use super::event::Output;
+use super::event::{LinkState, Output};
+use super::reach::Reach;
 use super::services::{Health, Service};
 use super::settings::{CheckSettings, Settings, Tracked};
 use super::time::Time;
+use super::vip::VipInstance;
 
 impl Core {
-    /// Applies new settings. The node and its VIPs have to be the same, in the same order.
+    /// Applies new settings. The node and its kind of quorum have to be the same.
     ///
-    /// No VIP is released. VIPs keep their state, term and hold. Services, backends and checks keep their state by id.
+    /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are gone.
+    /// Services, backends and checks keep their state by id.
     /// New priorities, weights and preempt policies take effect as if they had always been set.
     /// The health of a backend with another address is unknown until the next check, like that of a new one.
     pub fn reload(&mut self, settings: Settings, now: Time) {
-        debug_assert!(self.settings.vips.iter().map(|v| v.id).eq(settings.vips.iter().map(|v| v.id)));
         let tracked = settings.vips.iter().flat_map(|vip| &vip.track).map(|(tracked, _)| *tracked);
         let is_new = |tracked: &Tracked| match tracked {
             Tracked::Service(id) => self.service(*id).is_none(),
@@ -23,9 +27,7 @@ impl Core {
         self.settings = settings;
         self.reload_services();
         self.reload_checks();
-        for (vip, settings) in self.vips.iter_mut().zip(&self.settings.vips) {
-            vip.reload(settings);
-        }
+        self.reload_vips(now);
         self.readiness.set_expected_peers(self.settings.expected_peers);
         // There may be overrides for names that are new in this configuration.
         self.apply_overrides_at = Some(now);
@@ -34,6 +36,30 @@ impl Core {
         self.outputs.push_back(Output::PoolsChanged);
         self.caught_up = false;
         self.update(now);
+    }
+
+    fn reload_vips(&mut self, now: Time) {
+        let states = self.vips.drain(..).zip(self.reach.drain(..)).zip(self.links.drain(..));
+        let mut before: BTreeMap<_, _> =
+            states.map(|((vip, reach), link)| (vip.id(), (vip, reach, link))).collect();
+        for settings in &self.settings.vips {
+            let added = || (VipInstance::new(settings), Reach::default(), LinkState::default());
+            let (mut vip, reach, link) = before.remove(&settings.id).unwrap_or_else(added);
+            vip.reload(settings);
+            self.vips.push(vip);
+            self.reach.push(reach);
+            self.links.push(link);
+        }
+        before.into_keys().for_each(|removed| self.members.forget_resignations(removed));
+        let interval = self.settings.interval();
+        if interval != self.interval && now < self.fence_opened_at + self.fence_time() {
+            // A new guard opens a fence with the new duration.
+            self.fence_opened_at = now;
+        }
+        self.interval = interval;
+        if let Some(quorum) = &mut self.quorum {
+            quorum.reload(self.vips.iter().map(VipInstance::id), interval, now);
+        }
     }
 
     fn reload_services(&mut self) {

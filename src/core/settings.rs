@@ -37,6 +37,16 @@ pub struct Settings {
     pub checks: Vec<CheckSettings>,
 }
 
+/// The advertisement interval of a node without VIPs.
+const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
+
+impl Settings {
+    /// The shortest advertisement interval of all VIPs.
+    pub(super) fn interval(&self) -> Duration {
+        self.vips.iter().map(|vip| vip.advertisement_interval).min().unwrap_or(INTERVAL_WITHOUT_VIPS)
+    }
+}
+
 /// The settings of one `[[service]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceSettings {

@@ -15,6 +15,8 @@ use crate::wire::seal::Sealer;
 pub(crate) struct GuardConfig {
     /// The VIPs of this node.
     pub(crate) vips: Vec<GuardVip>,
+    /// Addresses that the guard before had on another interface, or for a VIP that is gone.
+    pub(crate) former_addresses: Vec<IpAddr>,
     /// The node's own address: the source of ARP probes and resignations.
     pub(crate) address: IpAddr,
     /// The number of the daemon in its network namespace.
@@ -269,6 +271,7 @@ mod tests {
         let keyring = Keyring::new(&[7; 32], "c");
         let config = GuardConfig {
             vips: vec![vip; vips],
+            former_addresses: vec![address; addresses],
             address,
             instance: 1,
             fence_timeout: Duration::MAX,

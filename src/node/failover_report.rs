@@ -123,6 +123,15 @@ impl FailoverReport {
         }
     }
 
+    /// Continues with the VIPs of another configuration.
+    pub(super) fn reload(&mut self, config: &Config) {
+        let mut before = std::mem::take(&mut self.vips);
+        for vip in &config.vips {
+            let id = vip_id(&vip.name);
+            self.vips.insert(id, before.remove(&id).unwrap_or_else(|| Timeline::new(&vip.name)));
+        }
+    }
+
     pub(super) fn record_release_order(&mut self, vip: VipId, now: Time) {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.release_ordered_at.get_or_insert(now);

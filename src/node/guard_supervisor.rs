@@ -3,13 +3,16 @@
 //! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new guard inherits the
 //! holds. It removes all other VIPs.
 
+mod replacement;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::{ADDRESS_OWNER, Config, Identity, Secret, VipAddress};
+use self::replacement::{Replacement, guarded_vips};
+use crate::config::{Config, Identity, Secret};
 use crate::core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
 use crate::guard::{
     Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, VipReport, clock,
@@ -17,7 +20,7 @@ use crate::guard::{
 use crate::launcher::Launcher;
 use crate::telemetry::{Event, Metrics};
 use crate::wire::seal::{Channel, Keyring, Sealer};
-use crate::wire::{member_id, random, vip_id};
+use crate::wire::{member_id, random};
 
 /// A new guard sends its first report within this time.
 const START_TIMEOUT: Duration = Duration::from_millis(900);
@@ -34,13 +37,14 @@ pub(super) struct GuardSupervisor {
     guard: Option<Guard>,
     /// In the order of the configuration. A witness has none.
     vips: Vec<GuardedVip>,
+    replacement: Replacement,
     /// Why there is no fence. `None` while there is one.
     fence_missing: Option<String>,
     /// How long the guard may take for an answer. It needs microseconds, or reports that it waits for the kernel.
     answer_timeout: Duration,
     /// When the guard counts as hung, unless it sends a report before.
     answer_due: Option<Time>,
-    /// When the guard was started; `None` for the first one.
+    /// When the guard was started; `None` unless it follows one that was lost.
     restarted_at: Option<Time>,
     /// When the next guard is started, if there is none.
     restart_at: Time,
@@ -113,23 +117,11 @@ impl GuardSupervisor {
         core: &Core,
         launcher: Arc<Launcher>,
     ) -> Self {
-        let vips = config.vips.iter().zip(interfaces).map(|(vip, interface)| GuardedVip {
-            id: vip_id(&vip.name),
-            name: vip.name.clone(),
-            addresses: vip.addresses.iter().map(|address| address.ip).collect(),
-            subnets: vip.addresses.iter().filter_map(VipAddress::subnet).collect(),
-            is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
-            interface,
-            foreign_address: None,
-            is_present: false,
-            knows_subnet: true,
-            is_inherited: false,
-            is_draining: false,
-        });
         Self {
             launcher,
             guard: None,
-            vips: vips.collect(),
+            vips: guarded_vips(config, interfaces, node),
+            replacement: Replacement::default(),
             fence_missing: Some("not set up yet".into()),
             answer_timeout: core.guard_timeout(),
             answer_due: None,
@@ -158,6 +150,7 @@ impl GuardSupervisor {
         });
         let config = GuardConfig {
             vips: vips.collect(),
+            former_addresses: self.replacement.former_addresses(),
             address: self.node.address,
             instance: self.instance.number(),
             fence_timeout: self.fence_timeout,
@@ -368,7 +361,9 @@ impl GuardSupervisor {
 
     /// A new guard has removed the addresses that it did not inherit.
     fn handle_start(&mut self) -> Vec<Input> {
-        Event::GuardStarted {}.emit();
+        if !self.replacement.complete() {
+            Event::GuardStarted {}.emit();
+        }
         let mut inputs = Vec::new();
         for vip in &mut self.vips {
             if !std::mem::take(&mut vip.is_inherited) {
@@ -405,13 +400,14 @@ impl GuardSupervisor {
         if self.guard.is_some() && self.is_hung(now) {
             self.lose(&GuardError::Hung);
         }
+        self.end_outdated_guard();
         if self.guard.is_some() || clock::now() < self.restart_at {
             return false;
         }
         let now = clock::now();
         let holds = self.inherited_holds(core, now);
         let (config, incarnation) = self.next_config(&holds);
-        self.restarted_at = Some(now);
+        self.restarted_at = (!self.replacement.begin()).then_some(now);
         match Guard::start_in_background(Arc::clone(&self.launcher), config) {
             Ok(guard) => {
                 self.guard = Some(guard);

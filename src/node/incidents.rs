@@ -101,6 +101,8 @@ impl Incidents {
             .retain(|(id, address), _| core.backend(*id).is_some_and(|(_, one)| one.has_endpoint(*address)));
         self.lookups.retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
         self.checks.retain(|id, _| core.checks().contains_key(id));
+        self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
+        self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources.retain(|id, _| core.service(*id).is_some());
         self.turned_away.retain(|id, _| core.service(*id).is_some());
     }

@@ -18,6 +18,17 @@ pub(super) struct NewConfig {
     /// What has changed, for the operator.
     pub(super) changed: Vec<String>,
     pub(super) listeners: Listeners,
+    /// The interface of each VIP on this node.
+    pub(super) interfaces: Vec<String>,
+}
+
+impl From<RunError> for ReloadRefused {
+    fn from(error: RunError) -> Self {
+        match error {
+            RunError::Problems(report) => Self { report },
+            RunError::Refused { message, hint } => Self { report: format!("error: {message}\nhint: {hint}") },
+        }
+    }
 }
 
 /// Checks whether a running node can apply `config`, and opens the new listeners. Changes nothing else.
@@ -35,7 +46,9 @@ pub(super) fn check(
     if !difference.needs_restart.is_empty() {
         return Err(ReloadRefused::needs_restart(&difference.needs_restart));
     }
-    let config = config::in_order_of(current, config);
+    let is_in_use =
+        |name: &String| current.vips.iter().any(|vip| vip.interface.on(&identity.name) == Some(name));
+    let interfaces = start::vip_interfaces(&config, identity, is_in_use)?;
     let is_forwarding =
         |config: &Config| config.services.iter().any(|service| service.forward == Forward::Kernel);
     if !is_forwarding(current)
@@ -45,18 +58,11 @@ pub(super) fn check(
         let report = format!("error: the kernel does not forward connections: {reason}\nhint: {hint}");
         return Err(ReloadRefused { report });
     }
-    let is_free = node_port::check_is_free(Some(&current.admin), &config.admin, identity.address);
-    let opened =
-        is_free.and_then(|()| start::open_new_listeners(current, &config, launcher)).map_err(|error| {
-            match error {
-                RunError::Problems(report) => ReloadRefused { report },
-                RunError::Refused { message, hint } => {
-                    ReloadRefused { report: format!("error: {message}\nhint: {hint}") }
-                }
-            }
-        })?;
+    node_port::check_is_free(Some(&current.admin), &config.admin, identity.address)?;
+    let opened = start::open_new_listeners(current, &config, launcher)?;
     Ok(NewConfig {
         digest,
+        interfaces,
         changed: difference.changed,
         listeners: Listeners { opened, closed: closed_listeners(current, &config) },
         config,

@@ -77,20 +77,17 @@ pub(super) fn prepare(
     let tracing = tracing.map_err(|error| privileges_error(&error))?;
     let tracing = tracing.map_err(|error| RunError::new(&error, error.hint()))?;
 
-    let interfaces = if config.cluster.witness.contains(&identity.name) {
+    if config.cluster.witness.contains(&identity.name) {
         reduce_to_witness(&mut config);
-        Vec::new()
-    } else {
-        vip_interfaces(&config, &identity)?
-    };
+    }
+    let interfaces = vip_interfaces(&config, &identity, |_| false)?;
     check_new_ports(&[], &config.services)?;
     if let Some(name) = &config.proxy.congestion_control {
         proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
     }
     let (id, incarnation, cookies) = (member_id(&identity.name), Incarnation(random()), random());
     let own = peers::Identity { id, address: identity.address, incarnation, cookies };
-    let unique_interfaces: BTreeSet<String> = interfaces.iter().cloned().collect();
-    let peers = Peers::open(&own, &keyring, &Vec::from_iter(unique_interfaces));
+    let peers = Peers::open(&own, &keyring, &interfaces);
     let mut peers = peers.map_err(|error| peers_error(&error))?;
     peers.add_configured(known_addresses(&config));
     let gossip = gossip::Settings {
@@ -168,8 +165,15 @@ pub(super) fn reduce_to_witness(config: &mut Config) {
     }
 }
 
-/// The interface of each VIP on this node.
-fn vip_interfaces(config: &Config, identity: &Identity) -> Result<Vec<String>, RunError> {
+/// The interface of each VIP on this node. A witness has none. One that `is_in_use` may be missing at the moment.
+pub(super) fn vip_interfaces(
+    config: &Config,
+    identity: &Identity,
+    is_in_use: impl Fn(&String) -> bool,
+) -> Result<Vec<String>, RunError> {
+    if config.cluster.witness.contains(&identity.name) {
+        return Ok(Vec::new());
+    }
     let socket = Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
         .map_err(|error| RunError::new(format!("can't open a socket: {error}"), "see `ulimit -n`"))?;
     let mut interfaces = Vec::new();
@@ -179,7 +183,7 @@ fn vip_interfaces(config: &Config, identity: &Identity) -> Result<Vec<String>, R
             let hint = "add the node to the VIP's `interface`, or choose another name with `--node`";
             return Err(RunError::new(message, hint));
         };
-        if rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
+        if !is_in_use(interface) && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
             let hint =
                 "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
             return Err(RunError::new(format!("this machine has no interface `{interface}`"), hint));

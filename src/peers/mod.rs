@@ -165,6 +165,11 @@ impl Peers {
         self.beacons.follow_interfaces()
     }
 
+    /// Sends and receives beacons on these interfaces from now on.
+    pub(crate) fn set_interfaces(&mut self, interfaces: &[String]) -> Result<(), PeersError> {
+        self.beacons.set_interfaces(interfaces)
+    }
+
     /// Adds addresses of running members. True if one of them is new.
     pub(crate) fn add(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
         self.add_from(Source::Proven, addresses)

@@ -68,10 +68,20 @@ const GROUP: SocketAddrV4 = SocketAddrV4::new(beacon::GROUP, beacon::PORT);
 
 impl BeaconSockets {
     pub(super) fn open(interfaces: &[String]) -> Result<Self, PeersError> {
-        let interfaces = interfaces.iter().map(|name| BeaconInterface { name: name.clone(), open: None });
-        let mut sockets = Self { interfaces: interfaces.collect(), buffer: vec![0; MAX_DATAGRAM] };
-        sockets.follow_interfaces()?;
+        let mut sockets = Self { interfaces: Vec::new(), buffer: vec![0; MAX_DATAGRAM] };
+        sockets.set_interfaces(interfaces)?;
         Ok(sockets)
+    }
+
+    /// Replaces the list of interfaces. Those that stay keep their sockets.
+    pub(super) fn set_interfaces(&mut self, names: &[String]) -> Result<(), PeersError> {
+        self.interfaces.retain(|interface| names.contains(&interface.name));
+        for name in names {
+            if self.interfaces.iter().all(|interface| interface.name != *name) {
+                self.interfaces.push(BeaconInterface { name: name.clone(), open: None });
+            }
+        }
+        self.follow_interfaces()
     }
 
     /// Opens sockets on interfaces that are new, and closes those of interfaces that are gone. Returns the first error.

@@ -50,6 +50,7 @@ mod public_boards;
 mod quorum;
 mod refusals;
 mod reload;
+mod reload_vips;
 mod restart;
 mod scene;
 mod secrets;
@@ -104,6 +105,7 @@ fn main() -> ExitCode {
             admin_access::TESTS,
             privileges::TESTS,
             restart::TESTS,
+            reload_vips::TESTS,
             secrets::TESTS,
             reload::TESTS,
             logs::TESTS,

@@ -35,13 +35,13 @@ pub(crate) const TESTS: &[Test] = &[
 ];
 
 /// Runs `chinthe reload` on `node`. Returns its exit status and output.
-fn reload(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
+pub(crate) fn reload(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
     let output = node.command().arg("reload").arg("--config").arg(node.config()).output()?;
     Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
 
 /// Replaces the file of `node` and reloads it. Returns the output.
-fn change(node: &Node, config: &str) -> Result<String, Box<dyn Error>> {
+pub(crate) fn change(node: &Node, config: &str) -> Result<String, Box<dyn Error>> {
     fs::write(node.config(), config)?;
     match reload(node)? {
         (Some(0), said) => Ok(said),
@@ -50,25 +50,25 @@ fn change(node: &Node, config: &str) -> Result<String, Box<dyn Error>> {
 }
 
 /// The text of the configuration file of `node`.
-fn file(node: &Node) -> Result<String, Box<dyn Error>> {
+pub(crate) fn file(node: &Node) -> Result<String, Box<dyn Error>> {
     Ok(fs::read_to_string(node.config())?)
 }
 
 /// Replaces `from` in the text, which must contain it.
-fn with(text: &str, from: &str, to: &str) -> String {
+pub(crate) fn with(text: &str, from: &str, to: &str) -> String {
     assert!(text.contains(from), "no {from} in {text}");
     text.replace(from, to)
 }
 
 /// The configuration digest in the status of `node`.
-fn digest(node: &Node) -> Result<String, LabError> {
+pub(crate) fn digest(node: &Node) -> Result<String, LabError> {
     let status = node.status()?;
     let members = status["members"].as_array().cloned().unwrap_or_default();
     let own = members.iter().find(|member| member["self"] == true);
     Ok(own.and_then(|own| own["config"].as_str()).unwrap_or_default().to_owned())
 }
 
-fn term(node: &Node) -> Result<u64, LabError> {
+pub(crate) fn term(node: &Node) -> Result<u64, LabError> {
     Ok(node.status()?["vips"][0]["term"].as_u64().unwrap_or_default())
 }
 
@@ -81,7 +81,7 @@ fn reloads(node: &Node, result: &str) -> Result<Option<f64>, LabError> {
 }
 
 /// Waits until both backends are up and ha1 serves them.
-fn ready(scene: &Scene) -> Result<(), LabError> {
+pub(crate) fn ready(scene: &Scene) -> Result<(), LabError> {
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("both backends to be up", PATIENCE, || {
         ["web1", "web2"].into_iter().all(|web| shows(ha1, web, "up"))
@@ -89,7 +89,7 @@ fn ready(scene: &Scene) -> Result<(), LabError> {
 }
 
 /// Waits for so many answers to requests after `since`. No request may fail.
-fn answers(scene: &Scene, since: Instant, enough: u64) -> Result<[u64; 2], LabError> {
+pub(crate) fn answers(scene: &Scene, since: Instant, enough: u64) -> Result<[u64; 2], LabError> {
     let tally = || scene.client.tally(since);
     scene.lab.wait_for("the client's answers", PATIENCE, || tally().answered() >= enough)?;
     let tally = tally();
@@ -300,12 +300,12 @@ fn what_needs_a_restart_is_refused(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
     let (began, before) = (Instant::now(), digest(ha1)?);
-    let other = with(&original, "192.168.56.69", "192.168.56.70");
+    let other = format!("{original}\n[proxy]\nworkers = 7\n");
     // The permitted change in the same file isn't applied either.
     fs::write(ha1.config(), with(&other, "ha1 = 101", "ha1 = 90"))?;
     let (status, said) = reload(ha1)?;
     assert_eq!(status, Some(1), "{said}");
-    assert!(said.starts_with("error: a reload cannot change `vip.address` of `vi_1`\nhint: "), "{said}");
+    assert!(said.starts_with("error: a reload cannot change `proxy.workers`\nhint: "), "{said}");
     answers(&scene, began, 50)?;
     assert_eq!(digest(ha1)?, before);
     assert_eq!(ha1.status()?["vips"][0]["base_priority"], 101);

@@ -156,6 +156,13 @@ impl Members {
         self.get(id).and_then(|member| member.resigned.get(&vip)).is_some_and(|last| term <= *last)
     }
 
+    /// For a VIP that a reload has removed. If it is added again, its terms can start at 0.
+    pub(super) fn forget_resignations(&mut self, vip: VipId) {
+        for member in self.members.values_mut() {
+            member.resigned.remove(&vip);
+        }
+    }
+
     /// Stores that a member's guard has resigned in its name.
     pub fn confirm_dead(&mut self, id: MemberId) {
         if let Some(member) = self.members.get_mut(&id) {

@@ -143,6 +143,22 @@ impl Quorum {
         }
     }
 
+    /// Continues with other VIPs or another interval. A promise for a removed VIP stays, because the VIP can come back.
+    pub(super) fn reload(&mut self, vips: impl IntoIterator<Item = VipId>, interval: Duration, now: Time) {
+        let Self { grant_time, fence_time, request_interval, vips, .. } =
+            Self::new(self.me, self.expected_nodes, vips, interval, now);
+        (self.grant_time, self.fence_time, self.request_interval) =
+            (grant_time, fence_time, request_interval);
+        for (vip, mut votes) in std::mem::replace(&mut self.vips, vips) {
+            if let Some(kept) = self.votes_mut(vip) {
+                *kept = votes;
+            } else if votes.promised_to(now).is_some() {
+                votes.clear();
+                self.vips.push((vip, votes));
+            }
+        }
+    }
+
     /// The number of nodes of the cluster: as configured here or on a member that grants something, whichever is larger.
     pub fn expected_nodes(&self, now: Time) -> u16 {
         let elsewhere = self.vips.iter().filter_map(|(_, votes)| votes.expected_nodes(now)).max();

@@ -169,6 +169,14 @@ async fn remove_old_leases(
             }
         }
     }
+    for found in all.iter().filter(|found| found.is_lease && config.former_addresses.contains(&found.ip)) {
+        let is_in_place = |vip: &Vip| {
+            vip.addresses.contains(&found.ip) && interfaces[vip.interface].index() == found.interface
+        };
+        if !vips.iter().any(is_in_place) {
+            batch.remove(found.interface, found.ip);
+        }
+    }
     match kernel.apply(batch).await.into_iter().next() {
         Some((_, error)) => Err(refuse("change addresses", &error)),
         None => Ok(()),

@@ -396,19 +396,20 @@ impl Driver {
     }
 
     fn apply_config(&mut self, new: NewConfig) -> Reloaded {
-        let NewConfig { config, digest, changed, listeners } = new;
+        let NewConfig { config, digest, changed, listeners, interfaces } = new;
         let hex = config::hex(&digest);
         let reloaded = Reloaded { config: hex[..16].to_owned(), changed, others: BTreeMap::new() };
         if config == self.config && reloaded.config == self.digest {
             return reloaded;
         }
         self.metrics = Arc::new(self.metrics.with_config(&config, &hex));
-        self.config = config;
+        let before = std::mem::replace(&mut self.config, config);
         self.digest.clone_from(&reloaded.config);
         self.health_checks.replace(&self.config.services, &self.config.checks);
         self.seed_names.send_replace(seed_names(&self.config));
         let settings = start::core_settings(&self.config, &self.identity, &digest);
         self.core.reload(settings, clock::now());
+        self.apply_vips(&before, interfaces);
         self.incidents.retain(&self.core);
         let pools = pools(&self.core, &self.config);
         self.proxy.replan(Plan::new(&self.config.services), pools, listeners);

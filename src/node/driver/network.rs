@@ -1,14 +1,17 @@
-//! Changes of this machine's interfaces and addresses, as the guard reports them.
+//! Changes of this machine's interfaces and addresses, as the guard reports them or a reload makes them.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::Driver;
+use crate::config::Config;
 use crate::config::identity::{self, ThisHost};
 use crate::guard::clock;
 use crate::node::RunError;
 use crate::peers;
 use crate::telemetry::Event;
+use crate::wire::vip_id;
 
 /// How long the own address has to be missing before the node uses another one. A restart of the network or a new DHCP lease
 /// removes an address for a moment.
@@ -34,6 +37,27 @@ impl Driver {
         self.status.mark_changed();
         // Clients that wait because there was no route try again.
         self.update_pools();
+    }
+
+    /// Follows a reload, which can add, change and remove VIPs. `interfaces` are those of the new VIPs.
+    pub(super) fn apply_vips(&mut self, before: &Config, interfaces: Vec<String>) {
+        if let Err(error) = self.peers.set_interfaces(&interfaces) {
+            tracing::warn!("{error}");
+        }
+        let addresses = |config: &Config| -> BTreeSet<IpAddr> {
+            config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
+        };
+        let removed = Vec::from_iter(&addresses(before) - &addresses(&self.config));
+        if !removed.is_empty() {
+            self.proxy.abandon_connections(None, &removed);
+        }
+        for vip in before.vips.iter().map(|vip| vip_id(&vip.name)) {
+            if self.core.vip(vip).is_none() {
+                self.draining.end(vip);
+            }
+        }
+        self.failovers.reload(&self.config);
+        self.guard.reload(&self.config, interfaces, &self.core);
     }
 
     /// Uses another address of this machine if the own one has been missing for a while, or the configured one is back.

@@ -1,0 +1,107 @@
+//! Reloads that add, change and remove VIPs while clients use another one.
+
+use std::env;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
+
+use chinthe::lab::{ClientPlan, ConfigSource, Node, Sandbox};
+
+use crate::harness::{Outcome, Test};
+use crate::reload::{answers, change, file, ready, reload, term, with};
+use crate::scene::{self, PATIENCE, Scene, has_address};
+
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("reload_vips::vips_and_services_come_and_go_without_a_loss_or_a_leak", come_and_go)
+        .within(Duration::from_secs(180)),
+    Test::inside("reload_vips::a_vip_gets_other_addresses_and_another_interface", addresses_and_interface),
+];
+
+const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 56, 70));
+const THIRD: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 56, 71));
+
+/// Adds a VIP that ha1 holds. It is the first one in the file, so that the other VIP gets another position.
+pub(crate) fn with_second_vip(config: &str) -> String {
+    let vip =
+        format!("name = 'vi_2'\naddresses = ['{SECOND}']\ninterface = 'eth1'\npriority = {{ ha1 = 200 }}");
+    with(config, "[[vip]]\n", &format!("[[vip]]\n{vip}\n[[vip]]\n"))
+}
+
+/// Memory and descriptors of the daemon. The lowest of several samples leaves out requests in flight.
+fn resources(node: &Node) -> [f64; 2] {
+    ["process_resident_memory_bytes", "process_open_fds"].map(|name| {
+        (0..5).filter_map(|_| node.metric(name).ok()?).reduce(f64::min).expect("the node has the metric")
+    })
+}
+
+fn come_and_go(sandbox: Sandbox) -> Outcome {
+    let reloads: u32 = env::var("CHINTHE_RELOADS").map_or(Ok(20), |count| count.parse())?;
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    ready(&scene)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let original = file(ha1)?;
+    let service = "[[service]]\nname = 'more'\nlisten = ['*:81']\n[[service.backend]]\nname = 'web1'\naddress = '192.168.56.11:80'\n";
+    let larger = with_second_vip(&original) + service;
+    let sessions = scene.lab.sessions(20)?;
+    let (began, first_term, mut before) = (Instant::now(), term(ha1)?, [0.0; 2]);
+    for round in 0..reloads / 2 {
+        assert!(change(ha1, &larger)?.contains("vip vi_2 added, service more added"));
+        change(ha2, &larger)?;
+        scene.lab.wait_for("ha1 to hold the new VIP", PATIENCE, || has_address(ha1.machine(), SECOND))?;
+        let client = scene.lab.client(ClientPlan::of((SECOND, 81)))?;
+        scene.lab.wait_for("an answer through it", PATIENCE, || client.first_answer().is_some())?;
+        drop(client);
+        change(ha2, &original)?;
+        change(ha1, &original)?;
+        // Its lease would last longer.
+        scene.lab.wait_for("its address to go", Duration::from_millis(1400), || {
+            !has_address(ha1.machine(), SECOND)
+        })?;
+        if round == 4 {
+            before = resources(ha1);
+        }
+    }
+    let (after, answered) = (resources(ha1), answers(&scene, began, 50)?);
+    eprintln!(
+        "{reloads} reloads in {:?}, answers {answered:?}; memory and descriptors {before:?}, then {after:?}",
+        began.elapsed()
+    );
+    assert!(after[0] < before[0] + 1e6 && after[1] <= before[1] + 4.0, "{before:?}, then {after:?}");
+    assert_eq!((sessions.finish().survived, term(ha1)?), (20, first_term));
+    assert!(!ha1.metrics()?.contains("vi_2"));
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn addresses_and_interface(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    ready(&scene)?;
+    let ha1 = scene.node("ha1")?;
+    let (began, config) = (Instant::now(), with_second_vip(&file(ha1)?));
+    let has = |address| has_address(ha1.machine(), address);
+    change(ha1, &config)?;
+    scene.lab.wait_for("the first address", PATIENCE, || has(SECOND))?;
+    let config =
+        with(&config, &format!("'{SECOND}']"), &format!("'{THIRD}']\nadvertisement_interval = '90ms'"));
+    change(ha1, &config)?;
+    scene.lab.wait_for("the other address", PATIENCE, || has(THIRD))?;
+    assert!(!has(SECOND));
+
+    let config = with(&config, "'eth1'", "'eth2'");
+    fs::write(ha1.config(), &config)?;
+    let (status, output) = reload(ha1)?;
+    assert!(
+        status == Some(1) && output.starts_with("error: this machine has no interface `eth2`\nhint: "),
+        "{output}"
+    );
+    ha1.machine().add_second_network("eth2", Ipv4Addr::new(10, 9, 0, 21))?;
+    change(ha1, &config)?;
+    let is_on = |interface: &str| {
+        let output = ha1.machine().command("ip").args(["address", "show", "dev", interface]).output();
+        String::from_utf8_lossy(&output.expect("ip starts").stdout).contains(&THIRD.to_string())
+    };
+    scene.lab.wait_for("the other interface", PATIENCE, || is_on("eth2"))?;
+    assert!(!is_on("eth1"));
+    answers(&scene, began, 50)?;
+    Ok(())
+}
