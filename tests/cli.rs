@@ -130,6 +130,10 @@ impl Daemon for TestDaemon {
         })
     }
 
+    fn upgrade(&self, operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+        self.reload(operator, false)
+    }
+
     fn reload(&self, _operator: Operator, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
             Ok(Reloaded { config: "5f2c00ab12345678".into(), changed: Vec::new(), others: BTreeMap::new() })

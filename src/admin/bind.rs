@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -85,14 +86,32 @@ pub struct SocketListener {
     removal: SocketRemoval,
 }
 
+impl AsFd for SocketListener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.listener.as_fd()
+    }
+}
+
 impl SocketListener {
+    /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file is gone.
+    pub fn inherit(listener: UnixListener, path: &Path, owner: Option<(u32, u32)>) -> io::Result<Self> {
+        let file = fs::symlink_metadata(path)?;
+        if let Some((user, group)) = owner.filter(|_| file.file_type().is_socket()) {
+            std::os::unix::fs::lchown(path, Some(user), Some(group))?;
+        }
+        Ok(Self {
+            listener,
+            removal: SocketRemoval { path: path.to_owned(), identity: (file.dev(), file.ino()) },
+        })
+    }
+
     /// The listener, and the value that removes its file on drop.
     pub(super) fn into_parts(self) -> (UnixListener, SocketRemoval) {
         (self.listener, self.removal)
     }
 }
 
-/// Removes the file of a socket on drop.
+/// Removes the file of a socket on drop, unless another daemon has inherited the listener.
 #[derive(Debug)]
 pub(super) struct SocketRemoval {
     path: PathBuf,
@@ -102,7 +121,9 @@ pub(super) struct SocketRemoval {
 
 impl Drop for SocketRemoval {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity) {
+        if fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity)
+            && !is_in_use(&self.path)
+        {
             // If this fails, the next start replaces the file.
             let _ = fs::remove_file(&self.path);
         }

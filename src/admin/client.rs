@@ -208,7 +208,16 @@ pub fn set_override(
 /// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. After
 /// [`ClientError::Timeout`] the node may have reloaded or not.
 pub fn reload(target: &Target, token: Option<&str>, cluster: bool) -> Result<Reloaded, ClientError> {
-    let post = Request::post(if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" });
+    request_change(target, token, if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" })
+}
+
+/// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is the running one.
+pub fn upgrade(target: &Target, token: Option<&str>, if_new: bool) -> Result<Reloaded, ClientError> {
+    request_change(target, token, if if_new { "/api/v1/upgrade?if_new" } else { "/api/v1/upgrade" })
+}
+
+fn request_change(target: &Target, token: Option<&str>, path: &str) -> Result<Reloaded, ClientError> {
+    let post = Request::post(path);
     match request_within(
         reload_api::ANSWER_TIMEOUT + REQUEST_TIMEOUT,
         target,

@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use futures_util::Stream;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::access::{Operator, Token};
 use super::events::NewEvent;
@@ -29,6 +29,12 @@ pub trait Daemon {
     -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on all nodes if `cluster` is set.
     fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult>;
+    /// Replaces the daemon by the installed program. With `if_new` it only reloads if that is the running one.
+    fn upgrade(&self, operator: Operator, if_new: bool) -> oneshot::Receiver<ReloadResult>;
+    /// Set while another daemon accepts the clients of the same listeners.
+    fn pause(&self) -> watch::Receiver<bool> {
+        watch::channel(false).1
+    }
     /// Who would hold a VIP after changes such as `ha1 down`. The result is dropped if another forecast is running.
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult>;
     /// How many events were lost since the start because they came too fast.
@@ -87,16 +93,6 @@ pub struct ReloadRefused {
 }
 
 impl ReloadRefused {
-    /// These settings of the file differ, and only a restart applies them.
-    pub fn needs_restart(settings: &[String]) -> Self {
-        let report = format!(
-            "error: a reload cannot change {}\nhint: restart chinthe on this node (its VIPs move to another node \
-             meanwhile), or undo the change in the file",
-            settings.join(", ")
-        );
-        Self { report }
-    }
-
     /// The daemon is about to end.
     pub fn stopping() -> Self {
         Self { report: "error: the daemon is stopping\nhint: it reads the file at its next start".into() }

@@ -31,7 +31,7 @@ pub use access::{Operator, Token, TokenError, read_token, read_token_text};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp};
 pub use client::{
     ClientError, InvalidUrl, Target, fetch_events, fetch_forecast, fetch_status, follow_events, reload,
-    set_override,
+    set_override, upgrade,
 };
 pub use daemon::{
     Daemon, ForecastResult, MetricsFormat, OverrideRefused, OverrideResult, ReloadRefused, ReloadResult,

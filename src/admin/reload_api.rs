@@ -1,4 +1,4 @@
-//! `POST /api/v1/reload`: the node reads its configuration file again.
+//! `POST /api/v1/reload`: the node reads its configuration file again. `POST /api/v1/upgrade`: a new daemon does.
 
 use std::time::Duration;
 
@@ -23,8 +23,13 @@ pub(super) async fn reload<B: Body>(request: Request<B>, transport: Transport, c
         let detail = "this request takes no body: the node reads its own file";
         return closing(problem(StatusCode::BAD_REQUEST, detail));
     }
-    let cluster = parameters(request.uri().query().unwrap_or_default()).any(|(name, _)| name == "cluster");
-    match timeout(ANSWER_TIMEOUT, context.daemon.reload(operator, cluster)).await {
+    let has =
+        |parameter| parameters(request.uri().query().unwrap_or_default()).any(|(name, _)| name == parameter);
+    let result = match request.uri().path() {
+        super::routes::UPGRADE => context.daemon.upgrade(operator, has("if_new")),
+        _ => context.daemon.reload(operator, has("cluster")),
+    };
+    match timeout(ANSWER_TIMEOUT, result).await {
         Ok(Ok(Ok(reloaded))) => json(&reloaded),
         Ok(Ok(Err(refused))) => problem(StatusCode::UNPROCESSABLE_ENTITY, refused.report.trim_end()),
         Ok(Err(_)) | Err(_) => problem(

@@ -15,10 +15,11 @@ use crate::config::Access;
 const EVENTS: &str = "/api/v1/events";
 const OVERRIDES: &str = "/api/v1/administration";
 const RELOAD: &str = "/api/v1/reload";
+pub(super) const UPGRADE: &str = "/api/v1/upgrade";
 const FORECAST: &str = "/api/v1/forecast";
 
 /// All paths, for the request counts.
-pub(super) const PATHS: [&str; 14] = [
+pub(super) const PATHS: [&str; 15] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -32,6 +33,7 @@ pub(super) const PATHS: [&str; 14] = [
     EVENTS,
     OVERRIDES,
     RELOAD,
+    UPGRADE,
     FORECAST,
 ];
 
@@ -83,11 +85,15 @@ where
 {
     match (request.method(), path) {
         (&Method::POST, Some(OVERRIDES)) => overrides_api::set(request, client.transport, context).await,
-        (&Method::POST, Some(RELOAD)) => reload_api::reload(request, client.transport, context).await,
+        (&Method::POST, Some(RELOAD | UPGRADE)) => {
+            reload_api::reload(request, client.transport, context).await
+        }
         (&Method::GET | &Method::HEAD, Some(FORECAST)) => {
             forecast_api::forecast(request.uri().query().unwrap_or_default(), context).await
         }
-        (&Method::GET | &Method::HEAD, Some(path)) if path != RELOAD => read(path, &request, client, context),
+        (&Method::GET | &Method::HEAD, Some(path)) if path != RELOAD && path != UPGRADE => {
+            read(path, &request, client, context)
+        }
         (_, Some(path)) => method_not_allowed(path),
         (_, None) => not_found(),
     }
@@ -124,7 +130,7 @@ fn not_found() -> Reply {
 
 fn method_not_allowed(path: &str) -> Reply {
     let allowed = match path {
-        RELOAD => "POST",
+        RELOAD | UPGRADE => "POST",
         OVERRIDES => "GET, HEAD, POST",
         _ => "GET, HEAD",
     };

@@ -149,12 +149,21 @@ async fn serve_node(
         let current = settings.borrow().clone();
         let serve = async {
             let Some(node) = &current else { return pending().await };
+            let mut pause = context.daemon.pause();
+            let _ = pause.wait_for(|is_paused| !is_paused).await;
             let tcp = bind_when_possible(node.address).await;
+            let free_port_for_new_daemon = async {
+                if pause.wait_for(|is_paused| *is_paused).await.is_ok() {
+                    let _ = SockRef::from(&tcp).shutdown(std::net::Shutdown::Read);
+                }
+            };
             let certificate = || {
                 let renewed = settings.borrow().as_ref().and_then(|latest| latest.certificate.clone());
                 renewed.or_else(|| node.certificate.clone())
             };
-            accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits).await
+            let serve =
+                accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits);
+            tokio::join!(serve, free_port_for_new_daemon).0
         };
         tokio::select! {
             never = serve => return never,
@@ -207,9 +216,12 @@ where
     let mut connections: Vec<Connection> = Vec::with_capacity(limits.connections);
     // Closed for a client when the process has no other descriptor left: the status tells the operator so.
     let mut spare_descriptor = UnixDatagram::unbound().ok();
+    let mut pause = context.daemon.pause();
     loop {
+        let is_paused = *pause.borrow_and_update();
         let accepted = tokio::select! {
-            accepted = next() => accepted,
+            Ok(()) = pause.changed() => continue,
+            accepted = next(), if !is_paused => accepted,
             Some(ended) = tasks.join_next() => {
                 if ended.is_err_and(|error| error.is_panic()) {
                     tracing::error!("an admin request failed because of a bug in chinthe");
@@ -217,6 +229,7 @@ where
                 spare_descriptor = spare_descriptor.or_else(|| UnixDatagram::unbound().ok());
                 continue;
             }
+            else => return pending().await,
         };
         let (stream, transport) = match accepted {
             Ok(accepted) => accepted,

@@ -103,6 +103,8 @@ Examples:
     Move(MoveArguments),
     /// Apply the configuration file again, without closing connections or moving VIPs
     Reload(ReloadArguments),
+    /// Switch to the installed program, without closing connections or moving VIPs
+    Upgrade(UpgradeArguments),
     /// Print a new secret for the nodes of a cluster
     Secret,
     /// Print a scrape configuration for Prometheus that finds all nodes
@@ -314,6 +316,18 @@ pub(super) struct ReloadArguments {
     /// Check the file on every node, then reload all nodes or none
     #[arg(long)]
     pub(super) cluster: bool,
+    #[command(flatten)]
+    pub(super) target: TargetArguments,
+    /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
+    #[arg(long, value_name = "FILE")]
+    pub(super) token_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct UpgradeArguments {
+    /// Only reload if the installed program is the running one
+    #[arg(long)]
+    pub(super) if_new: bool,
     #[command(flatten)]
     pub(super) target: TargetArguments,
     /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration

@@ -60,6 +60,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Ready(arguments) => overrides::set_state(AdminState::Ready, &arguments),
         Command::Weight(arguments) => overrides::set_weight(&arguments),
         Command::Move(arguments) => overrides::move_vip(&arguments),
+        Command::Upgrade(arguments) => reload::upgrade(&arguments),
         Command::Reload(arguments) => reload::run(&arguments),
         Command::Secret => print_secret(),
         Command::PrometheusConfig(arguments) => prometheus_config::run(&arguments),

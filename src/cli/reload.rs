@@ -1,16 +1,26 @@
-//! `chinthe reload`: a node reads its configuration file again.
+//! `chinthe reload`: a node reads its configuration file again. `chinthe upgrade`: a new daemon does.
 
 use std::process::ExitCode;
 
 use super::admin_target;
-use super::arguments::ReloadArguments;
+use super::arguments::{ReloadArguments, UpgradeArguments};
 use super::output::{FAILED, Failure, print, print_error};
 use crate::admin::{self, ClientError, Reloaded};
 
 pub(super) fn run(arguments: &ReloadArguments) -> Result<ExitCode, Failure> {
     let target = admin_target::target(&arguments.target)?;
     let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
-    match admin::reload(&target, token.as_deref(), arguments.cluster) {
+    report(admin::reload(&target, token.as_deref(), arguments.cluster))
+}
+
+pub(super) fn upgrade(arguments: &UpgradeArguments) -> Result<ExitCode, Failure> {
+    let target = admin_target::target(&arguments.target)?;
+    let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
+    report(admin::upgrade(&target, token.as_deref(), arguments.if_new))
+}
+
+fn report(outcome: Result<Reloaded, ClientError>) -> Result<ExitCode, Failure> {
+    match outcome {
         Ok(reloaded) => {
             print(&summary(&reloaded))?;
             Ok(ExitCode::SUCCESS)

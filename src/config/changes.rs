@@ -161,7 +161,7 @@ pub fn hex(bytes: &[u8]) -> String {
 /// The difference between two configurations, for the report of a reload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference {
-    /// Options that a reload can't change, as a sentence names them.
+    /// Options that only a new daemon applies, as a sentence names them.
     pub needs_restart: Vec<String>,
     /// All other changes, each in a few words.
     pub changed: Vec<String>,

@@ -46,7 +46,7 @@ pub fn reference() -> String {
             Kind::Tables => (format!("**[[{}]]**", setting.path), String::new()),
             kind => (format!("`{}`", setting.path), expects(kind)),
         };
-        let reload = if setting.change == Change::Restart { "restart" } else { "" };
+        let reload = if setting.change == Change::Restart { "new daemon" } else { "" };
         let meaning = setting.meaning.replace('|', "\\|");
         writeln!(out, "| {name} | {value} | {default} | {reload} | {meaning} |").expect(WRITING);
     }

@@ -23,7 +23,7 @@ pub struct Setting {
 pub enum Change {
     /// A reload applies it.
     Reload,
-    /// A reload is refused; the daemon has to be restarted.
+    /// A reload replaces the daemon by a new one, as an upgrade does.
     Restart,
 }
 

@@ -28,7 +28,7 @@
 //! | what this node reaches, compared with the others | `reach` |
 //! | other nodes | `members`, `message`, `advertise`, `receive`, `reliable` (resignations that are sent until acknowledged) |
 //! | backends and checks | `services` (results), `backends` (what follows from the results) |
-//! | operators | `overrides` (drain, weights, moved VIPs), `reload` (a changed configuration), `rehearsal` (who would hold a VIP) |
+//! | operators | `overrides` (drain, weights, moved VIPs), `reload` (a changed configuration), `saved` (state for a new daemon), `rehearsal` (who would hold a VIP) |
 
 mod advertise;
 mod backends;
@@ -46,6 +46,7 @@ mod receive;
 mod rehearsal;
 mod reliable;
 mod reload;
+mod saved;
 mod services;
 mod settings;
 mod time;
@@ -70,6 +71,7 @@ pub use self::overrides::{
 };
 pub use self::quorum::Quorum;
 pub use self::rehearsal::Rehearsal;
+pub use self::saved::SavedState;
 pub use self::services::{
     AdminChange, Advice, Backend, Endpoint, Health, ResolvedAddress, Service, VerdictChange,
 };

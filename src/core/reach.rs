@@ -20,6 +20,7 @@ use super::Core;
 use super::event::Output;
 use super::ids::{MemberId, ServiceId, VipId};
 use super::message::Advertisement;
+use super::saved::{Reader, Writer};
 use super::services::{Loss, Service};
 use super::settings::{ProbeMethod, Tracked};
 use super::time::Time;
@@ -290,6 +291,28 @@ impl Core {
             Tracked::Service(id) => self.service(*id),
             Tracked::Check(_) => None,
         })
+    }
+}
+
+impl Reach {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        to.number("has_fewer_backends", self.backends.yields);
+        to.number("has_no_neighbours", self.neighbours.yields);
+        to.number("has_lost_backends_alone", self.loss.others.yields);
+        to.time("backends_lost_at", self.loss.since);
+        to.time("backends_returned_at", self.loss.ended_at);
+        if let Some(neighbour) = self.neighbour {
+            to.part("neighbour").part(neighbour).number("reached", true);
+        }
+    }
+
+    pub(super) fn restore(&mut self, from: &Reader<'_>) {
+        self.backends.yields = from.is_set("has_fewer_backends");
+        self.neighbours.yields = from.is_set("has_no_neighbours");
+        self.loss.others.yields = from.is_set("has_lost_backends_alone");
+        self.loss.since = from.time("backends_lost_at");
+        self.loss.ended_at = from.time("backends_returned_at");
+        self.neighbour = from.part("neighbour").parts().pop().map(|(address, _)| address);
     }
 }
 

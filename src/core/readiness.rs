@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use super::Core;
 use super::connections::TransferWait;
+use super::saved::{Reader, Writer};
 use super::services::{Backend, Service};
 use super::time::Time;
 use super::transition::Cause;
@@ -179,6 +180,26 @@ impl Core {
             self.start_health_check_round();
         }
         self.revision += u64::from(was_ready != self.is_ready());
+    }
+}
+
+impl Readiness {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        to.time("settles_at", self.settles_at);
+        to.number("settled", self.settled);
+        to.number("synced", self.synced);
+        to.number("had_backends", self.had_backends);
+        to.time("peers_lost_at", self.peers_lost_at);
+        to.time("backends_lost_at", self.backends_lost_at);
+    }
+
+    pub(super) fn restore(&mut self, from: &Reader<'_>) {
+        self.settles_at = from.time("settles_at").unwrap_or(self.settles_at);
+        self.settled = from.is_set("settled");
+        self.synced |= from.is_set("synced");
+        self.had_backends = from.is_set("had_backends");
+        self.peers_lost_at = from.time("peers_lost_at");
+        self.backends_lost_at = from.time("backends_lost_at");
     }
 }
 

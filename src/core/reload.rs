@@ -50,7 +50,9 @@ impl Core {
             self.reach.push(reach);
             self.links.push(link);
         }
-        before.into_keys().for_each(|removed| self.members.forget_resignations(removed));
+        for removed in before.into_keys() {
+            self.members.forget_resignations(removed);
+        }
         let interval = self.settings.interval();
         if interval != self.interval && now < self.fence_opened_at + self.fence_time() {
             // A new guard opens a fence with the new duration.

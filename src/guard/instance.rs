@@ -3,6 +3,7 @@
 //! Several daemons can run in one network namespace, each with its own addresses and ports. The number tells apart what
 //! they change in the kernel.
 
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
@@ -11,7 +12,7 @@ pub(crate) struct Instance {
     number: u8,
     /// Its name contains the number. The kernel allows each name once per network namespace, and frees it when the daemon
     /// ends.
-    _socket: Option<UnixDatagram>,
+    socket: Option<UnixDatagram>,
 }
 
 impl Instance {
@@ -19,10 +20,21 @@ impl Instance {
     pub(crate) fn claim() -> Self {
         let claim = |number| {
             let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
-            Some(Self { number, _socket: Some(UnixDatagram::bind_addr(&name).ok()?) })
+            Some(Self { number, socket: Some(UnixDatagram::bind_addr(&name).ok()?) })
         };
         // Only another program could take all names. Then the daemon works as if it were the only one.
-        (1..=u8::MAX).find_map(claim).unwrap_or(Self { number: 1, _socket: None })
+        (1..=u8::MAX).find_map(claim).unwrap_or(Self { number: 1, socket: None })
+    }
+
+    /// The number of the old daemon, from its [`socket`](Self::socket).
+    pub(crate) fn inherit(socket: UnixDatagram) -> Option<Self> {
+        let address = socket.local_addr().ok()?;
+        let (_, number) = str::from_utf8(address.as_abstract_name()?).ok()?.rsplit_once('-')?;
+        Some(Self { number: number.parse().ok()?, socket: Some(socket) })
+    }
+
+    pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
+        self.socket.as_ref().map(AsFd::as_fd)
     }
 
     pub(crate) fn number(&self) -> u8 {

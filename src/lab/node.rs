@@ -158,13 +158,13 @@ impl Node {
         self.child("forwarder")
     }
 
-    /// The launcher's child process with this role. It can take a moment until it is started.
+    /// The launcher's youngest child process with this role. It can take a moment until it is started.
     fn child(&self, role: &str) -> Result<Pid, LabError> {
         let launcher = self.launcher()?;
         let mut found = None;
         holds_within(Duration::from_secs(1), || {
             let children = processes::children(launcher);
-            found = children.into_iter().find(|child| processes::has_argument(*child, role));
+            found = children.into_iter().rfind(|child| processes::has_argument(*child, role));
             found.is_some()
         });
         found.ok_or_else(|| LabError::NotRunning { what: format!("the {role} of {}", self.name()) })

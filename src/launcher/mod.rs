@@ -9,10 +9,14 @@
 //! It reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
 //! privileges: start a guard, listen on a port below 1024, and read the files that the configuration names. When the launcher
 //! dies, the kernel kills the daemon, and the guard removes the VIPs.
+//!
+//! For an upgrade it starts a new daemon beside the old one, and then becomes the new program itself, with the same process id.
 
 pub(crate) mod channel;
+mod children;
 pub(crate) mod privileges;
 mod process;
+mod program;
 
 use std::fs::{self, File};
 use std::io;
@@ -41,6 +45,10 @@ pub(crate) enum Role {
     Guard,
     /// Lets the kernel forward connections.
     Forwarder,
+    /// Prepares itself to replace the daemon.
+    NewDaemon,
+    /// Was replaced, and finishes its open connections.
+    OldDaemon,
 }
 
 impl Role {
@@ -49,11 +57,12 @@ impl Role {
         match self {
             Self::Guard => "guard",
             Self::Forwarder => "forwarder",
+            Self::NewDaemon | Self::OldDaemon => "daemon",
         }
     }
 }
 
-/// What the daemon asks for.
+/// What the daemon asks for. During an upgrade the launcher is an older version, so new requests and roles go at the end.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     /// Start a process whose standard input is the attached socket.
@@ -64,6 +73,14 @@ enum Request {
     Bind(SocketAddr),
     /// Open the configuration file, or a file that it names.
     Open(PathBuf),
+    /// Fails unless the installed program is the running one.
+    CheckProgram,
+    /// Start a new daemon, which gets the attached socket in a first [`Answer`]. With `upgrade` it is the installed program.
+    StartNewDaemon { upgrade: bool },
+    /// From a new daemon: it is the daemon from now on.
+    TakeOver,
+    /// Become the program of the daemon.
+    Upgrade,
 }
 
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted connections inherit it. After a planned
@@ -85,21 +102,42 @@ pub(crate) struct Launcher {
 
 impl Launcher {
     /// Connects the daemon, whose standard input is the connection. From now on the daemon dies with its launcher.
-    pub(crate) fn connect() -> io::Result<Self> {
+    /// A daemon that replaces another one also gets its connection to that one.
+    pub(crate) fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
         die_with_launcher()?;
         let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
-        // The launcher sends nothing before a request. It may have died before the line above.
-        match channel.receive::<Answer>()? {
-            Received::Closed => Err(io::ErrorKind::BrokenPipe.into()),
-            Received::Nothing | Received::Messages(..) => {
-                Ok(Self { channel: Mutex::new(channel), id: getppid() })
-            }
-        }
+        // The launcher may have died before the line above.
+        let old_daemon = match channel.receive::<Answer>()? {
+            Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
+            Received::Nothing => None,
+            Received::Messages(_, attached) => attached,
+        };
+        Ok((Self { channel: Mutex::new(channel), id: getppid() }, old_daemon))
     }
 
     /// Starts a process whose standard input is `socket`. If that fails, the socket is closed.
     pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.with_channel(|channel| channel.send(&Request::Start(role), Some(socket)))
+    }
+
+    /// Starts a daemon that gets `socket`: the installed program with `upgrade`, else the running one.
+    pub(crate) fn start_new_daemon(&self, upgrade: bool, socket: BorrowedFd<'_>) -> io::Result<()> {
+        self.with_channel(|channel| channel.send(&Request::StartNewDaemon { upgrade }, Some(socket)))
+    }
+
+    /// Makes this new daemon the one that gets the signals, and that is replaced if it dies.
+    pub(crate) fn take_over(&self) -> io::Result<()> {
+        self.with_channel(|channel| channel.send(&Request::TakeOver, None))
+    }
+
+    /// Lets the launcher become the same program as this daemon. Meanwhile other requests wait for some milliseconds.
+    pub(crate) fn upgrade(&self) -> io::Result<()> {
+        self.with_channel(|channel| channel.send(&Request::Upgrade, None))
+    }
+
+    /// Whether the installed program is another file than the running one.
+    pub(crate) fn has_new_program(&self) -> bool {
+        self.request(&Request::CheckProgram, None).is_err()
     }
 
     /// Kills the processes with this role that still run.
@@ -180,7 +218,7 @@ pub(crate) fn drop_privileges(user: &User) -> io::Result<()> {
 /// Lets a process go on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
 #[allow(unsafe_code)]
 pub(crate) fn ignore_signals() {
-    for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGPIPE] {
+    for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE] {
         // SAFETY: no handler is installed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }

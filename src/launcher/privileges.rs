@@ -117,6 +117,12 @@ impl User {
     }
 }
 
+/// Whether a guard of the same program file would have its capabilities. A copy of a file loses those of `setcap`.
+pub(crate) fn can_change_network() -> bool {
+    capabilities(None)
+        .is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW))
+}
+
 /// Whether the user exists in this user namespace. In a rootless lab only root does.
 fn is_mapped(user: Uid) -> bool {
     let Ok(map) = fs::read_to_string("/proc/self/uid_map") else { return true };

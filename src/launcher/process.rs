@@ -5,18 +5,19 @@ use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{ExitCode, ExitStatus, Stdio};
+use std::process::ExitCode;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal as Number, kill_process};
+use rustix::process::{Signal as Number, WaitStatus};
 use tokio::io::unix::AsyncFd;
-use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::channel::{Channel, Received, async_socket};
+use super::children::{Child, Helpers};
+use super::program::{CHILDREN, Program, block_signals, installed_path};
 use super::{Answer, Request, Role};
 use crate::config;
 
@@ -24,8 +25,6 @@ use crate::config;
 const SHORT_LIFE: Duration = Duration::from_secs(10);
 /// The pause before another daemon starts after one with a short life.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// How long a guard may need to remove the VIPs of a dead daemon.
-const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the arguments of this process, which is
 /// `chinthe run …`. `config` is the configuration file in them.
@@ -43,8 +42,13 @@ pub(crate) fn main(config: PathBuf) -> ExitCode {
 struct LauncherProcess {
     config: PathBuf,
     signals: Signals,
-    /// The processes that may still run beside the daemon.
-    helpers: Vec<(Role, Child)>,
+    child_ended: Signal,
+    helpers: Helpers,
+    /// The program of the daemon.
+    program: Program,
+    installed: PathBuf,
+    /// A daemon that prepares itself to replace the running one, and its program if that is another one.
+    new_daemon: Option<(Daemon, Option<Program>)>,
     /// An operator stops the node.
     is_stopping: bool,
 }
@@ -73,6 +77,36 @@ struct Daemon {
     channel: AsyncFd<Channel>,
 }
 
+impl Daemon {
+    /// `old_daemon` is its connection to the daemon that it replaces.
+    fn start(program: &Program, old_daemon: Option<OwnedFd>) -> io::Result<Self> {
+        let (channel, socket) = Channel::pair()?;
+        if let Some(old_daemon) = old_daemon {
+            channel.send(&Answer(Ok(())), Some(old_daemon.as_fd()))?;
+        }
+        let channel = async_socket(channel)?;
+        Ok(Self {
+            process: Child::start(program.command("daemon", socket).args(env::args_os().skip(2)))?,
+            channel,
+        })
+    }
+
+    /// Each request has a packet of its own. Waits forever if the daemon has closed the connection, or sent something else.
+    async fn next_request(&mut self) -> io::Result<(Request, Option<OwnedFd>)> {
+        loop {
+            match self.channel.get_mut().receive() {
+                Ok(Received::Messages(mut requests, attached)) => {
+                    if let Some(request) = requests.pop() {
+                        return Ok((request, attached));
+                    }
+                }
+                Ok(Received::Nothing) => self.channel.readable().await?.clear_ready(),
+                Ok(Received::Closed) | Err(_) => return std::future::pending().await,
+            }
+        }
+    }
+}
+
 impl LauncherProcess {
     fn new(config: PathBuf) -> io::Result<Self> {
         let signals = Signals {
@@ -81,95 +115,151 @@ impl LauncherProcess {
             hangup: signal(SignalKind::hangup())?,
             user2: signal(SignalKind::user_defined2())?,
         };
-        Ok(Self { config, signals, helpers: Vec::new(), is_stopping: false })
+        block_signals(false);
+        Ok(Self {
+            config,
+            signals,
+            child_ended: signal(SignalKind::child())?,
+            helpers: Helpers::default(),
+            program: Program::Running,
+            installed: installed_path()?,
+            new_daemon: None,
+            is_stopping: false,
+        })
     }
 
     async fn run(mut self) -> io::Result<ExitCode> {
+        let mut inherited = self.inherit_children()?;
         loop {
             let started_at = Instant::now();
-            let mut daemon = Self::start_daemon()?;
+            let mut daemon = inherited.take().map_or_else(|| Daemon::start(&self.program, None), Ok)?;
             let status = self.supervise(&mut daemon).await?;
             drop(daemon);
             let was_short = started_at.elapsed() < SHORT_LIFE;
-            self.await_guards().await;
-            if let Some(code) = status.code() {
+            self.new_daemon = None;
+            self.helpers.await_end().await;
+            if let Some(code) = status.exit_status() {
                 return Ok(ExitCode::from(code as u8));
             }
             if self.is_stopping {
                 return Ok(ExitCode::SUCCESS);
             }
-            eprintln!("the daemon was killed by signal {}; another one starts", status.signal().unwrap_or(0));
+            eprintln!(
+                "the daemon was killed by signal {}; another one starts",
+                status.terminating_signal().unwrap_or(0)
+            );
             if was_short && self.is_stopped_within(RESTART_PAUSE).await {
                 return Ok(ExitCode::SUCCESS);
             }
         }
     }
 
-    fn start_daemon() -> io::Result<Daemon> {
-        let (channel, socket) = Channel::pair()?;
-        let process = command("daemon", socket).args(env::args_os().skip(2)).spawn()?;
-        Ok(Daemon { process, channel: async_socket(channel)? })
-    }
-
     /// Passes signals on and carries out requests until the daemon has ended.
-    async fn supervise(&mut self, daemon: &mut Daemon) -> io::Result<ExitStatus> {
-        let mut is_connected = true;
+    async fn supervise(&mut self, daemon: &mut Daemon) -> io::Result<WaitStatus> {
         loop {
+            self.helpers.remove_ended();
+            if let Some(status) = daemon.process.collect()? {
+                return Ok(status);
+            }
+            let of_new_daemon = async { self.new_daemon.as_mut()?.0.next_request().await.ok() };
             tokio::select! {
-                status = daemon.process.wait() => return status,
-                signal = self.signals.next() => self.pass_on(signal, &mut daemon.process),
-                ready = daemon.channel.readable(), if is_connected => {
-                    ready?.clear_ready();
-                    is_connected = self.carry_out_requests(daemon.channel.get_mut());
-                }
+                biased;
+                Some((request, attached)) = of_new_daemon => self.carry_out_for_new_daemon(request, attached, daemon),
+                _ = self.child_ended.recv() => {}
+                signal = self.signals.next() => self.pass_on(signal, daemon.process),
+                request = daemon.next_request() => match request? {
+                    (Request::Upgrade, _) => self.upgrade(daemon).await,
+                    (request, attached) => self.carry_out(request, attached, daemon.channel.get_ref()),
+                },
             }
         }
     }
 
-    fn pass_on(&mut self, signal: Number, daemon: &mut Child) {
+    fn pass_on(&mut self, signal: Number, daemon: Child) {
         if signal == Number::TERM && std::mem::replace(&mut self.is_stopping, true) {
             eprintln!("second signal: stopping without a handover");
-            let _ = daemon.start_kill();
-        } else if let Some(id) = daemon.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-            // The daemon may have ended.
-            let _ = kill_process(id, signal);
+            daemon.signal(Number::KILL);
+        } else {
+            daemon.signal(signal);
         }
     }
 
-    /// Returns false if the daemon has closed the connection, or sent something else than requests.
-    fn carry_out_requests(&mut self, channel: &mut Channel) -> bool {
-        loop {
-            match channel.receive() {
-                Ok(Received::Messages(requests, mut attached)) => {
-                    for request in requests {
-                        self.carry_out(request, attached.take(), channel);
-                    }
-                }
-                Ok(Received::Nothing) => return true,
-                Ok(Received::Closed) | Err(_) => return false,
+    fn start_new_daemon(&mut self, upgrade: bool, old_daemon: Option<OwnedFd>) -> io::Result<()> {
+        self.helpers.kill(Role::NewDaemon);
+        let program = upgrade.then(|| File::open(&self.installed)).transpose()?.map(Program::Opened);
+        let daemon = Daemon::start(program.as_ref().unwrap_or(&self.program), old_daemon)?;
+        self.helpers.add(Role::NewDaemon, daemon.process);
+        self.new_daemon = Some((daemon, program));
+        Ok(())
+    }
+
+    fn carry_out_for_new_daemon(&mut self, request: Request, attached: Option<OwnedFd>, daemon: &mut Daemon) {
+        let Some((new, program)) = self.new_daemon.take() else { return };
+        if !matches!(request, Request::TakeOver) {
+            self.carry_out(request, attached, new.channel.get_ref());
+            self.new_daemon = Some((new, program));
+        } else if self.helpers.remove(new.process) {
+            self.helpers.add(Role::OldDaemon, std::mem::replace(daemon, new).process);
+            if let Some(program) = program {
+                self.program = program;
+            }
+            if self.is_stopping {
+                // The old daemon got the signal too late.
+                daemon.process.signal(Number::TERM);
             }
         }
+    }
+
+    /// Becomes the program of the daemon. Process id, privileges and child processes stay.
+    async fn upgrade(&mut self, daemon: &Daemon) {
+        block_signals(true);
+        while let Ok(signal) = timeout(Duration::from_millis(1), self.signals.next()).await {
+            self.pass_on(signal, daemon.process);
+        }
+        let execute = || -> io::Result<()> {
+            let children = serde_json::to_string(&(daemon.process, &self.helpers))?;
+            let mut command = self.program.command("run", daemon.channel.as_fd().try_clone_to_owned()?);
+            Err(command.arg0(&self.installed).args(env::args_os().skip(2)).env(CHILDREN, children).exec())
+        };
+        if matches!(self.program, Program::Opened(_))
+            && !self.is_stopping
+            && let Err(error) = execute()
+        {
+            eprintln!("the launcher stays the old program: {error}");
+        }
+        block_signals(false);
+    }
+
+    /// Continues after [`upgrade`](Self::upgrade). Returns the running daemon; `None` at an ordinary start.
+    fn inherit_children(&mut self) -> io::Result<Option<Daemon>> {
+        let Ok(children) = env::var(CHILDREN) else { return Ok(None) };
+        let process;
+        (process, self.helpers) = serde_json::from_str(&children)?;
+        let channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
+        Ok(Some(Daemon { process, channel: async_socket(channel)? }))
     }
 
     fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
         let (result, file) = match request {
             Request::Start(role) => {
-                self.helpers.retain_mut(|(_, helper)| matches!(helper.try_wait(), Ok(None)));
-                match attached.map(|socket| command(role.command(), socket).spawn()) {
-                    Some(Ok(helper)) => self.helpers.push((role, helper)),
+                match attached.map(|socket| Child::start(&mut self.program.command(role.command(), socket))) {
+                    Some(Ok(helper)) => self.helpers.add(role, helper),
                     // The daemon notices that the socket is closed.
                     Some(Err(error)) => eprintln!("can't start a {}: {error}", role.command()),
                     None => {}
                 }
                 return;
             }
-            Request::Kill(role) => {
-                for (_, mut helper) in self.helpers.extract_if(.., |(has, _)| *has == role) {
-                    // It may have ended. tokio waits for it in the background.
-                    let _ = helper.start_kill();
+            Request::StartNewDaemon { upgrade } => {
+                if let Err(error) = self.start_new_daemon(upgrade, attached) {
+                    eprintln!("can't start `{}`: {error}", self.installed.display());
                 }
                 return;
             }
+            Request::Kill(role) => return self.helpers.kill(role),
+            Request::TakeOver | Request::Upgrade => return,
+            Request::CheckProgram if self.program.is_at(&self.installed) => (Ok(()), None),
+            Request::CheckProgram => (Err(io::ErrorKind::NotFound.into()), None),
             Request::Bind(address) => (self.bind(attached, address), None),
             Request::Open(path) => match self.open(&path) {
                 Ok(file) => (Ok(()), Some(file)),
@@ -210,16 +300,6 @@ impl LauncherProcess {
         File::open(path)
     }
 
-    /// The guards end by themselves after the daemon's end, when they have removed its VIPs. A forwarder also
-    /// ends with its daemon, but the next one doesn't have to wait for that.
-    async fn await_guards(&mut self) {
-        for (role, mut helper) in self.helpers.drain(..) {
-            if role == Role::Guard && timeout(GUARD_TIMEOUT, helper.wait()).await.is_err() {
-                let _ = helper.start_kill();
-            }
-        }
-    }
-
     async fn is_stopped_within(&mut self, pause: Duration) -> bool {
         let end = sleep(pause);
         tokio::pin!(end);
@@ -234,12 +314,4 @@ impl LauncherProcess {
 
 fn denied() -> io::Error {
     io::Error::from_raw_os_error(libc::EACCES)
-}
-
-/// A command for another process of this program, whose standard input is `socket`.
-fn command(role: &str, socket: OwnedFd) -> Command {
-    // This link leads to the running program, even if an update has replaced its file.
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("chinthe").arg(role).stdin(Stdio::from(socket));
-    command
 }

@@ -13,6 +13,7 @@ use crate::admin::{
     ReloadResult, RequestCounts,
 };
 use crate::guard::clock;
+use crate::launcher::Launcher;
 use crate::proxy::{Counters, Proxy};
 use crate::status::{DaemonCounters, Status};
 use crate::telemetry::{Exposition, Tracing, log};
@@ -25,6 +26,8 @@ pub(super) struct AdminDaemon {
     pub(super) reload_requests: ReloadRequests,
     /// A forecast needs much computing time, so there is only one at a time.
     pub(super) forecasts: Arc<Semaphore>,
+    pub(super) launcher: Arc<Launcher>,
+    pub(super) pause: watch::Receiver<bool>,
     pub(super) tracing: Option<Tracing>,
     pub(super) dropped: log::Dropped,
 }
@@ -93,6 +96,24 @@ impl Daemon for AdminDaemon {
         let (answer, result) = oneshot::channel();
         self.reload_requests.send(operator.to_string(), cluster, Some(answer));
         result
+    }
+
+    fn upgrade(&self, operator: Operator, if_new: bool) -> oneshot::Receiver<ReloadResult> {
+        let (answer, result) = oneshot::channel();
+        let (launcher, driver, reload_requests) =
+            (Arc::clone(&self.launcher), self.driver.clone(), self.reload_requests.clone());
+        tokio::task::spawn_blocking(move || {
+            if if_new && !launcher.has_new_program() {
+                reload_requests.send(operator.to_string(), false, Some(answer));
+            } else {
+                driver.send(Notification::Upgrade { by: operator.to_string(), answer: Some(answer) });
+            }
+        });
+        result
+    }
+
+    fn pause(&self) -> watch::Receiver<bool> {
+        self.pause.clone()
     }
 
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {

@@ -200,9 +200,8 @@ async fn handle_signals(mut signals: Signals, reload_requests: &ReloadRequests, 
                 reload_requests.send("SIGHUP".into(), false, None);
                 continue;
             }
-            // Reserved for the replacement of the program file. Without a handler the signal would kill the node.
             _ = signals.user2.recv() => {
-                tracing::warn!("SIGUSR2: this version can't replace its program file; nothing was changed");
+                inbox.send(Notification::Upgrade { by: "SIGUSR2".into(), answer: None });
                 continue;
             }
         }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::upgrade::OldDaemons;
 use crate::config::Service;
 use crate::core::{ServiceId, Time, VipId};
 use crate::proxy::{ConnectionCount, Proxy};
@@ -82,16 +83,27 @@ impl Draining {
         self.vips.get(&vip).map(|vip| vip.connections)
     }
 
+    pub(super) fn since(&self, vip: VipId) -> Option<Time> {
+        self.vips.get(&vip).map(|vip| vip.since)
+    }
+
     /// Counts the connections, and cuts those whose time is over. Returns the VIPs that have none left.
-    pub(super) fn update(&mut self, proxy: &Proxy, services: &[Service], now: Time) -> Vec<VipId> {
+    /// All connections of old daemons count for each VIP.
+    pub(super) fn update(
+        &mut self,
+        proxy: &Proxy,
+        old_daemons: &OldDaemons,
+        services: &[Service],
+        now: Time,
+    ) -> Vec<VipId> {
         let is_stopping = self.cut_at.is_some_and(|at| now >= at);
         for vip in self.vips.values_mut() {
-            vip.cut_expired(proxy, services, is_stopping, now);
-            vip.count(proxy, now);
+            vip.cut_expired(proxy, old_daemons, services, is_stopping, now);
+            vip.count(proxy, old_daemons.connections(), now);
         }
         let mut ended = Vec::new();
         self.vips.retain(|id, vip| {
-            let has_ended = vip.has_ended(now);
+            let has_ended = vip.has_ended(old_daemons.connections(), now);
             if has_ended {
                 ended.push(*id);
             }
@@ -102,7 +114,14 @@ impl Draining {
 }
 
 impl DrainingVip {
-    fn cut_expired(&mut self, proxy: &Proxy, services: &[Service], is_stopping: bool, now: Time) {
+    fn cut_expired(
+        &mut self,
+        proxy: &Proxy,
+        old_daemons: &OldDaemons,
+        services: &[Service],
+        is_stopping: bool,
+        now: Time,
+    ) {
         if self.cut_at.is_some() {
             return;
         }
@@ -112,6 +131,7 @@ impl DrainingVip {
         if is_stopping || expired.len() == services.len() {
             // Also those of services that a reload has removed.
             proxy.abandon_connections(None, &self.addresses);
+            old_daemons.abandon_connections(&self.addresses);
             // The next count shows that they are gone.
             (self.cut_at, self.counted_at) = (Some(now), Time::ZERO);
         } else {
@@ -122,9 +142,9 @@ impl DrainingVip {
         self.expired = expired;
     }
 
-    fn count(&mut self, proxy: &Proxy, now: Time) {
+    fn count(&mut self, proxy: &Proxy, of_old_daemons: u64, now: Time) {
         if let Some(connections) = self.count.as_ref().and_then(ConnectionCount::result) {
-            self.connections = connections;
+            self.connections = connections + of_old_daemons;
         }
         if now.since(self.counted_at) >= COUNT_INTERVAL {
             self.count = Some(proxy.count_connections(&self.addresses));
@@ -133,10 +153,10 @@ impl DrainingVip {
     }
 
     /// Whether a count has found no connection, and none can begin any more. Workers that hang count nothing.
-    fn has_ended(&self, now: Time) -> bool {
+    fn has_ended(&self, of_old_daemons: u64, now: Time) -> bool {
         let is_counted = self.count.as_ref().is_some_and(|count| count.result() == Some(0));
         let is_given_up = self.cut_at.is_some_and(|at| now.since(at) > COUNT_INTERVAL * 2);
         let can_begin = self.cut_at.is_none() && now.since(self.since) < NEWS_TIME;
-        is_counted && !can_begin || is_given_up
+        is_counted && of_old_daemons == 0 && !can_begin || is_given_up
     }
 }

@@ -49,6 +49,11 @@ pub(super) enum Notification {
         answer: Option<oneshot::Sender<ReloadResult>>,
     },
     ClusterReload(cluster_reload::Order),
+    /// An operator requests a daemon of the installed program.
+    Upgrade {
+        by: String,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    },
     /// A forecast needs a copy of the node's state.
     CopyState(oneshot::Sender<Situation>),
     /// SIGTERM or SIGINT.

@@ -132,6 +132,13 @@ impl FailoverReport {
         }
     }
 
+    /// Continues after an old daemon, which has reported this holder.
+    pub(super) fn restore(&mut self, vip: VipId, state_since: Timestamp, holder: Option<MemberId>) {
+        if let Some(vip) = self.vips.get_mut(&vip) {
+            (vip.state_since, vip.holder) = (state_since, holder);
+        }
+    }
+
     pub(super) fn record_release_order(&mut self, vip: VipId, now: Time) {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.release_ordered_at.get_or_insert(now);

@@ -234,7 +234,7 @@ pub(super) fn overrides(
     })
 }
 
-fn override_value(target: &OverrideTarget, entry: &Override) -> String {
+pub(super) fn override_value(target: &OverrideTarget, entry: &Override) -> String {
     let name = match target {
         OverrideTarget::Backend { service, backend } => format!("{service}/{backend}"),
         OverrideTarget::Everywhere { backend } => format!("{ALL_SERVICES}/{backend}"),
@@ -253,7 +253,7 @@ fn override_value(target: &OverrideTarget, entry: &Override) -> String {
     format!("{name};{kind};{value};{expires};{milliseconds};{:016x}", writer.0)
 }
 
-fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(OverrideTarget, Override)> {
+pub(super) fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(OverrideTarget, Override)> {
     let fields: Vec<&str> = value.split(';').collect();
     let [name, kind, setting, expires, milliseconds, writer] = fields[..] else { return None };
     let target = parse_target(name, kind)?;

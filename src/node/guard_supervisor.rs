@@ -93,29 +93,22 @@ struct GuardedVip {
 
 impl GuardSupervisor {
     /// Starts the first guard, and waits until it has removed the addresses that an earlier process left behind.
-    /// `interfaces` are those of the VIPs on this node.
-    pub(super) fn start(
-        config: &Config,
-        interfaces: Vec<String>,
-        node: &Identity,
-        keyring: Keyring,
-        core: &mut Core,
-        launcher: &Arc<Launcher>,
-    ) -> Result<Self, GuardError> {
-        let mut supervisor = Self::new(config, interfaces, node, keyring, core, Arc::clone(launcher));
-        let (config, incarnation) = supervisor.next_config(&BTreeMap::new());
-        supervisor.guard = Some(Guard::start(Arc::clone(launcher), config)?);
+    pub(super) fn start(&mut self, core: &mut Core) -> Result<(), GuardError> {
+        let (config, incarnation) = self.next_config(&BTreeMap::new());
+        self.guard = Some(Guard::start(Arc::clone(&self.launcher), config)?);
         core.set_guard(incarnation);
-        Ok(supervisor)
+        Ok(())
     }
 
-    fn new(
+    /// A supervisor without a guard. `interfaces` are those of the VIPs on this node.
+    pub(super) fn new(
         config: &Config,
         interfaces: Vec<String>,
         node: &Identity,
         keyring: Keyring,
         core: &Core,
         launcher: Arc<Launcher>,
+        instance: Instance,
     ) -> Self {
         Self {
             launcher,
@@ -132,7 +125,7 @@ impl GuardSupervisor {
             members_revision: None,
             node: node.clone(),
             keyring,
-            instance: Instance::claim(),
+            instance,
             fence_timeout: core.fence_time(),
         }
     }
@@ -515,7 +508,11 @@ mod tests {
         let keyring = Keyring::new(&[7; 32], "myweb");
         let launcher = Arc::new(Launcher::missing());
         let interfaces = vec!["eth1".into()];
-        (GuardSupervisor::new(&config, interfaces, &identity, keyring, &core, launcher), core, now)
+        (
+            GuardSupervisor::new(&config, interfaces, &identity, keyring, &core, launcher, Instance::claim()),
+            core,
+            now,
+        )
     }
 
     fn report(supervisor: &mut GuardSupervisor, core: &Core, report: VipReport) -> Vec<Input> {

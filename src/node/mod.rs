@@ -38,12 +38,13 @@ mod start;
 mod status_publisher;
 mod status_snapshot;
 mod throttle;
+mod upgrade;
 mod worker_watch;
 
 use std::fmt::Display;
 use std::fs;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -70,7 +71,8 @@ use self::admin_daemon::AdminDaemon;
 use self::background::{Background, Tasks};
 use self::cluster_state::ClusterState;
 use self::draining::Draining;
-use self::driver::Driver;
+use self::driver::upgrade::Upgrades;
+use self::driver::{Driver, End};
 use self::driver_inbox::Notification;
 use self::expected_nodes::ExpectedNodes;
 use self::failover_report::FailoverReport;
@@ -80,6 +82,7 @@ use self::start::Prepared;
 use self::status_publisher::StatusPublisher;
 use self::status_snapshot::{StatusSource, VipFacts};
 use self::throttle::Throttle;
+use self::upgrade::{Inherited, Link, Message, OldDaemons};
 use self::worker_watch::WorkerWatch;
 
 /// How long open client connections may last after the node has handed over its VIPs.
@@ -128,13 +131,30 @@ impl RunError {
 
 /// Runs the daemon until it gets a signal to stop. Must be called before the process starts any thread.
 pub(crate) fn run(options: &RunOptions) -> Result<(), RunError> {
-    let launcher = Launcher::connect().map_err(|error| {
+    let (launcher, old_daemon) = Launcher::connect().map_err(|error| {
         RunError::new(
             format!("no connection to the launcher: {error}"),
             "start the daemon with `chinthe run`",
         )
     })?;
-    let launcher = Arc::new(launcher);
+    let mut old_daemon = old_daemon.map(Link::new);
+    match (run_daemon(options, Arc::new(launcher), &mut old_daemon), old_daemon) {
+        // The old daemon reports it to the operator.
+        (Err(error), Some(link)) => link
+            .send(&Message::Failed { report: admin::ReloadRefused::from(error).report })
+            .map_err(|error| upgrade::failure(&error)),
+        (outcome, _) => outcome,
+    }
+}
+
+/// Takes `old_daemon` when nothing can fail any more.
+fn run_daemon(
+    options: &RunOptions,
+    launcher: Arc<Launcher>,
+    old_daemon: &mut Option<Link>,
+) -> Result<(), RunError> {
+    let inherited = old_daemon.as_mut().map(Inherited::receive).transpose();
+    let mut inherited = inherited.map_err(|error| upgrade::failure(&error))?.unwrap_or_default();
     let (config, lints) =
         config::load(&options.config).map_err(|error| RunError::Problems(error.to_string()))?;
     let user = User::find(config.user.as_deref()).map_err(|error| user_error(&config, &error))?;
@@ -142,11 +162,13 @@ pub(crate) fn run(options: &RunOptions) -> Result<(), RunError> {
     let log = log.map_err(|error| start::privileges_error(&error))?;
     let mut log = log.map_err(|error| RunError::new(&error, error.hint()))?;
     start::log_warnings(&lints);
-    let prepared = start::prepare(config, options.node.as_deref(), &launcher, &user)?;
+    let mut prepared = start::prepare(config, options.node.as_deref(), &launcher, &user, &mut inherited)?;
+    // The workers of a new daemon get their listeners when it takes over.
+    let listeners = old_daemon.is_some().then(|| prepared.listeners.iter_mut().map(std::mem::take).collect());
     if let Err(error) = clock::lock_memory() {
         tracing::debug!(%error, "can't lock the memory");
     }
-    let (start_driver, driver) = mpsc::channel::<Driver>();
+    let (start_driver, driver) = mpsc::channel::<(Driver, _)>();
     let driver_user = user.clone();
     let thread = std::thread::Builder::new().name("driver".into()).spawn(move || {
         if let Err(error) = clock::set_realtime_priority(clock::DRIVER_PRIORITY) {
@@ -154,7 +176,7 @@ pub(crate) fn run(options: &RunOptions) -> Result<(), RunError> {
         }
         driver_user.drop_privileges().map_err(|error| start::privileges_error(&error))?;
         // Without a driver another thread could not start, and `run` returns the error.
-        driver.recv().map_or(Ok(()), |driver| driver.run().map_or(Ok(()), Err))
+        Ok(driver.recv().map_or(End::Unused, |(driver, prepared)| driver.run(prepared)))
     });
     let thread = thread.map_err(|error| thread_error(&error))?;
     launcher::drop_privileges(&user).map_err(|error| start::privileges_error(&error))?;
@@ -162,27 +184,45 @@ pub(crate) fn run(options: &RunOptions) -> Result<(), RunError> {
     if let Some(tracing) = &tracing {
         log.export_spans(tracing);
     }
-    let (driver, background) =
-        assemble(prepared, options, &mut log, launcher).map_err(|error| thread_error(&error))?;
+    let (driver, background) = assemble(prepared, options, &mut log, launcher, old_daemon.is_some())
+        .map_err(|error| thread_error(&error))?;
     let proxy = Arc::clone(&driver.proxy);
-    let addresses = driver.config.vips.iter().flat_map(|vip| &vip.addresses);
-    let vips: Vec<IpAddr> = addresses.map(|address| address.ip).collect();
+    let prepared = old_daemon.take().zip(listeners).map(|(link, listeners)| driver::upgrade::Prepared {
+        link,
+        listeners,
+        sockets: inherited.sockets,
+    });
     // Fails if the thread has kept its privileges. Then it has ended with that error.
-    let _ = start_driver.send(driver);
-    let outcome = thread.join();
+    let _ = start_driver.send((driver, prepared));
+    let end = thread
+        .join()
+        .unwrap_or_else(|_| Err(RunError::new("the driver has panicked", "please report it, with the log")));
+    let end = end.unwrap_or_else(|error| End::Stopped(Some(error), OldDaemons::default()));
 
-    drain(&proxy, &vips);
-    drop(background);
+    let has_stopped = matches!(end, End::Stopped(..));
+    let outcome = match end {
+        End::Stopped(error, old_daemons) => {
+            drain(&proxy, old_daemons);
+            drop(background);
+            error.map_or(Ok(()), Err)
+        }
+        End::Replaced(replaced) => replaced.finish_connections(&proxy, background).map_err(|_| {
+            RunError::new(
+                "an old daemon cuts its connections, because the new one has ended",
+                "the log shows why",
+            )
+        }),
+        End::Unused => Ok(()),
+    };
     drop(proxy);
     if let Some(tracing) = tracing {
         tracing.finish();
     }
-    Event::NodeStopped { node: &name }.emit();
-    drop(log);
-    match outcome {
-        Ok(outcome) => outcome,
-        Err(_panic) => Err(RunError::new("the driver has panicked", "please report it, with the log")),
+    if has_stopped {
+        Event::NodeStopped { node: &name }.emit();
     }
+    drop(log);
+    outcome
 }
 
 fn user_error(config: &Config, error: &io::Error) -> RunError {
@@ -200,13 +240,12 @@ fn name_taken(other: SocketAddr) -> RunError {
     RunError::new(message, "give each node its own name: `--node NAME`, or the host name")
 }
 
-/// Connections through the VIPs are cut: they have had their time, or their packets now reach another node. All others may
-/// finish.
-fn drain(proxy: &Proxy, vips: &[IpAddr]) {
+/// Lets the remaining connections finish.
+fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     proxy.close_listeners();
-    proxy.abandon_connections(None, vips);
     let deadline = clock::now() + DRAIN_TIMEOUT;
-    while clock::now() < deadline && proxy.counters().services.values().any(|service| service.active > 0) {
+    while clock::now() < deadline && proxy.counters().proxied + old_daemons.connections() > 0 {
+        old_daemons.update(clock::now());
         std::thread::park_timeout(DRAIN_POLL);
     }
 }
@@ -217,6 +256,7 @@ fn assemble(
     options: &RunOptions,
     log: &mut log::Log,
     launcher: Arc<Launcher>,
+    has_old_daemon: bool,
 ) -> io::Result<(Driver, Background)> {
     let Prepared {
         config,
@@ -227,6 +267,7 @@ fn assemble(
         guard,
         listeners,
         admin,
+        admin_sockets,
         node_port,
         token,
         gossip,
@@ -235,14 +276,16 @@ fn assemble(
     let digest = config::hex(&digest);
     let metrics = Arc::new(Metrics::new(&config, &digest));
     let digest = digest[..16].to_owned();
-    Event::NodeStarted {
-        node: &identity.name,
-        version: telemetry::VERSION,
-        cluster: &config.cluster.name,
-        address: &identity.address.to_string(),
-        config: &digest,
+    if !has_old_daemon {
+        Event::NodeStarted {
+            node: &identity.name,
+            version: telemetry::VERSION,
+            cluster: &config.cluster.name,
+            address: &identity.address.to_string(),
+            config: &digest,
+        }
+        .emit();
     }
-    .emit();
 
     let (inbox_sender, inbox) = driver_inbox::inbox()?;
     let sender = inbox_sender.clone();
@@ -286,7 +329,10 @@ fn assemble(
         now: clock::now(),
     };
     let status = StatusPublisher::new(&source, &metrics);
+    let (pause_admin, pause) = watch::channel(has_old_daemon);
     let daemon = AdminDaemon {
+        launcher: Arc::clone(&launcher),
+        pause,
         snapshots: status.subscribe(),
         proxy: Arc::downgrade(&proxy),
         driver: inbox_sender.clone(),
@@ -342,6 +388,7 @@ fn assemble(
         check_address_at: None,
         is_deadline_postponed: false,
         stop: None,
+        upgrades: Upgrades::new(admin_sockets, pause_admin),
     };
     Ok((driver, background))
 }

@@ -1,5 +1,6 @@
 //! Checks of a configuration that a running node has read again.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{RunError, node_port, start};
@@ -10,6 +11,13 @@ use crate::forwarding::{Missing, missing_for};
 use crate::launcher::Launcher;
 use crate::proxy::Listeners;
 use crate::wire::service_id;
+
+/// How a running node applies a configuration.
+pub(super) enum Checked {
+    InPlace(Box<NewConfig>),
+    /// A new daemon has to replace this one for these changes. It makes the remaining checks.
+    NewDaemon(Vec<String>),
+}
 
 /// A configuration that the running node can apply.
 pub(super) struct NewConfig {
@@ -37,15 +45,12 @@ pub(super) fn check(
     mut config: Config,
     identity: &Identity,
     launcher: &Launcher,
-) -> Result<NewConfig, ReloadRefused> {
+) -> Result<Checked, ReloadRefused> {
     let digest = config::digest(&config);
     if config.cluster.witness.contains(&identity.name) {
         start::reduce_to_witness(&mut config);
     }
     let difference = config::difference(current, &config, identity);
-    if !difference.needs_restart.is_empty() {
-        return Err(ReloadRefused::needs_restart(&difference.needs_restart));
-    }
     let is_in_use =
         |name: &String| current.vips.iter().any(|vip| vip.interface.on(&identity.name) == Some(name));
     let interfaces = start::vip_interfaces(&config, identity, is_in_use)?;
@@ -59,14 +64,29 @@ pub(super) fn check(
         return Err(ReloadRefused { report });
     }
     node_port::check_is_free(Some(&current.admin), &config.admin, identity.address)?;
-    let opened = start::open_new_listeners(current, &config, launcher)?;
-    Ok(NewConfig {
+    if !difference.needs_restart.is_empty() {
+        let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
+        return Ok(Checked::NewDaemon(options.chain(difference.changed).collect()));
+    }
+    let opened = match start::open_new_listeners(current, &config, launcher) {
+        // Only sockets of one user can share a port. A new daemon opens them before it changes its user, as this one has.
+        Err(_) if is_port_taken_over(current, &config) => return Ok(Checked::NewDaemon(difference.changed)),
+        opened => opened?,
+    };
+    Ok(Checked::InPlace(Box::new(NewConfig {
         digest,
         interfaces,
         changed: difference.changed,
         listeners: Listeners { opened, closed: closed_listeners(current, &config) },
         config,
-    })
+    })))
+}
+
+/// Whether the port of a closed listener stays in use, for example at one address instead of all.
+fn is_port_taken_over(before: &Config, after: &Config) -> bool {
+    let ports: BTreeSet<u16> =
+        after.services.iter().flat_map(config::Service::listeners).map(SocketAddr::port).collect();
+    closed_listeners(before, after).iter().any(|(_, address)| ports.contains(&address.port()))
 }
 
 /// The addresses on which services listen now and no longer will.
@@ -93,22 +113,20 @@ mod tests {
         let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
-        let new = check(&before, after, &identity, &Launcher::missing())
-            .map_err(|refused| refused.report)
-            .expect("it is accepted");
+        let Ok(Checked::InPlace(new)) = check(&before, after, &identity, &Launcher::missing()) else {
+            panic!("it is not applied in place")
+        };
         let service = service_id(&before.services[0].name);
         assert_eq!(new.listeners.closed, [(service, "0.0.0.0:81".parse().expect("an address"))]);
         assert!(new.listeners.opened.iter().all(Vec::is_empty));
     }
 
     #[test]
-    fn a_change_that_needs_a_restart_is_refused() {
+    fn another_name_of_the_cluster_needs_a_new_daemon() {
         let (before, identity, _) = example::started(&config::example());
         let (after, ..) =
             example::started(&config::example().replacen("name = \"myweb\"", "name = \"other\"", 1));
-        let refused = check(&before, after, &identity, &Launcher::missing())
-            .err()
-            .expect("the cluster has another name");
-        assert!(refused.report.contains("`cluster.name`"), "{}", refused.report);
+        let checked = check(&before, after, &identity, &Launcher::missing());
+        assert!(matches!(checked, Ok(Checked::NewDaemon(changed)) if changed == ["cluster.name"]));
     }
 }

@@ -17,6 +17,7 @@ use socket2::Socket;
 use super::RunError;
 use super::guard_supervisor::GuardSupervisor;
 use super::node_port::{self, NodePort};
+use super::upgrade::{Inherited, Purpose, Sockets, open_admin};
 use crate::admin;
 use crate::config::identity::{ThisHost, configured_address};
 use crate::config::{
@@ -26,9 +27,9 @@ use crate::core::{
     self, BackendAddress, Core, Incarnation, Input, Placement, PreemptPolicy, ServiceId, Settings,
     VipSettings,
 };
-use crate::guard::{GuardError, clock};
+use crate::guard::{GuardError, Instance, clock};
 use crate::launcher::Launcher;
-use crate::launcher::privileges::User;
+use crate::launcher::privileges::{User, can_change_network};
 use crate::peers::{self, Peers, PeersError, gossip};
 use crate::proxy;
 use crate::telemetry::Tracing;
@@ -52,20 +53,32 @@ pub(super) struct Prepared {
     pub(super) listeners: Vec<Vec<(ServiceId, Socket)>>,
     pub(super) admin: admin::Listeners,
     pub(super) node_port: NodePort,
+    /// Copies of the admin server's listeners, for a new daemon.
+    pub(super) admin_sockets: Sockets,
     pub(super) token: Option<admin::Token>,
     pub(super) gossip: gossip::Settings,
     pub(super) tracing: Option<Tracing>,
 }
 
 /// Prepares the node that `config` describes. `node` is its name, if the host name does not tell.
+/// Beside an old daemon, no guard starts and nothing changes for clients.
 pub(super) fn prepare(
     mut config: Config,
     node: Option<&str>,
     launcher: &Arc<Launcher>,
     user: &User,
+    inherited: &mut Inherited,
 ) -> Result<Prepared, RunError> {
     let digest = config::digest(&config);
     let identity = config::identify(&config, node, &ThisHost).map_err(|error| RunError::with_hint(&error))?;
+    if let Some(running) = inherited.node.as_ref().filter(|running| **running != identity.name) {
+        let message =
+            format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name);
+        return Err(RunError::new(
+            message,
+            "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
+        ));
+    }
     let secrets = config::read_secrets(&config::secret_path(&config), |path| File::open(path));
     let secrets = secrets.map_err(|error| RunError::with_hint(&error))?;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
@@ -81,13 +94,14 @@ pub(super) fn prepare(
         reduce_to_witness(&mut config);
     }
     let interfaces = vip_interfaces(&config, &identity, |_| false)?;
-    check_new_ports(&[], &config.services)?;
+    check_new_ports(&inherited.service_ports(), &config.services)?;
     if let Some(name) = &config.proxy.congestion_control {
         proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
     }
     let (id, incarnation, cookies) = (member_id(&identity.name), Incarnation(random()), random());
     let own = peers::Identity { id, address: identity.address, incarnation, cookies };
-    let peers = Peers::open(&own, &keyring, &interfaces);
+    let peers =
+        Peers::open(&own, &keyring, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)));
     let mut peers = peers.map_err(|error| peers_error(&error))?;
     peers.add_configured(known_addresses(&config));
     let gossip = gossip::Settings {
@@ -99,15 +113,33 @@ pub(super) fn prepare(
         incarnation,
         cookies,
     };
-    let mut admin = open_admin(&config, user)?;
-    node_port::check_is_free(None, &config.admin, identity.address)?;
+    let (mut admin, admin_sockets) = open_admin(&config, user, inherited)?;
+    if inherited.node_port != config.admin.node_port.as_ref().map(|listener| listener.port) {
+        node_port::check_is_free(None, &config.admin, identity.address)?;
+    }
     let node_port = NodePort::new(&config.admin, identity.address)?;
     admin.node = Some(node_port.subscribe());
 
     let mut core = Core::new(core_settings(&config, &identity, &digest), clock::now());
-    let guard = GuardSupervisor::start(&config, interfaces, &identity, keyring, &mut core, launcher);
-    let guard = guard.map_err(guard_error)?;
-    let listeners = open(&config, |_, _| true, launcher)?;
+    let instance = inherited
+        .sockets
+        .take(&Purpose::Instance)
+        .and_then(Instance::inherit)
+        .unwrap_or_else(Instance::claim);
+    let needs_privileges = !interfaces.is_empty();
+    let mut guard =
+        GuardSupervisor::new(&config, interfaces, &identity, keyring, &core, Arc::clone(launcher), instance);
+    let listeners = if inherited.node.is_none() {
+        guard.start(&mut core).map_err(guard_error)?;
+        open(&config, |_, _| true, launcher)?
+    } else if needs_privileges && !can_change_network() {
+        return Err(RunError::new(
+            "the new daemon can't change addresses",
+            "its program needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW",
+        ));
+    } else {
+        inherited.service_listeners(&config, launcher)?
+    };
     for service in config.services.iter().filter(|service| service.forward == Forward::Proxy) {
         let service = service_id(&service.name);
         core.handle(Input::Listening { service, listening: true }, clock::now());
@@ -122,6 +154,7 @@ pub(super) fn prepare(
         listeners,
         admin,
         node_port,
+        admin_sockets,
         token,
         gossip,
         tracing,
@@ -194,10 +227,12 @@ pub(super) fn vip_interfaces(
 }
 
 /// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
-fn check_new_ports(before: &[Service], after: &[Service]) -> Result<(), RunError> {
+/// The ports of this node are `open`: a service can move between `*:80` and one address with that port.
+fn check_new_ports(open: &BTreeSet<(Transport, u16)>, after: &[Service]) -> Result<(), RunError> {
     for service in after {
-        let is_open = |address| before.iter().any(|before| before.has_listener(service.transport, address));
-        for address in service.listeners().iter().filter(|address| !is_open(*address)) {
+        for address in
+            service.listeners().iter().filter(|address| !open.contains(&(service.transport, address.port())))
+        {
             match proxy::check_port_is_free(service.transport, *address) {
                 // The launcher may have the permission.
                 Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
@@ -216,7 +251,11 @@ pub(super) fn open_new_listeners(
     after: &Config,
     launcher: &Launcher,
 ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
-    check_new_ports(&before.services, &after.services)?;
+    let ports = before
+        .services
+        .iter()
+        .flat_map(|service| service.listeners().iter().map(|address| (service.transport, address.port())));
+    check_new_ports(&ports.collect(), &after.services)?;
     let is_new = |service: &config::Service, address: &SocketAddr| {
         let before = before.services.iter().find(|before| before.name == service.name);
         before.is_none_or(|before| !before.has_listener(service.transport, address))
@@ -230,12 +269,11 @@ fn open(
     selected: impl Fn(&config::Service, &SocketAddr) -> bool,
     launcher: &Launcher,
 ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
-    let config::Proxy { workers, backlog, congestion_control, .. } = &config.proxy;
-    let workers = workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
+    let config::Proxy { backlog, congestion_control, .. } = &config.proxy;
     let bind = |socket: &Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
     proxy::raise_open_files_limit();
     let mut all = Vec::new();
-    for _worker in 0..workers {
+    for _worker in 0..count_workers(&config.proxy) {
         let mut listeners = Vec::new();
         for service in &config.services {
             for address in service.listeners().iter().filter(|address| selected(service, address)) {
@@ -252,18 +290,8 @@ fn open(
     Ok(all)
 }
 
-fn open_admin(config: &Config, user: &User) -> Result<admin::Listeners, RunError> {
-    let tcp = config.admin.listen.map(admin::bind_tcp).transpose();
-    let tcp = tcp.map_err(|error| RunError::new(&error, error.hint()))?;
-    let socket =
-        match config.admin.socket.as_deref().map(|path| admin::bind_socket(path, user.ids())).transpose() {
-            Err(error @ admin::BindError::SocketInUse { .. }) => {
-                tracing::warn!("{error}");
-                None
-            }
-            socket => socket.map_err(|error| RunError::new(&error, error.hint()))?,
-        };
-    Ok(admin::Listeners { tcp, socket, node: None })
+pub(super) fn count_workers(settings: &config::Proxy) -> usize {
+    settings.workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
 }
 
 /// The other nodes' addresses that the configuration has. Names of seeds are resolved later.
@@ -361,7 +389,7 @@ fn vip_settings(config: &Config, vip: &config::Vip, node: &str) -> VipSettings {
     }
 }
 
-fn listener_error(address: SocketAddr, error: &io::Error) -> RunError {
+pub(super) fn listener_error(address: SocketAddr, error: &io::Error) -> RunError {
     match error.kind() {
         io::ErrorKind::AddrInUse => RunError::new(
             format!("{address} is in use"),

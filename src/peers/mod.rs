@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use crate::config;
 use crate::core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Message, Time};
-use crate::wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route};
+use crate::wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route, SavedEnvelope};
 use crate::wire::{member_id, message};
 
 use self::sockets::{BeaconSockets, UnicastSocket};
@@ -51,6 +51,8 @@ const RECENTLY_SEEN: Duration = Duration::from_secs(1);
 /// it is mentioned again.
 const MENTION_VALID: Duration = Duration::from_secs(5);
 
+/// More than fit into the usual buffer of a socket.
+const MAX_QUEUED_BEACONS: usize = 1024;
 /// The shortest time between two answers to refused datagrams.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -123,17 +125,18 @@ pub(crate) enum PeersError {
 }
 
 impl Peers {
-    /// `interfaces` are those of the VIPs.
+    /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same address.
     pub(crate) fn open(
         identity: &Identity,
         keyring: &Keyring,
         interfaces: &[String],
+        inherited: Option<UdpSocket>,
     ) -> Result<Self, PeersError> {
         let envelope = |channel| {
             Envelope::new(keyring.clone(), channel, identity.id, identity.incarnation, identity.cookies)
         };
         let own_address = SocketAddr::new(identity.address, PORT);
-        let (unicast, gossip_socket) = open_unicast(own_address)?;
+        let (unicast, gossip_socket) = open_unicast(own_address, inherited)?;
         Ok(Self {
             unicast,
             gossip_socket: Arc::new(Mutex::new(gossip_socket)),
@@ -149,10 +152,46 @@ impl Peers {
         })
     }
 
+    /// The socket that a new daemon inherits.
+    pub(crate) fn own_socket(&self) -> BorrowedFd<'_> {
+        self.unicast.as_fd()
+    }
+
+    /// The state of each channel, for a new daemon.
+    pub(crate) fn save(&self) -> Vec<SavedEnvelope> {
+        [&self.envelope, &self.beacon_envelope, &self.guard_envelope, &self.connections_envelope]
+            .map(Envelope::save)
+            .into()
+    }
+
+    /// Continues the old daemon's incarnation, so that the other nodes need no handshake and their grants stay valid.
+    pub(crate) fn restore(
+        &mut self,
+        saved: &[SavedEnvelope],
+        senders: BTreeMap<MemberId, IpAddr>,
+        now: Time,
+    ) {
+        let envelopes = [
+            &mut self.envelope,
+            &mut self.beacon_envelope,
+            &mut self.guard_envelope,
+            &mut self.connections_envelope,
+        ];
+        envelopes.into_iter().zip(saved).for_each(|(envelope, saved)| envelope.restore(saved, now));
+        self.add(senders.values().map(|ip| SocketAddr::new(*ip, PORT)));
+        self.senders = senders;
+        // The old daemon has received the same beacons. They would count as repeated ones.
+        for _ in 0..MAX_QUEUED_BEACONS {
+            if self.beacons.receive().is_none() {
+                break;
+            }
+        }
+    }
+
     /// Sends and receives with another own address from now on.
     pub(crate) fn set_address(&mut self, address: IpAddr) -> Result<(), PeersError> {
         let own_address = SocketAddr::new(address, PORT);
-        let (unicast, gossip_socket) = open_unicast(own_address)?;
+        let (unicast, gossip_socket) = open_unicast(own_address, None)?;
         // The gossip thread holds the lock only while it sends one datagram, which doesn't block.
         *self.gossip_socket.lock().unwrap_or_else(PoisonError::into_inner) = gossip_socket;
         (self.unicast, self.own_address) = (unicast, own_address);
@@ -387,8 +426,11 @@ impl Peers {
     }
 }
 
-fn open_unicast(address: SocketAddr) -> Result<(UnicastSocket, UdpSocket), PeersError> {
-    let unicast = UnicastSocket::open(address)?;
+fn open_unicast(
+    address: SocketAddr,
+    inherited: Option<UdpSocket>,
+) -> Result<(UnicastSocket, UdpSocket), PeersError> {
+    let unicast = UnicastSocket::open(address, inherited)?;
     let copy = unicast.try_clone();
     let copy = copy.map_err(|source| PeersError::Other { what: "can't copy a socket".into(), source })?;
     Ok((unicast, copy))

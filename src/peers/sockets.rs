@@ -19,13 +19,13 @@ pub(super) struct UnicastSocket {
 }
 
 impl UnicastSocket {
-    pub(super) fn open(address: SocketAddr) -> Result<Self, PeersError> {
+    pub(super) fn open(address: SocketAddr, inherited: Option<UdpSocket>) -> Result<Self, PeersError> {
         let open = || -> io::Result<UdpSocket> {
             let socket = socket(address)?;
             socket.bind(&address.into())?;
             Ok(socket.into())
         };
-        let socket = open().map_err(|source| match source.kind() {
+        let socket = inherited.map_or_else(open, Ok).map_err(|source| match source.kind() {
             io::ErrorKind::AddrInUse => PeersError::InUse(address),
             io::ErrorKind::AddrNotAvailable => PeersError::NotHere(address.ip()),
             _ => PeersError::Other { what: format!("{address}/udp can't be opened"), source },

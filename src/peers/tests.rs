@@ -16,7 +16,7 @@ fn identity(name: &str, address: IpAddr, random: u8) -> Identity {
 
 fn open(name: &str, last: u8, secret: &[u8], cluster: &str) -> Peers {
     let identity = identity(name, address(last).ip(), last);
-    Peers::open(&identity, &Keyring::new(secret, cluster), &[]).expect("no other test uses the address")
+    Peers::open(&identity, &Keyring::new(secret, cluster), &[], None).expect("no other test uses the address")
 }
 
 fn address(last: u8) -> SocketAddr {
@@ -198,7 +198,7 @@ fn the_error_says_whether_the_port_is_in_use_or_the_address_is_wrong() {
     let _first = open("a", 11, SECRET, "c");
     let error = |address: IpAddr| {
         let identity = identity("x", address, 1);
-        Peers::open(&identity, &Keyring::new(SECRET, "c"), &[]).err()
+        Peers::open(&identity, &Keyring::new(SECRET, "c"), &[], None).err()
     };
     assert!(matches!(error(address(11).ip()), Some(PeersError::InUse(_))));
     assert!(matches!(error(Ipv4Addr::new(192, 0, 2, 1).into()), Some(PeersError::NotHere(_))));

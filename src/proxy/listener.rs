@@ -2,10 +2,12 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::mpsc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use super::Proxy;
 use super::datagram;
 use super::side::MAX_PIPES;
 use crate::config::Transport;
@@ -23,6 +25,17 @@ pub fn listen(
     congestion_control: Option<&str>,
     bind: impl FnOnce(&Socket, SocketAddr) -> io::Result<()>,
 ) -> io::Result<Socket> {
+    let listener = prepare_listener(address, congestion_control, bind)?;
+    listener.listen(backlog.into())?;
+    Ok(listener)
+}
+
+/// The same as [`listen`], but the socket gets no clients before a call of listen(2).
+pub fn prepare_listener(
+    address: SocketAddr,
+    congestion_control: Option<&str>,
+    bind: impl FnOnce(&Socket, SocketAddr) -> io::Result<()>,
+) -> io::Result<Socket> {
     let socket = new_socket(Transport::Tcp, address)?;
     socket.set_reuse_port(true)?;
     // Accepted sockets inherit this option too.
@@ -32,7 +45,6 @@ pub fn listen(
         socket.set_tcp_congestion(name.as_bytes())?;
     }
     bind(&socket, address)?;
-    socket.listen(backlog.into())?;
     Ok(socket)
 }
 
@@ -61,6 +73,15 @@ pub fn check_port_is_free(transport: Transport, address: SocketAddr) -> io::Resu
 /// [`io::ErrorKind::PermissionDenied`] if it is reserved for privileged users.
 pub fn check_congestion_control(name: &str) -> io::Result<()> {
     Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?.set_tcp_congestion(name.as_bytes())
+}
+
+impl Proxy {
+    /// Copies of all listeners, for a new daemon. The channel closes when all workers have answered.
+    pub fn copy_listeners(&self) -> mpsc::Receiver<io::Result<Socket>> {
+        let (sender, copies) = mpsc::channel();
+        self.notify_all(|inbox| inbox.copy_listeners_to = Some(sender.clone()));
+        copies
+    }
 }
 
 fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {

@@ -52,7 +52,7 @@ mod worker_context;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ pub use counters::{
     Forwarded, Histogram, ServiceCounters,
 };
 pub use listener::{
-    check_congestion_control, check_port_is_free, listen, listen_udp, raise_open_files_limit,
+    check_congestion_control, check_port_is_free, listen, listen_udp, prepare_listener,
+    raise_open_files_limit,
 };
 pub use report::{ConnectFailure, Rejection, Report};
 pub use sources::{Source, SourceLimits};
@@ -241,6 +242,12 @@ impl Proxy {
         }
     }
 
+    /// Cuts all connections of a service.
+    pub fn cut_connections(&self, service: ServiceId) {
+        let index = self.service_table().index_of(service);
+        self.notify_all(|inbox| inbox.cut_services.extend(index));
+    }
+
     /// Counts the connections of clients that connected to one of `addresses`.
     pub fn count_connections(&self, addresses: &[IpAddr]) -> ConnectionCount {
         let count = |worker: &WorkerHandle| {
@@ -376,6 +383,9 @@ struct WorkerInbox {
     opened: Vec<(ServiceIndex, Socket)>,
     closed: Vec<(ServiceIndex, SocketAddr)>,
     close_all_listeners: bool,
+    cut_services: Vec<ServiceIndex>,
+    /// See [`Proxy::copy_listeners`].
+    copy_listeners_to: Option<mpsc::Sender<io::Result<Socket>>>,
     /// See [`Proxy::abandon_connections`].
     abandoned: Vec<(Option<ServiceIndex>, Vec<IpAddr>)>,
     /// See [`Proxy::count_connections`].

@@ -128,7 +128,10 @@ impl Worker {
             }
             self.accept_clients();
         }
-        self.listeners.retain(|listener| !is_selected(listener));
+        for listener in self.listeners.extract_if(.., |listener| is_selected(listener)) {
+            // Otherwise the events continue while a new daemon has a copy of the socket.
+            let _ = self.poll.registry().deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
+        }
         if let Some(sessions) = &mut self.sessions {
             let is_closed = |number| datagrams::find_listener(&self.listeners, number).is_none();
             sessions.end_all(End::Cut, &self.context, |session| is_closed(session.client.listener));
@@ -280,6 +283,8 @@ impl Worker {
         let (opened, closed) = (std::mem::take(&mut inbox.opened), std::mem::take(&mut inbox.closed));
         let (abandoned, counts) = (std::mem::take(&mut inbox.abandoned), std::mem::take(&mut inbox.counts));
         let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
+        let copy_listeners_to = inbox.copy_listeners_to.take();
+        let cut_services = std::mem::take(&mut inbox.cut_services);
         drop(inbox);
         if !closed.is_empty() {
             // Before the new pools apply, so that the last clients of a removed service still get a backend.
@@ -318,11 +323,19 @@ impl Worker {
                 service.is_none_or(|service| service == connection.service) && connection.is_to(&addresses)
             });
         }
+        for service in cut_services {
+            self.cut_connections(|connection| connection.service == service);
+        }
         for (addresses, count) in counts {
             let connections =
                 self.connections.iter().filter(|connection| connection.is_to(&addresses)).count();
             // Nothing else sets it.
             let _ = count.set(connections as u64);
+        }
+        if let Some(recipient) = copy_listeners_to {
+            // Fails if the recipient has given up.
+            let _ =
+                self.listeners.iter().try_for_each(|listener| recipient.send(listener.socket.try_clone()));
         }
         if close_all_listeners {
             self.close_listeners(|_| true);

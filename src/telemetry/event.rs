@@ -66,6 +66,8 @@ events! {
         "The machine has lost the node's address, or has it again: the node uses another one.";
     WARN "node.late" NodeLate(late_ms: f64, more: u64)
         "The control loop woke up late: the host did not let the daemon run in time.";
+    INFO "node.upgraded" NodeUpgraded(node: &'a str, from: &'a str, to: &'a str)
+        "A new daemon has replaced the old one, which finishes its open connections.";
     INFO "node.stopping" NodeStopping(node: &'a str)
         "The node was asked to stop and hands over its VIPs.";
     INFO "node.stopped" NodeStopped(node: &'a str)
@@ -74,7 +76,7 @@ events! {
     INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a str, by: &'a str)
         "The daemon has read its configuration again and uses it.";
     ERROR "config.reload_failed" ConfigReloadFailed(error: &'a str, by: &'a str)
-        "The new configuration has errors or needs a restart. The old one stays in use.";
+        "The new configuration has errors, or a new daemon has failed. The old one stays in use.";
 
     INFO "vip.candidate" VipCandidate(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32)
         "This node can hold the VIP now.";

@@ -44,6 +44,7 @@ use std::time::Duration;
 
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
+use serde::{Deserialize, Serialize};
 
 use crate::core::{Incarnation, MemberId, Time};
 
@@ -390,6 +391,39 @@ impl Envelope {
             challenged: None,
             last_seen: now,
         }))
+    }
+}
+
+/// The state of an [`Envelope`] for a new daemon. It contains no keys.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SavedEnvelope {
+    incarnation: [u8; 16],
+    counter: u64,
+    /// Id, incarnation and highest counter of each accepted sender.
+    senders: Vec<(u64, [u8; 16], u64)>,
+}
+
+impl Envelope {
+    pub(crate) fn save(&self) -> SavedEnvelope {
+        let senders =
+            self.senders.iter().filter_map(|(id, known)| Some((id.0, known.incarnation?.0, known.highest)));
+        SavedEnvelope {
+            incarnation: array(&self.sealer.header[INCARNATION]),
+            counter: self.sealer.counter,
+            senders: senders.collect(),
+        }
+    }
+
+    /// Continues as the same incarnation. The saved envelope must not seal anything more: it would use a nonce twice.
+    pub(crate) fn restore(&mut self, saved: &SavedEnvelope, now: Time) {
+        self.sealer = self.keyring.sealer(self.channel, self.sealer.sender(), Incarnation(saved.incarnation));
+        self.sealer.counter = saved.counter;
+        for (id, incarnation, highest) in &saved.senders {
+            if let Ok(known) = self.sender(MemberId(*id), now) {
+                known.accept(Incarnation(*incarnation));
+                (known.highest, known.received) = (*highest, u128::MAX);
+            }
+        }
     }
 }
 

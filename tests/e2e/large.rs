@@ -158,6 +158,10 @@ impl Daemon for LargeCluster {
         oneshot::channel().1
     }
 
+    fn upgrade(&self, _operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+        oneshot::channel().1
+    }
+
     fn forecast(&self, _vip: String, _changes: String) -> oneshot::Receiver<ForecastResult> {
         oneshot::channel().1
     }

@@ -64,6 +64,7 @@ mod survive;
 mod thirty;
 mod traces;
 mod udp;
+mod upgrade;
 mod views;
 mod wall_clock;
 
@@ -114,6 +115,7 @@ fn main() -> ExitCode {
             cluster::TESTS,
             cluster_reload::TESTS,
             control_loop::TESTS,
+            upgrade::TESTS,
             views::TESTS,
             wall_clock::TESTS,
             overrides::TESTS,

@@ -27,7 +27,7 @@ pub(crate) const TESTS: &[Test] = &[
         an_open_connection_goes_on,
     ),
     Test::inside("reload::a_file_with_a_mistake_changes_nothing_and_is_reported", a_mistake_changes_nothing),
-    Test::inside("reload::options_that_need_a_restart_are_refused_by_name", what_needs_a_restart_is_refused),
+    Test::inside("reload::another_name_for_the_node_is_refused", another_name_is_refused),
     Test::inside("reload::operator_overrides_stay", what_operators_said_holds),
     Test::inside("reload::a_check_that_is_added_counts_and_one_that_is_removed_does_not", checks_come_and_go),
     Test::inside("reload::services_come_and_go_and_listen_elsewhere_while_clients_ask", services_come_and_go),
@@ -294,18 +294,27 @@ fn node_socket(config: &str) -> String {
     line.map_or_else(|| "/run/chinthe/admin.sock".into(), |line| line.trim_matches('"').to_owned())
 }
 
-fn what_needs_a_restart_is_refused(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+fn another_name_is_refused(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    for node in lab.nodes() {
+        // Without `--node`, the name follows from the file.
+        node.start_with(|command| {
+            command.args(["run", "--config"]).arg(node.config());
+        })?;
+    }
+    let scene = Scene::watch(lab)?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
     let (began, before) = (Instant::now(), digest(ha1)?);
-    let other = format!("{original}\n[proxy]\nworkers = 7\n");
     // The permitted change in the same file isn't applied either.
-    fs::write(ha1.config(), with(&other, "ha1 = 101", "ha1 = 90"))?;
+    fs::write(ha1.config(), with(&with(&original, "ha1 = 101", "ha1 = 90"), "ha1 =", "ha7 ="))?;
     let (status, said) = reload(ha1)?;
     assert_eq!(status, Some(1), "{said}");
-    assert!(said.starts_with("error: a reload cannot change `proxy.workers`\nhint: "), "{said}");
+    assert!(
+        said.starts_with("error: the name of a running node cannot change: `ha1` would become `ha7`\nhint: "),
+        "{said}"
+    );
     answers(&scene, began, 50)?;
     assert_eq!(digest(ha1)?, before);
     assert_eq!(ha1.status()?["vips"][0]["base_priority"], 101);

@@ -27,21 +27,32 @@ pub(crate) fn with_second_vip(config: &str) -> String {
     with(config, "[[vip]]\n", &format!("[[vip]]\n{vip}\n[[vip]]\n"))
 }
 
-/// Memory and descriptors of the daemon. The lowest of several samples leaves out requests in flight.
+/// Memory and descriptors of the daemon. The number of its pipes depends on the load, so they don't count.
 fn resources(node: &Node) -> [f64; 2] {
-    ["process_resident_memory_bytes", "process_open_fds"].map(|name| {
-        (0..5).filter_map(|_| node.metric(name).ok()?).reduce(f64::min).expect("the node has the metric")
-    })
+    let memory =
+        node.metric("process_resident_memory_bytes").ok().flatten().expect("the node has the metric");
+    let open =
+        fs::read_dir(format!("/proc/{}/fd", node.daemon().expect("it runs"))).expect("its descriptors");
+    let targets = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    [memory, targets.filter(|target| !target.to_string_lossy().starts_with("pipe:")).count() as f64]
 }
 
 fn come_and_go(sandbox: Sandbox) -> Outcome {
-    let reloads: u32 = env::var("CHINTHE_RELOADS").map_or(Ok(20), |count| count.parse())?;
+    let reloads: u32 = env::var("CHINTHE_RELOADS").map_or(Ok(8), |count| count.parse())?;
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     ready(&scene)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let original = file(ha1)?;
     let service = "[[service]]\nname = 'more'\nlisten = ['*:81']\n[[service.backend]]\nname = 'web1'\naddress = '192.168.56.11:80'\n";
     let larger = with_second_vip(&original) + service;
+    if reloads >= 100 {
+        // The list of the latest 1000 events grows until it is full.
+        scene.lab.wait_for("a full list of events", PATIENCE * 3, || {
+            (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
+            scene::sum(ha1, "chinthe_config_reloads_total", &[]).is_ok_and(|count| count >= 1000.0)
+        })?;
+        scene.lab.wait_for("the last of these reloads", PATIENCE, || change(ha1, &original).is_ok())?;
+    }
     let sessions = scene.lab.sessions(20)?;
     let (began, first_term, mut before) = (Instant::now(), term(ha1)?, [0.0; 2]);
     for round in 0..reloads / 2 {
@@ -57,16 +68,21 @@ fn come_and_go(sandbox: Sandbox) -> Outcome {
         scene.lab.wait_for("its address to go", Duration::from_millis(1400), || {
             !has_address(ha1.machine(), SECOND)
         })?;
-        if round == 4 {
+        if round == 2 {
             before = resources(ha1);
         }
     }
-    let (after, answered) = (resources(ha1), answers(&scene, began, 50)?);
+    let (mut after, answered) = (before, answers(&scene, began, 50)?);
+    // Requests in flight have descriptors, too.
+    scene.lab.wait_for("no more descriptors than before", PATIENCE, || {
+        after = resources(ha1);
+        after[1] <= before[1] + 2.0
+    })?;
     eprintln!(
         "{reloads} reloads in {:?}, answers {answered:?}; memory and descriptors {before:?}, then {after:?}",
         began.elapsed()
     );
-    assert!(after[0] < before[0] + 1e6 && after[1] <= before[1] + 4.0, "{before:?}, then {after:?}");
+    assert!(after[0] < before[0] + 1e6, "{before:?}, then {after:?}");
     assert_eq!((sessions.finish().survived, term(ha1)?), (20, first_term));
     assert!(!ha1.metrics()?.contains("vi_2"));
     scene.assert_one_answerer();

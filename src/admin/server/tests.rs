@@ -87,6 +87,10 @@ impl Daemon for TestDaemon {
         overrides::set(&request)
     }
 
+    fn upgrade(&self, operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+        self.reload(operator, false)
+    }
+
     fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult> {
         reload::reload(operator, cluster)
     }

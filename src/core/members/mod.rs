@@ -368,6 +368,11 @@ impl Member {
         &self.advertisement.name
     }
 
+    /// The incarnation of its daemon.
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
     /// The address from which it sends.
     pub fn address(&self) -> IpAddr {
         self.address

@@ -24,6 +24,7 @@ use super::Core;
 use super::event::Output;
 use super::ids::{MemberId, VipId};
 use super::message::{Grant, Incarnation, Message, RequestedVip, VoteRequest};
+use super::saved::{Reader, Writer};
 use super::time::Time;
 use super::timing::fence_time;
 
@@ -370,6 +371,24 @@ impl SentAdvertisements {
 
     fn is_recent(&self, sequence: u64) -> bool {
         sequence > self.outdated
+    }
+}
+
+impl Quorum {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        to.time("grants_from", self.grants_from);
+        to.number("outdated_sequence", self.sent.outdated);
+        for (vip, votes) in &self.vips {
+            votes.save(&mut to.part(vip.0));
+        }
+    }
+
+    pub(super) fn restore(&mut self, from: &Reader<'_>) {
+        self.grants_from = from.time("grants_from").unwrap_or(self.grants_from);
+        self.sent.outdated = from.number("outdated_sequence");
+        for (vip, votes) in &mut self.vips {
+            votes.restore(&from.part(vip.0));
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::Intent;
 use crate::core::ids::MemberId;
 use crate::core::message::Incarnation;
+use crate::core::saved::{Reader, Writer};
 use crate::core::time::Time;
 
 /// The promise and the grants for one VIP.
@@ -138,5 +139,41 @@ impl Votes {
     /// The largest number of nodes in the configurations of these members.
     pub(super) fn expected_nodes(&self, now: Time) -> Option<u16> {
         self.received.values().filter(|vote| now < vote.until).map(|vote| vote.expected_nodes).max()
+    }
+}
+
+impl Votes {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        if let Some(promise) = self.promise {
+            let incarnation = u128::from_be_bytes(promise.incarnation.0);
+            to.time("promised_until", promise.until);
+            to.number("promised_to", promise.to.0);
+            to.number("incarnation_high", (incarnation >> 64) as u64);
+            to.number("incarnation_low", incarnation as u64);
+            to.number("term", promise.term);
+            to.number("requested_at", promise.requested_at);
+        }
+        for (member, vote) in &self.received {
+            let mut to = to.part(member.0);
+            to.time("until", vote.until);
+            to.number("expected_nodes", vote.expected_nodes);
+        }
+    }
+
+    pub(super) fn restore(&mut self, from: &Reader<'_>) {
+        let incarnation =
+            from.number::<u128>("incarnation_high") << 64 | from.number::<u128>("incarnation_low");
+        self.promise = from.time("promised_until").map(|until| Promise {
+            to: MemberId(from.number("promised_to")),
+            incarnation: Incarnation(incarnation.to_be_bytes()),
+            term: from.number("term"),
+            requested_at: from.number("requested_at"),
+            until,
+        });
+        for (member, from) in from.parts() {
+            let until = from.time("until").unwrap_or_default();
+            self.received
+                .insert(MemberId(member), Vote { until, expected_nodes: from.number("expected_nodes") });
+        }
     }
 }

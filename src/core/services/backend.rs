@@ -7,6 +7,7 @@ use super::endpoint::{Advice, Endpoint, ResolvedAddress};
 use crate::core::ids::{BackendId, MemberId};
 use crate::core::members::Views;
 use crate::core::overrides::AdminState;
+use crate::core::saved::{Reader, Writer};
 use crate::core::settings::{BackendAddress, BackendSettings};
 use crate::core::time::Time;
 use crate::core::transition::Verdict;
@@ -334,6 +335,33 @@ impl Backend {
 fn verdict(endpoints: &[Endpoint]) -> Verdict {
     let is_one = |verdict| endpoints.iter().any(|endpoint| endpoint.verdict() == verdict);
     [Verdict::Up, Verdict::Unknown].into_iter().find(|verdict| is_one(*verdict)).unwrap_or(Verdict::Down)
+}
+
+impl Backend {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        for endpoint in &self.endpoints {
+            if let Some(address) = endpoint.address() {
+                endpoint.save(&mut to.part(self.saved_name()).part(address));
+            }
+        }
+    }
+
+    pub(super) fn restore(&mut self, from: &Reader<'_>, me: MemberId) {
+        let (saved, settings) = (from.part(self.saved_name()).parts(), self.settings.clone());
+        if !saved.is_empty() {
+            self.endpoints =
+                saved.iter().map(|(address, from)| Endpoint::restored(&settings, *address, from)).collect();
+            self.reload(&settings, me);
+        }
+    }
+
+    /// With another configured address it is a new backend.
+    fn saved_name(&self) -> String {
+        match &self.settings.address {
+            BackendAddress::Fixed(address) => format!("{} {address}", self.name()),
+            BackendAddress::Name(name) => format!("{} {name}", self.name()),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::Health;
+use crate::core::saved::{Reader, Writer};
 use crate::core::settings::{BackendAddress, BackendSettings};
 use crate::core::time::Time;
 use crate::core::transition::Verdict;
@@ -176,5 +177,36 @@ impl Endpoint {
     /// Whether it is down or ejected.
     pub(super) fn has_failed(&self) -> bool {
         self.verdict() == Verdict::Down || self.ejected
+    }
+}
+
+impl Endpoint {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        self.health.save(to);
+        to.number("priority", self.priority);
+        to.number("share", self.share);
+        to.number("is_down_by_agent", self.advice.is_down);
+        to.number("percent", self.advice.percent);
+        to.number("ejected", self.ejected);
+        to.number("last_check_failed", self.last_check_failed);
+        to.number("is_cold", self.is_cold);
+        to.number("step", self.step);
+        to.time("next_step_at", self.next_step_at);
+    }
+
+    pub(super) fn restored(settings: &BackendSettings, address: SocketAddr, from: &Reader<'_>) -> Self {
+        let resolved =
+            ResolvedAddress { address, priority: from.number("priority"), share: from.number("share") };
+        let mut endpoint = Self {
+            advice: Advice { is_down: from.is_set("is_down_by_agent"), percent: from.number("percent") },
+            ejected: from.is_set("ejected"),
+            last_check_failed: from.is_set("last_check_failed"),
+            is_cold: from.is_set("is_cold"),
+            step: from.number("step"),
+            next_step_at: from.time("next_step_at"),
+            ..Self::new(settings).resolved(resolved)
+        };
+        endpoint.health.restore(from);
+        endpoint
     }
 }

@@ -1,6 +1,7 @@
 //! The health of a backend or of a `[[check]]`: single results become a verdict by `rise` and `fall`, as in HAProxy and
 //! keepalived.
 
+use crate::core::saved::{Reader, Writer};
 use crate::core::transition::Verdict;
 
 /// The health of one backend or check.
@@ -64,6 +65,26 @@ impl Health {
             State::Unknown => Verdict::Unknown,
             State::Up { .. } => Verdict::Up,
             State::Down { .. } => Verdict::Down,
+        }
+    }
+}
+
+impl Health {
+    pub(in crate::core) fn save(&self, to: &mut Writer<'_>) {
+        let (verdict, run) = match self.state {
+            State::Unknown => return,
+            State::Up { failures } => ("is_up", failures),
+            State::Down { successes } => ("is_down", successes),
+        };
+        to.number(verdict, true);
+        to.number("other_results", run);
+    }
+
+    pub(in crate::core) fn restore(&mut self, from: &Reader<'_>) {
+        if from.is_set("is_up") {
+            self.state = State::Up { failures: from.number("other_results") };
+        } else if from.is_set("is_down") {
+            self.state = State::Down { successes: from.number("other_results") };
         }
     }
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use super::ids::{BackendId, MemberId, ServiceId};
 use super::overrides::{AdminState, Overrides};
+use super::saved::{Reader, Writer};
 use super::settings::ServiceSettings;
 use super::time::Time;
 use super::transition::Verdict;
@@ -250,6 +251,30 @@ impl Service {
     /// The backends, in the file's order.
     pub fn backends_mut(&mut self) -> &mut [Backend] {
         &mut self.backends
+    }
+}
+
+impl Service {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        to.number("is_not_listening", !self.listening);
+        to.number("is_in_round", !self.is_round_complete());
+        to.number("has_results", self.is_healthy().is_some());
+        to.number("is_healthy", self.is_healthy() == Some(true));
+        to.number("connections", self.connections);
+        to.time("reached_at", self.reached_at);
+        self.backends.iter().for_each(|backend| backend.save(to));
+    }
+
+    /// Without saved numbers this is a service that a reload adds.
+    pub(super) fn restore(&mut self, from: &Reader<'_>, me: MemberId) {
+        self.set_listening(self.listening || !from.is_set("is_not_listening"));
+        self.healthy_before_reload = from.is_set("has_results").then(|| from.is_set("is_healthy"));
+        self.connections = from.number("connections");
+        self.reached_at = from.time("reached_at");
+        for backend in &mut self.backends {
+            backend.restore(from, me);
+            backend.set_round_complete(!from.is_set("is_in_round"));
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::core::ids::MemberId;
+use crate::core::saved::{Reader, Writer};
 use crate::core::time::Time;
 
 /// Hand-backs without a delay.
@@ -66,6 +67,27 @@ impl Damping {
             if taken { (FIRST_DELAY, count.checked_sub(UNDAMPED)?) } else { (FIRST_RETRY, count - 1) };
         let delay = first.saturating_mul(1 << doublings.min(16)).min(LONGEST_DELAY);
         Some(latest + delay).filter(|until| now < *until)
+    }
+}
+
+impl Damping {
+    pub(super) fn save(&self, to: &mut Writer<'_>) {
+        for (member, known) in &self.members {
+            let mut to = to.part(member.0);
+            to.number("count", known.count);
+            to.time("latest", known.latest);
+            to.number("taken", known.taken);
+        }
+    }
+
+    pub(super) fn restore(&mut self, from: &Reader<'_>) {
+        for (member, from) in from.parts() {
+            let latest = from.time("latest").unwrap_or_default();
+            self.members.insert(
+                MemberId(member),
+                HandBacks { count: from.number("count"), latest, taken: from.is_set("taken") },
+            );
+        }
     }
 }
 

@@ -47,6 +47,7 @@ pub(super) mod candidacy;
 mod handback;
 pub(super) mod placement;
 mod ranking;
+mod saved;
 #[cfg(test)]
 mod tests;
 mod transitions;

@@ -1,6 +1,9 @@
 //! The driver's part in a reload of all nodes.
 
+use tokio::sync::oneshot;
+
 use super::Driver;
+use super::upgrade::Reason;
 use crate::admin::ReloadRefused;
 use crate::config::{self, Config};
 use crate::core::MemberState;
@@ -12,19 +15,22 @@ impl Driver {
     /// An answer is lost only if the background thread has ended.
     pub(super) fn carry_out_reload_order(&mut self, order: Order) {
         match order {
-            Order::Check(config, answer) => drop(answer.send(self.check_config(*config))),
+            Order::Check(config, answer) => self.check_config(*config, answer),
             Order::Publish((key, value)) => self.gossip.publish(key, value),
             Order::View(answer) => drop(answer.send(self.reload_view())),
         }
     }
 
-    /// Makes all checks of a reload, and changes nothing. Returns the digest.
-    fn check_config(&self, config: Config) -> Result<String, ReloadRefused> {
-        if self.stop.is_some() {
-            return Err(ReloadRefused::stopping());
-        }
+    /// Makes all checks of a reload, and changes nothing. The answer is the digest.
+    fn check_config(&mut self, config: Config, answer: oneshot::Sender<Result<String, ReloadRefused>>) {
         let digest = config::hex(&config::digest(&config))[..16].to_owned();
-        reload::check(&self.config, config, &self.identity, &self.launcher).map(|_| digest)
+        match self
+            .check_can_change()
+            .and_then(|()| reload::check(&self.config, config, &self.identity, &self.launcher))
+        {
+            Ok(reload::Checked::NewDaemon(_)) => self.start_new_daemon(Reason::Trial(answer)),
+            checked => drop(answer.send(checked.map(|_| digest))),
+        }
     }
 
     fn reload_view(&self) -> View {

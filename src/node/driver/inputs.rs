@@ -8,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 
 use super::Driver;
+use super::upgrade::Reason;
 use crate::admin::{Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded};
 use crate::config::{self, Forward};
 use crate::core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
@@ -20,7 +21,7 @@ use crate::node::driver_inbox::Notification;
 use crate::node::forecast::Situation;
 use crate::node::gossip_keys::Clocks;
 use crate::node::pools::pools;
-use crate::node::reload::{self, NewConfig};
+use crate::node::reload::{self, Checked, NewConfig};
 use crate::node::start::Files;
 use crate::node::status_snapshot::milliseconds_ahead;
 use crate::node::{name_taken, overrides, start};
@@ -138,7 +139,7 @@ impl Driver {
                 }
                 forwarding::Report::State(state) => {
                     self.forwarding.set_state(state);
-                    self.proxy.set_forwarded(self.forwarding.counts());
+                    self.count_other_connections();
                     self.status.mark_changed();
                 }
             }
@@ -175,12 +176,9 @@ impl Driver {
                     let span = tracing::info_span!(parent: span, "driver.said");
                     span.in_scope(|| self.set_override(&request, operator, answer));
                 }
-                Notification::Reload { read, by, answer } => {
-                    let outcome = self.reload(*read, &by);
-                    if let Some(answer) = answer {
-                        // Fails if the client has closed its connection. The log has the result.
-                        let _ = answer.send(outcome);
-                    }
+                Notification::Reload { read, by, answer } => self.reload(*read, by, answer),
+                Notification::Upgrade { by, answer } => {
+                    self.start_new_daemon(Reason::Replace { changed: None, by, answer });
                 }
                 Notification::ClusterReload(order) => self.carry_out_reload_order(order),
                 Notification::CopyState(recipient) => {
@@ -364,20 +362,47 @@ impl Driver {
     }
 
     /// Applies a configuration that was read again.
-    fn reload(&mut self, read: Result<Files, String>, by: &str) -> ReloadResult {
-        let outcome = match read {
-            Err(report) => Err(ReloadRefused { report }),
-            Ok(_) if self.stop.is_some() => Err(ReloadRefused::stopping()),
-            Ok(Files { config, secrets, certificate }) => {
-                reload::check(&self.config, config, &self.identity, &self.launcher).map(|new| {
-                    self.guard.replace_secrets(&secrets, &mut self.core);
-                    self.incidents.secret_ids = self.guard.secret_ids();
-                    self.node_port.reload(&new.config.admin, self.identity.address, certificate);
-                    self.cluster.set_address(&new.config, &self.identity);
-                    self.apply_config(new)
-                })
+    fn reload(
+        &mut self,
+        read: Result<Files, String>,
+        by: String,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    ) {
+        if answer.is_none() && self.postpone_reload() {
+            return;
+        }
+        let checked = read.map_err(|report| ReloadRefused { report }).and_then(
+            |Files { config, secrets, certificate }| {
+                self.check_can_change()?;
+                Ok((
+                    reload::check(&self.config, config, &self.identity, &self.launcher)?,
+                    secrets,
+                    certificate,
+                ))
+            },
+        );
+        let outcome = match checked {
+            Ok((Checked::NewDaemon(changed), ..)) => {
+                return self.start_new_daemon(Reason::Replace { changed: Some(changed), by, answer });
             }
+            Ok((Checked::InPlace(new), secrets, certificate)) => {
+                self.node_port.reload(&new.config.admin, self.identity.address, certificate);
+                self.cluster.set_address(&new.config, &self.identity);
+                self.guard.replace_secrets(&secrets, &mut self.core);
+                self.incidents.secret_ids = self.guard.secret_ids();
+                Ok(self.apply_config(*new))
+            }
+            Err(refused) => Err(refused),
         };
+        self.report_reload(outcome, &by, answer);
+    }
+
+    pub(super) fn report_reload(
+        &mut self,
+        outcome: ReloadResult,
+        by: &str,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    ) {
         self.metrics.reloaded(outcome.is_ok());
         self.incidents.reload_error =
             outcome.as_ref().err().map(|refused: &ReloadRefused| refused.first_line().to_owned());
@@ -392,7 +417,8 @@ impl Driver {
         // The status comes before the answer, so that the client finds its change there.
         self.status.mark_changed();
         self.publish_status();
-        outcome
+        // Fails if the client has closed its connection. The log has the result.
+        let _ = answer.map(|answer| answer.send(outcome));
     }
 
     fn apply_config(&mut self, new: NewConfig) -> Reloaded {

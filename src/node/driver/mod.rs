@@ -16,6 +16,7 @@ mod inputs;
 mod network;
 mod outputs;
 mod proxy_reports;
+pub(super) mod upgrade;
 
 use std::iter;
 use std::os::fd::AsFd;
@@ -40,6 +41,7 @@ use super::node_port::NodePort;
 use super::status_publisher::StatusPublisher;
 use super::status_snapshot::{StatusSource, VipFacts};
 use super::throttle::Throttle;
+use super::upgrade::{OldDaemons, Replaced};
 use super::worker_watch::WorkerWatch;
 use crate::config::{Config, Forward, Identity, VipProbe};
 use crate::core::{Core, Input, ServiceId, Time, VipId};
@@ -105,6 +107,17 @@ pub(super) struct Driver {
     /// The core's deadline is due, but after a long read the loop reads once more before it counts.
     pub(super) is_deadline_postponed: bool,
     pub(super) stop: Option<Stop>,
+    pub(super) upgrades: upgrade::Upgrades,
+}
+
+/// Why the control loop has ended.
+pub(super) enum End {
+    /// The node has stopped; with the reason if no operator has stopped it.
+    Stopped(Option<RunError>, OldDaemons),
+    /// A new daemon continues.
+    Replaced(Box<Replaced>),
+    /// This is a new daemon, and the old one continues.
+    Unused,
 }
 
 /// The node is stopping.
@@ -121,8 +134,12 @@ pub(super) struct Stop {
 }
 
 impl Driver {
-    /// Runs until the node has stopped. Returns why, if no operator has stopped it.
-    pub(super) fn run(mut self) -> Option<RunError> {
+    /// Runs the loop. A new daemon first takes over with what it has `prepared`.
+    pub(super) fn run(mut self, prepared: Option<upgrade::Prepared>) -> End {
+        if let Some(Err(error)) = prepared.map(|prepared| self.take_over(prepared)) {
+            tracing::info!(%error, "the new daemon ends, and the old one continues");
+            return End::Unused;
+        }
         self.update_peers();
         self.update_pools();
         // Reports that arrived while the node started do not wake the loop.
@@ -147,12 +164,21 @@ impl Driver {
             self.supervise_workers();
             self.supervise_guard(woke_at);
             self.publish_status_if_idle();
+            if let Some((new, reason)) = self.continue_upgrade() {
+                return End::Replaced(Box::new(self.retire(new, reason)));
+            }
         }
         self.guard.stop();
         self.forwarding.stop();
+        self.proxy.close_listeners();
+        // Connections through the VIPs have had their time, or their packets now reach another node.
+        let vips: Vec<_> =
+            self.config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect();
+        self.proxy.abandon_connections(None, &vips);
+        self.upgrades.old_daemons.abandon_connections(&vips);
         // Other nodes continue them.
         self.proxy.set_forwarded(Forwarded::default());
-        self.stop.and_then(|stop| stop.error)
+        End::Stopped(self.stop.and_then(|stop| stop.error), self.upgrades.old_daemons)
     }
 
     fn next_deadline(&self) -> Time {
@@ -249,7 +275,9 @@ impl Driver {
 
     /// Ends the draining of VIPs that have no connections left here.
     fn update_draining(&mut self) {
-        for vip in self.draining.update(&self.proxy, &self.config.services, clock::now()) {
+        for vip in
+            self.draining.update(&self.proxy, &self.upgrades.old_daemons, &self.config.services, clock::now())
+        {
             self.guard.release(vip, false);
             self.status.mark_changed();
             self.handle(Input::Draining { vip, draining: false });

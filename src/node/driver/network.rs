@@ -50,6 +50,7 @@ impl Driver {
         let removed = Vec::from_iter(&addresses(before) - &addresses(&self.config));
         if !removed.is_empty() {
             self.proxy.abandon_connections(None, &removed);
+            self.upgrades.old_daemons.abandon_connections(&removed);
         }
         for vip in before.vips.iter().map(|vip| vip_id(&vip.name)) {
             if self.core.vip(vip).is_none() {

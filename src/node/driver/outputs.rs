@@ -85,7 +85,7 @@ impl Driver {
         }
     }
 
-    fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
+    pub(super) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
         let vip = self.config.vips.iter().find(|vip| vip_id(&vip.name) == id);
         vip.into_iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
     }
@@ -110,7 +110,9 @@ impl Driver {
     }
 
     pub(super) fn update_pools(&mut self) {
-        self.proxy.set_pools(pools(&self.core, &self.config));
+        let pools = pools(&self.core, &self.config);
+        self.upgrades.old_daemons.set_pools(&pools);
+        self.proxy.set_pools(pools);
         self.forwarding.set_services(&self.core, &self.config, &self.identity.name);
     }
 

@@ -1,14 +1,15 @@
 //! The planned replacement of the guard.
 //!
-//! The VIPs of a guard never change. After a reload with other VIPs a new guard inherits the holds, as after the loss of one.
+//! The VIPs of a guard never change. After a reload with other VIPs, and in a new daemon, a new guard inherits the holds.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
 
 use super::{GuardSupervisor, GuardedVip};
 use crate::config::{ADDRESS_OWNER, Config, Identity, VipAddress};
 use crate::core::Core;
-use crate::guard::clock;
+use crate::guard::{Guard, clock};
 use crate::wire::vip_id;
 
 /// The progress from one guard to the next.
@@ -69,8 +70,37 @@ impl GuardSupervisor {
         }
     }
 
+    /// Lets the first guard of a new daemon follow that of the old one, which had these [`places`](Self::places).
+    pub(in crate::node) fn restore(
+        &mut self,
+        places: &BTreeSet<(IpAddr, String)>,
+        fence_missing: Option<String>,
+        core: &Core,
+    ) {
+        for vip in &mut self.vips {
+            vip.is_present = core.vip(vip.id).is_some_and(|vip| vip.hold_until().is_some());
+        }
+        self.fence_missing = fence_missing;
+        self.plan_replacement(places);
+        self.schedule_restart(clock::now());
+    }
+
+    /// Whether a guard runs with the current configuration.
+    pub(in crate::node) fn is_at_rest(&self) -> bool {
+        self.guard.is_some() && !self.replacement.is_due && !self.replacement.is_starting
+    }
+
+    pub(in crate::node) fn instance_socket(&self) -> Option<BorrowedFd<'_>> {
+        self.instance.socket()
+    }
+
+    /// Ends the supervision, but not the guard.
+    pub(in crate::node) fn into_guard(self) -> Option<Guard> {
+        self.guard
+    }
+
     /// All addresses of VIPs, each with its interface.
-    fn places(&self) -> BTreeSet<(IpAddr, String)> {
+    pub(in crate::node) fn places(&self) -> BTreeSet<(IpAddr, String)> {
         self.vips
             .iter()
             .flat_map(|vip| vip.addresses.iter().map(|address| (*address, vip.interface.clone())))

@@ -1,7 +1,6 @@
 //! The transport that chitchat uses instead of UDP: sealed datagrams, which the driver's socket sends and receives.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -185,7 +184,8 @@ impl Socket for SealedSocket {
         let mut inbox = self.channel.inbox.lock().await;
         loop {
             let Some((datagram, from_addr)) = inbox.recv().await else {
-                return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
+                // The handle was dropped, which also ends the instance. An error would be logged as a failure.
+                return std::future::pending().await;
             };
             if let Some(body) = self.channel.open(&datagram, from_addr, self.address) {
                 if let Ok(Some(envelope)) = self.codec.decode(body) {

@@ -1,0 +1,77 @@
+//! The launcher's child processes. They are known by their ids, because only those outlast an upgrade of the launcher.
+
+use std::io;
+use std::process::Command;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, waitpid};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::Role;
+
+/// How long a guard may need to remove the VIPs of a dead daemon.
+const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// A process whose exit status has not been collected. Until then no other process can get its id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Child(u32);
+
+impl Child {
+    pub(super) fn start(command: &mut Command) -> io::Result<Self> {
+        command.spawn().map(|child| Self(child.id()))
+    }
+
+    fn id(self) -> io::Result<Pid> {
+        i32::try_from(self.0).ok().and_then(Pid::from_raw).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    pub(super) fn signal(self, signal: Signal) {
+        // The process may have ended.
+        let _ = self.id().map(|id| kill_process(id, signal));
+    }
+
+    /// Its exit status, if it has ended.
+    pub(super) fn collect(self) -> io::Result<Option<WaitStatus>> {
+        Ok(waitpid(Some(self.id()?), WaitOptions::NOHANG)?.map(|(_, status)| status))
+    }
+}
+
+/// The processes that may still run beside the daemon.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Helpers(Vec<(Role, Child)>);
+
+impl Helpers {
+    pub(super) fn add(&mut self, role: Role, child: Child) {
+        self.0.push((role, child));
+    }
+
+    /// False if the process has ended.
+    pub(super) fn remove(&mut self, child: Child) -> bool {
+        self.0.extract_if(.., |(_, known)| *known == child).count() > 0
+    }
+
+    pub(super) fn kill(&self, role: Role) {
+        self.0.iter().filter(|(has, _)| *has == role).for_each(|(_, child)| child.signal(Signal::KILL));
+    }
+
+    pub(super) fn remove_ended(&mut self) {
+        self.0.retain(|(_, child)| matches!(child.collect(), Ok(None)));
+    }
+
+    /// After the daemon's end, other daemons must not keep its ports. The guards end by themselves when they have removed its
+    /// VIPs. A forwarder also ends with its daemon, but the next one doesn't have to wait for that.
+    pub(super) async fn await_end(&mut self) {
+        self.kill(Role::NewDaemon);
+        self.kill(Role::OldDaemon);
+        let deadline = Instant::now() + GUARD_TIMEOUT;
+        let is_awaited =
+            |(role, _): &(Role, Child)| matches!(role, Role::Guard | Role::NewDaemon | Role::OldDaemon);
+        while self.0.iter().any(is_awaited) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            self.remove_ended();
+        }
+        self.kill(Role::Guard);
+    }
+}

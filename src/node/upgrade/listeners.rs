@@ -1,0 +1,144 @@
+//! The listeners of a new daemon: the inherited ones, and those that its configuration adds.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use rustix::net::sockopt::{set_socket_reuseport, set_tcp_congestion, tcp_congestion};
+use socket2::{Domain, Socket, Type};
+
+use super::{Inherited, Purpose, Sockets};
+use crate::admin::{self, BindError};
+use crate::config::{self, Config, Transport};
+use crate::core::ServiceId;
+use crate::launcher::Launcher;
+use crate::launcher::privileges::User;
+use crate::node::{RunError, start, thread_error};
+use crate::proxy;
+use crate::wire::service_id;
+
+impl Inherited {
+    /// The ports on which the old daemon has services.
+    pub(in crate::node) fn service_ports(&self) -> BTreeSet<(Transport, u16)> {
+        let port = |purpose: &Purpose| match purpose {
+            Purpose::Service(transport, address) => Some((*transport, address.port())),
+            _ => None,
+        };
+        self.sockets.iter().filter_map(|(purpose, _)| port(purpose)).collect()
+    }
+
+    /// The listeners of each proxy worker. New ones don't listen yet: their clients would be lost if this daemon failed.
+    pub(in crate::node) fn service_listeners(
+        &mut self,
+        config: &Config,
+        launcher: &Launcher,
+    ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
+        let workers = start::count_workers(&config.proxy);
+        let mut all: Vec<_> = (0..workers).map(|_| Vec::new()).collect();
+        for service in &config.services {
+            for address in service.listeners() {
+                let listeners =
+                    self.listeners_at(service.transport, *address, workers, &config.proxy, launcher);
+                let listeners = listeners.map_err(|error| start::listener_error(*address, &error))?;
+                // With fewer workers than before, some get several. Closing one would reset the clients in its queue.
+                for (number, listener) in listeners.into_iter().enumerate() {
+                    all[number % workers].push((service_id(&service.name), listener));
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    fn listeners_at(
+        &mut self,
+        transport: Transport,
+        address: SocketAddr,
+        workers: usize,
+        settings: &config::Proxy,
+        launcher: &Launcher,
+    ) -> io::Result<Vec<Socket>> {
+        let mut listeners: Vec<Socket> =
+            std::iter::from_fn(|| self.sockets.take(&Purpose::Service(transport, address))).collect();
+        let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
+        if transport == Transport::Udp {
+            // Another socket beside the inherited ones would take datagrams from the old daemon at once.
+            return if listeners.is_empty() {
+                (0..workers).map(|_| proxy::listen_udp(address, bind)).collect()
+            } else {
+                Ok(listeners)
+            };
+        }
+        let congestion_control = settings.congestion_control.as_deref();
+        let default = tcp_congestion(Socket::new(Domain::IPV4, Type::STREAM, None)?)?;
+        for listener in listeners.iter().filter(|_| !self.is_trial) {
+            set_tcp_congestion(listener, congestion_control.unwrap_or(&default))?;
+        }
+        while listeners.len() < workers {
+            let listener = proxy::prepare_listener(address, congestion_control, bind);
+            // Only sockets of one user can share a port. Otherwise workers share a socket.
+            listeners.push(listener.or_else(|error| listeners.first().ok_or(error)?.try_clone())?);
+        }
+        Ok(listeners)
+    }
+
+    /// A listener of the admin server, also if the old daemon has the same port at an address that includes this one.
+    fn admin_listener(&mut self, address: SocketAddr) -> Result<TcpListener, BindError> {
+        if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
+            return Ok(listener);
+        }
+        let has_port =
+            |purpose: &Purpose| matches!(purpose, Purpose::Admin(old) if old.port() == address.port());
+        let old: Vec<_> =
+            self.sockets.iter().filter(|(purpose, _)| has_port(purpose)).map(|(_, socket)| socket).collect();
+        match admin::bind_tcp(address) {
+            Err(error @ BindError::AddressInUse(_)) if !old.is_empty() => {
+                listen_beside(address, &old).map_err(|_| error)
+            }
+            bound => bound,
+        }
+    }
+}
+
+/// Returns the admin server's listeners, and copies of them for the next daemon.
+pub(in crate::node) fn open_admin(
+    config: &Config,
+    user: &User,
+    inherited: &mut Inherited,
+) -> Result<(admin::Listeners, Sockets), RunError> {
+    let (mut listeners, mut copies) = (admin::Listeners::default(), Sockets::default());
+    let refused = |error: admin::BindError| RunError::new(&error, error.hint());
+    if let Some(address) = config.admin.listen {
+        let listener = listeners.tcp.insert(inherited.admin_listener(address).map_err(refused)?);
+        copies.add_copy(Purpose::Admin(address), listener).map_err(|error| thread_error(&error))?;
+    }
+    if let Some(path) = &config.admin.socket {
+        let purpose = Purpose::AdminSocket(path.clone());
+        let owner = user.ids().filter(|_| !inherited.is_trial);
+        let old = inherited
+            .sockets
+            .take(&purpose)
+            .and_then(|old| admin::SocketListener::inherit(old, path, owner).ok());
+        match old.map_or_else(|| admin::bind_socket(path, user.ids()), Ok) {
+            Err(error @ admin::BindError::SocketInUse { .. }) => tracing::warn!("{error}"),
+            socket => {
+                let listener = listeners.socket.insert(socket.map_err(refused)?);
+                copies.add_copy(purpose, listener).map_err(|error| thread_error(&error))?;
+            }
+        }
+    }
+    Ok((listeners, copies))
+}
+
+/// Lets the sockets share their port for a moment.
+fn listen_beside(address: SocketAddr, others: &[BorrowedFd<'_>]) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    socket.set_reuse_address(true)?;
+    let share = |is_shared| {
+        others.iter().chain([&socket.as_fd()]).try_for_each(|socket| set_socket_reuseport(socket, is_shared))
+    };
+    share(true)?;
+    let result = socket.bind(&address.into()).and_then(|()| socket.listen(libc::SOMAXCONN));
+    share(false)?;
+    result.map(|()| socket.into())
+}

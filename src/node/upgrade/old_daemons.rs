@@ -1,0 +1,160 @@
+//! Daemons that were replaced and finish their open connections: their own side, and that of the running daemon.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{Link, Message, Purpose, Sockets};
+use crate::config::Service;
+use crate::core::{BackendId, ServiceId, Time};
+use crate::guard::{Guard, clock};
+use crate::node::background::Background;
+use crate::proxy::{Forwarded, Pools, Proxy};
+use crate::wire::{backend_id, service_id};
+
+/// With so many old daemons, the next upgrade has to wait for the end of one.
+const MAX_OLD_DAEMONS: usize = 32;
+/// How often an old daemon reports its connections.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long an old daemon continues the admin requests that it has accepted. One of them asked for the upgrade.
+const ADMIN_TIME: Duration = Duration::from_millis(600);
+
+/// The old daemons, as the running one sees them. They cut their connections if this is dropped.
+#[derive(Default)]
+pub(in crate::node) struct OldDaemons {
+    daemons: Vec<OldDaemon>,
+    read_at: Time,
+}
+
+struct OldDaemon {
+    link: Link,
+    /// Its latest [`Message::Connections`].
+    connections: Vec<(u64, u64, u64)>,
+}
+
+impl OldDaemons {
+    pub(in crate::node) fn add(&mut self, link: Link) {
+        self.daemons.push(OldDaemon { link, connections: Vec::new() });
+        self.read_at = Time::ZERO;
+    }
+
+    pub(in crate::node) fn copy_links(&self, to: &mut Sockets) -> io::Result<()> {
+        self.daemons.iter().try_for_each(|daemon| to.add_copy(Purpose::OldDaemon, &daemon.link))
+    }
+
+    pub(in crate::node) fn is_full(&self) -> bool {
+        self.daemons.len() >= MAX_OLD_DAEMONS
+    }
+
+    /// Reads their reports, and removes those that have ended. False if that is not due.
+    pub(in crate::node) fn update(&mut self, now: Time) -> bool {
+        if self.daemons.is_empty() || now < self.read_at {
+            return false;
+        }
+        self.read_at = now + REPORT_INTERVAL / 2;
+        self.daemons.retain_mut(|daemon| {
+            loop {
+                match daemon.link.receive(Time::ZERO) {
+                    Ok((Message::Connections(connections), _)) => daemon.connections = connections,
+                    Ok(_) => {}
+                    Err(error) => return error.kind() == io::ErrorKind::TimedOut,
+                }
+            }
+        });
+        true
+    }
+
+    /// Their open connections. A daemon that still runs counts as at least one.
+    pub(in crate::node) fn connections(&self) -> u64 {
+        let of_one =
+            |daemon: &OldDaemon| daemon.connections.iter().map(|(_, _, open)| open).sum::<u64>().max(1);
+        self.daemons.iter().map(of_one).sum()
+    }
+
+    /// Adds their open connections to others that the proxy of this daemon does not have.
+    pub(in crate::node) fn add_connections(&self, mut counts: Forwarded) -> Forwarded {
+        for (service, backend, open) in self.daemons.iter().flat_map(|daemon| &daemon.connections) {
+            counts.0.entry((ServiceId(*service), BackendId(*backend))).or_default().1 += open;
+        }
+        counts
+    }
+
+    /// Applies `when_backend_down = "close"` to their connections.
+    pub(in crate::node) fn set_pools(&self, pools: &Pools) {
+        let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (id.0, *address)));
+        self.send(&Message::Close(closed.collect()));
+    }
+
+    /// Cuts the connections of clients that connected to one of `addresses`.
+    pub(in crate::node) fn abandon_connections(&self, addresses: &[IpAddr]) {
+        self.send(&Message::Abandon(addresses.to_vec()));
+    }
+
+    fn send(&self, message: &Message) {
+        for daemon in &self.daemons {
+            // Fails if it has ended or hangs.
+            let _ = daemon.link.send(message);
+        }
+    }
+}
+
+/// What is left of this daemon after a new one has replaced it.
+pub(in crate::node) struct Replaced {
+    pub(in crate::node) link: Link,
+    pub(in crate::node) services: Vec<Service>,
+    pub(in crate::node) pools: Pools,
+    /// The launcher kills it. If its channel closed before that, it would remove the addresses.
+    pub(in crate::node) guard: Option<Guard>,
+}
+
+impl Replaced {
+    /// Returns when the last connection has ended or its `drain_timeout` is over. Fails if the running daemon has ended before.
+    pub(in crate::node) fn finish_connections(
+        mut self,
+        proxy: &Proxy,
+        background: Background,
+    ) -> io::Result<()> {
+        let (since, mut needed_at_first) = (clock::now(), Some((background, self.guard.take())));
+        loop {
+            let (counters, now) = (proxy.counters(), clock::now());
+            for service in self.services.extract_if(.., |service| now.since(since) >= service.drain_timeout) {
+                proxy.cut_connections(service_id(&service.name));
+            }
+            if now.since(since) >= ADMIN_TIME {
+                drop(needed_at_first.take());
+                if counters.proxied == 0 || self.services.is_empty() {
+                    return Ok(());
+                }
+            }
+            let mut connections = Vec::new();
+            for service in &self.services {
+                for backend in service.backends.iter().map(|backend| backend_id(&service.name, &backend.name))
+                {
+                    let open = counters
+                        .backends
+                        .get(&backend)
+                        .map(|counters| counters.active)
+                        .filter(|open| *open > 0);
+                    connections.extend(open.map(|open| (service_id(&service.name).0, backend.0, open)));
+                }
+            }
+            // The next report replaces a lost one.
+            let _ = self.link.send(&Message::Connections(connections));
+            match self.link.receive(now + REPORT_INTERVAL) {
+                Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
+                Ok((Message::Close(closed), _)) => {
+                    for (id, pool) in &mut self.pools {
+                        pool.closed = closed
+                            .iter()
+                            .filter(|(service, _)| *service == id.0)
+                            .map(|(_, address)| *address)
+                            .collect();
+                    }
+                    proxy.set_pools(self.pools.clone());
+                }
+                Err(error) if error.kind() != io::ErrorKind::TimedOut => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+    }
+}

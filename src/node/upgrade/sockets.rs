@@ -1,0 +1,52 @@
+//! The sockets that a new daemon inherits. Clients and datagrams that wait in their queues are not lost.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::Transport;
+
+/// What a socket is for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) enum Purpose {
+    /// A listener of one proxy worker.
+    Service(Transport, SocketAddr),
+    Admin(SocketAddr),
+    AdminSocket(PathBuf),
+    Peers(std::net::IpAddr),
+    /// Reserves the number of the daemon in its network namespace.
+    Instance,
+    /// The connection to a still older daemon.
+    OldDaemon,
+}
+
+/// Sockets that are not taken are closed with this.
+#[derive(Default)]
+pub(in crate::node) struct Sockets(Vec<(Purpose, OwnedFd)>);
+
+impl Sockets {
+    pub(in crate::node) fn add(&mut self, purpose: Purpose, socket: OwnedFd) {
+        self.0.push((purpose, socket));
+    }
+
+    pub(in crate::node) fn add_copy(&mut self, purpose: Purpose, socket: impl AsFd) -> io::Result<()> {
+        self.add(purpose, socket.as_fd().try_clone_to_owned()?);
+        Ok(())
+    }
+
+    pub(in crate::node) fn take<T: From<OwnedFd>>(&mut self, purpose: &Purpose) -> Option<T> {
+        let at = self.0.iter().position(|(has, _)| has == purpose)?;
+        Some(self.0.remove(at).1.into())
+    }
+
+    pub(in crate::node) fn iter(&self) -> impl Iterator<Item = (&Purpose, BorrowedFd<'_>)> {
+        self.0.iter().map(|(purpose, socket)| (purpose, socket.as_fd()))
+    }
+
+    pub(super) fn into_all(self) -> Vec<(Purpose, OwnedFd)> {
+        self.0
+    }
+}
