@@ -69,7 +69,9 @@ pub(crate) fn digest(node: &Node) -> Result<String, LabError> {
 }
 
 pub(crate) fn term(node: &Node) -> Result<u64, LabError> {
-    Ok(node.status()?["vips"][0]["term"].as_u64().unwrap_or_default())
+    let status = node.status()?;
+    let vip = status["vips"].as_array().into_iter().flatten().find(|vip| vip["name"] == "vi_1");
+    Ok(vip.and_then(|vip| vip["term"].as_u64()).expect("the status has the term of vi_1"))
 }
 
 fn shows(node: &Node, web: &str, health: &str) -> bool {
