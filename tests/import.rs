@@ -184,13 +184,13 @@ fn scripts_that_do_not_check_haproxy_become_checks() {
 #[test]
 fn every_line_that_is_not_carried_over_is_reported() {
     let keepalived = format!(
-        "{INSTANCE}  frobnicate 1\n  notify /bin/x\n  use_vmac\n}}\nvirtual_server_group g {{\n}}\nblah\n"
+        "{INSTANCE}  frobnicate 1\n  notify_deleted /bin/x\n  use_vmac\n}}\nvirtual_server_group g {{\n}}\nblah\n"
     );
     let haproxy = "orphan\nglobal\n  magic 1\nfrontend f\n  bind *:80\n  acl a path /\n  default_backend b\nbackend b\n  balance hdr(x)\n  timeout server-fin 5s\n  server s1 10.0.0.3:80 check slowstart 5s fastinter 1s\n  server s2 10.0.0.4:80 check inter 5s\npeers p\n";
     let imported = import_texts(&keepalived, haproxy).expect("the files have a VIP and a service");
     let expected = [
         "left out: keepalived-n1.conf:9: `frobnicate 1`: unknown keyword",
-        "left out: keepalived-n1.conf:10: `notify /bin/x`: not supported; `chinthe events` reports when a VIP moves",
+        "left out: keepalived-n1.conf:10: `notify_deleted /bin/x`: not supported; `chinthe events` reports when a VIP moves",
         "left out: keepalived-n1.conf:11: `use_vmac`: not supported",
         "left out: keepalived-n1.conf:13: `virtual_server_group g`: not supported; `listen` of a `[[service]]` can have several addresses",
         "left out: keepalived-n1.conf:15: `blah`: unknown keyword",
@@ -661,6 +661,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.max_rate_per_source",
     "service.timeout.check",
     "user",
+    "vip.notify_timeout",
     "vip.placement",
     "vip.preempt_damping",
     "vip.preempt_when_connections_below",
@@ -686,7 +687,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n}\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n}\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -801,6 +802,18 @@ fn everything_that_keepalived_can_track_becomes_a_check() {
         })
         .collect();
     assert_eq!(tracks, ["/sys/class/net/eth9/carrier -20 false", "nginx 5 false", "/run/pause 0 false"]);
+}
+
+#[test]
+fn notify_keeps_its_arguments_but_not_its_user_and_a_command_for_root_is_reported() {
+    let lines =
+        " notify /bin/all root\n notify_master \"/bin/one 'a b' c\"\n notify_backup \"systemctl stop x\"\n";
+    let imported = import_texts(&format!("{INSTANCE}{lines}}}\n"), "").expect("the file has a VIP");
+    let notify = &config(&imported).vips[0].notify;
+    assert_eq!(notify.always, ["/bin/all"]);
+    assert_eq!(notify.master, ["/bin/one", "a b", "c"]);
+    assert!(notify.backup.is_empty());
+    assert_eq!(remarks(&imported, Severity::LeftOut).len(), 1);
 }
 
 #[test]

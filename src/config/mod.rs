@@ -250,6 +250,32 @@ pub struct Vip {
     pub probe: VipProbe,
     /// Services and checks that change the priority.
     pub track: Vec<Track>,
+    /// The commands that run when its state changes.
+    pub notify: Notify,
+}
+
+/// `vip.notify` and the options that begin with `notify_`. A command that is not set is empty.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Notify {
+    /// `notify`
+    pub always: Vec<String>,
+    /// `notify_master`
+    pub master: Vec<String>,
+    /// `notify_backup`
+    pub backup: Vec<String>,
+    /// `notify_fault`
+    pub fault: Vec<String>,
+    /// `notify_stop`
+    pub stop: Vec<String>,
+    /// The longest run of each command.
+    pub timeout: Duration,
+}
+
+impl Notify {
+    /// Whether no command is set.
+    pub fn is_empty(&self) -> bool {
+        [&self.always, &self.master, &self.backup, &self.fault, &self.stop].into_iter().all(Vec::is_empty)
+    }
 }
 
 /// `vip.placement`

@@ -284,6 +284,18 @@ settings! {
         "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
     "vip.track.reverse", Kind::Flag, Default("false"), Reload,
         "Swap healthy and not healthy.";
+    "vip.notify", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-change\"]"), Reload,
+        "A program with its arguments that runs when the state of the virtual IP changes on this node. It gets four more arguments, as from keepalived: INSTANCE, the name, MASTER or BACKUP or FAULT, and the priority.";
+    "vip.notify_master", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/attach-address\"]"), Reload,
+        "A command that runs when this node has acquired the virtual IP. It gets no more arguments, like the next three.";
+    "vip.notify_backup", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-backup\"]"), Reload,
+        "A command that runs when this node becomes a backup.";
+    "vip.notify_fault", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-fault\"]"), Reload,
+        "A command that runs when this node can't hold the virtual IP any more.";
+    "vip.notify_stop", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-stop\"]"), Reload,
+        "A command that runs instead of `notify_fault` when a holder or backup stops.";
+    "vip.notify_timeout", INTERVAL, Default("\"60s\""), Reload,
+        "Each of these commands is killed after this time.";
     "vip.vrrp", Kind::Later("remove it: chinthe nodes don't need it among themselves"), Commented(""), Reload,
         "VRRP on the wire, beside keepalived nodes.";
 

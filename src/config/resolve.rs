@@ -13,8 +13,8 @@ use super::file::{At, FromScalar, Section};
 use super::report::{Findings, did_you_mean, shown};
 use super::services::{check_forwarding, service, unique_listeners};
 use super::{
-    ADDRESS_OWNER, Check, Cluster, Config, Detail, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, PerNode,
-    Placement, Proxy, Quorum, Track, Tracked, Vip, VipAddress, VipProbe,
+    ADDRESS_OWNER, Check, Cluster, Config, Detail, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, Notify,
+    PerNode, Placement, Proxy, Quorum, Track, Tracked, Vip, VipAddress, VipProbe,
 };
 
 /// Builds the configuration and records mistakes.
@@ -169,6 +169,19 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
             Some(_) | None => VipProbe::Address,
         },
         track: tracks(section, known, findings),
+        notify: notify(section),
+    }
+}
+
+fn notify(vip: &Section) -> Notify {
+    let command = |key| vip.list(key).into_iter().map(|at| at.value).collect();
+    Notify {
+        always: command("notify"),
+        master: command("notify_master"),
+        backup: command("notify_backup"),
+        fault: command("notify_fault"),
+        stop: command("notify_stop"),
+        timeout: vip.get("notify_timeout").unwrap_or_default(),
     }
 }
 

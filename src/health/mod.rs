@@ -1,4 +1,4 @@
-//! Health checks of the backends, and the commands of `[[check]]`.
+//! Health checks of the backends, and the commands of `[[check]]` and `notify`.
 //!
 //! One thread runs all of them, so that they wait neither for the control loop nor for a scrape of the metrics:
 //!
@@ -20,6 +20,7 @@ mod datagrams;
 mod failure;
 mod http;
 mod names;
+mod notify;
 mod protocols;
 mod service_records;
 
@@ -36,6 +37,7 @@ pub(crate) use self::backends::HealthCheckResult;
 pub(crate) use self::commands::CommandFailure;
 pub(crate) use self::failure::HealthCheckFailure;
 pub(crate) use self::names::LookupResult;
+pub(crate) use self::notify::StateChange;
 pub(crate) use self::protocols::fuzz;
 pub(crate) use self::service_records::look_up_at_once;
 
@@ -55,12 +57,14 @@ pub(crate) enum Report {
     Agent(AgentReport),
     /// Of a `[[check]]` command.
     Command { check: CheckId, outcome: Result<(), CommandFailure> },
+    /// Of the commands of `notify`.
+    Notified { change: Arc<StateChange>, failure: Option<String> },
 }
 
 /// Receives the reports on the health thread, so it must not block.
 pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
 
-/// Controls the health thread. Dropping it stops all checks and kills the commands that are running.
+/// Controls the health thread. Dropping it stops all checks and kills their commands, after a short wait for those of `notify`.
 #[derive(Debug)]
 pub(crate) struct HealthChecks {
     /// `None` only while this is dropped: the thread ends when the channel is closed.
@@ -73,6 +77,7 @@ enum Order {
     Replace { backends: Vec<Target>, commands: Vec<Check> },
     CheckNow(BackendId),
     Pause { backend: BackendId, pause: bool },
+    Notify(Arc<StateChange>),
 }
 
 impl HealthChecks {
@@ -105,6 +110,11 @@ impl HealthChecks {
         self.order(Order::Pause { backend, pause });
     }
 
+    /// Runs the commands of `notify` for a transition.
+    pub(crate) fn notify(&self, change: StateChange) {
+        self.order(Order::Notify(Arc::new(change)));
+    }
+
     fn order(&self, order: Order) {
         if let Some(orders) = &self.orders {
             // Fails only if the thread has panicked, which `drop` reports.
@@ -128,6 +138,7 @@ impl Drop for HealthChecks {
 async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
     let mut commands: BTreeMap<CheckId, (Check, Task)> = BTreeMap::new();
+    let mut notifier = notify::Notifier::default();
     while let Some(order) = orders.recv().await {
         match order {
             Order::Replace { backends: targets, commands: checks } => {
@@ -161,8 +172,11 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                     check.set_paused(pause, &report);
                 }
             }
+            Order::Notify(change) => notifier.add(change, &report),
         }
     }
+    drop((backends, commands));
+    notifier.finish().await;
 }
 
 /// A task that is aborted when this is dropped.

@@ -66,7 +66,7 @@ async fn next(reports: &mut Receiver<Report>) -> HealthCheckResult {
     match timeout(Duration::from_secs(20), reports.recv()).await.unwrap().unwrap() {
         Report::Backend(result) => result,
         Report::Lookup(_) => Box::pin(next(reports)).await,
-        other @ (Report::Agent(_) | Report::Command { .. }) => panic!("{other:?}"),
+        other @ (Report::Agent(_) | Report::Command { .. } | Report::Notified { .. }) => panic!("{other:?}"),
     }
 }
 

@@ -91,6 +91,9 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         let entries: Vec<String> = vip.track.iter().map(track_entry).collect();
         out.value("track", format_args!("[{}]", entries.join(", ")));
     }
+    for (key, command) in &vip.vrrp.notify {
+        out.value(key, list(command.iter().cloned()));
+    }
     if let Some(vrrp) = vrrp_table(vip) {
         out.value("# vrrp", vrrp);
     }

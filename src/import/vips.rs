@@ -156,6 +156,11 @@ impl<'a> VipMerger<'a> {
                 format!("instance {name}: the first node tracks other scripts or weights, which are used");
             report.left_out(line, text);
         }
+        if instance.notify != vip.vrrp.notify {
+            let text =
+                format!("instance {name}: the first node has other commands of `notify`, which are used");
+            report.left_out(line, text);
+        }
         if instance.vrid != vip.vrrp.vrid || instance.password != vip.vrrp.password {
             let text = format!(
                 "instance {name}: `virtual_router_id` and password are now the same on all nodes; with keepalived, two nodes held the address"

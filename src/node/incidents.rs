@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, VipId};
+use crate::core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
 use crate::health::{CommandFailure, HealthCheckFailure};
 use crate::proxy::Source;
 use crate::status::Refusal;
@@ -27,6 +27,8 @@ pub(super) struct Incidents {
     lookups: BTreeMap<BackendId, String>,
     /// The latest failure of each `[[check]]`.
     checks: BTreeMap<CheckId, CommandFailure>,
+    /// The VIPs whose `notify` has failed for their latest transition, with the reason.
+    pub(super) notify_failures: BTreeMap<VipId, (Transition, String)>,
     refused: BTreeMap<IpAddr, Refused>,
     /// For each service that has reached a limit of connections: the source of most of them, if there was one.
     main_sources: BTreeMap<ServiceId, Option<Source>>,

@@ -289,6 +289,7 @@ impl StatusSource<'_> {
             tracks: self.tracks(vip, election.id()),
             other_holders: other_holders.map(|(_, member)| member.name().to_owned()).collect(),
             clients_unreachable: self.core.obstacle_to(election.id(), now) == Some(Cause::ClientsUnreachable),
+            notify_failure: self.incidents.notify_failures.get(&election.id()).map(|(_, why)| why.clone()),
             foreign_host: self.incidents.foreign_host(election.id(), now).map(mac_text),
             obstacle: core.obstacle_to(election.id(), now),
         }

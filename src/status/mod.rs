@@ -264,6 +264,9 @@ pub struct Vip {
     /// The link-layer address of a machine outside the cluster that uses the address.
     #[serde(skip)]
     pub foreign_host: Option<String>,
+    /// Why its `notify` has failed at the latest transition on this node.
+    #[serde(skip)]
+    pub notify_failure: Option<String>,
     /// This node reaches no other machine on the VIP's network, but another node does.
     #[serde(skip)]
     pub clients_unreachable: bool,

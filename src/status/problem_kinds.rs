@@ -104,6 +104,8 @@ kinds! {
         "A node has no file descriptor or memory left.";
     ConnectionLimit "connection_limit" Degraded Node after 1 s:
         "A service or a node has as many connections as it may have.";
+    NotifyFailed "notify_failed" Degraded Node after 0 s:
+        "A command of `notify` has failed at the latest transition of its VIP.";
     CheckFails "check_fails" Degraded Node after 0 s:
         "The command of a `[[check]]` fails.";
     BackendDown "backend_down" Degraded Node after 0 s:

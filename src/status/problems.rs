@@ -256,6 +256,11 @@ impl Status {
                 let hint = "remove the address from the configuration of keepalived, netplan or systemd-networkd there";
                 found.add(ProblemKind::VipAddressAdded, name, message, hint);
             }
+            if let Some(reason) = &vip.notify_failure {
+                let message = format!("`notify` of `{name}` has failed on `{}`: {reason}", self.node);
+                let hint = "it runs without privileges; after a repair, `chinthe reload` there runs it again";
+                found.add(ProblemKind::NotifyFailed, name, message, hint);
+            }
             if vip.subnet_unknown {
                 let (node, interface) = (&self.node, &vip.interface);
                 let message = format!(

@@ -131,6 +131,8 @@ events! {
         "The command of a `[[check]]` succeeds.";
     WARN "check.down" CheckDown(check: &'a str, from: &'a str, reason: &'a str)
         "The command of a `[[check]]` fails.";
+    WARN "notify.failed" NotifyFailed(vip: &'a str, state: &'a str, reason: &'a str)
+        "A command of `notify` has failed, was refused, or was killed.";
 
     INFO "operator.said" OperatorSaid(of: &'a str, says: &'a str, lasting: &'a str, by: &'a str)
         "An operator has set an override on this node.";

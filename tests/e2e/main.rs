@@ -39,6 +39,7 @@ mod migration;
 mod names;
 mod nftables;
 mod node;
+mod notify;
 mod overrides;
 mod page;
 mod pair;
@@ -128,6 +129,7 @@ fn main() -> ExitCode {
             traces::TESTS,
             quorum::TESTS,
             handover::TESTS,
+            notify::TESTS,
             migration::TESTS,
             import::TESTS,
             spread::TESTS,

@@ -59,7 +59,7 @@ pub(crate) fn await_listed(lab: &Lab, node: &str, kind: &str, parts: &[&str]) ->
 }
 
 /// Waits until these nodes report no problem.
-fn await_none(lab: &Lab, nodes: &[&str]) -> Outcome {
+pub(crate) fn await_none(lab: &Lab, nodes: &[&str]) -> Outcome {
     for name in nodes {
         let (node, mut last) = (lab.node(name)?, Vec::new());
         let result = lab.wait_for(&format!("{name} to have no problem"), PATIENCE, || {

@@ -1,5 +1,6 @@
 //! `vrrp_instance`: one virtual router on one node.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -35,8 +36,7 @@ const SETTINGS: &Unconverted = &[
     (
         LeftOut,
         "not supported; `chinthe events` reports when a VIP moves",
-        "notify notify_master notify_backup notify_fault notify_stop notify_deleted notify_master_rx_lower_pri \
-         smtp_alert",
+        "notify_deleted notify_master_rx_lower_pri smtp_alert",
     ),
     (
         LeftOut,
@@ -75,6 +75,7 @@ pub(super) fn read(
         peers: Vec::new(),
         addresses: Vec::new(),
         tracked_scripts: Vec::new(),
+        notify: BTreeMap::new(),
     };
     let mut draft = Draft { instance, addresses: Vec::new(), scripts: Vec::new() };
     let mut state = "";
@@ -125,7 +126,8 @@ fn by_interface(
             );
             report.left_out(instance.line, text);
         }
-        instances.push(Instance { name, interface, addresses: vec![address], ..instance.clone() });
+        let notify = if instances.is_empty() { instance.notify.clone() } else { BTreeMap::new() };
+        instances.push(Instance { name, interface, notify, addresses: vec![address], ..instance.clone() });
     }
     instances
 }
@@ -181,6 +183,9 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             for address in statement.children() {
                 read_addresses(&mut draft.addresses, address, report);
             }
+        }
+        keyword if script::NOTIFY.contains(&keyword) => {
+            instance.notify.extend(script::read_notify(statement, report))
         }
         "track_script" => {
             instance.tracked_scripts.extend(statement.children().iter().map(tracked_script));

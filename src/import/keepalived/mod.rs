@@ -5,6 +5,7 @@ mod script;
 mod syntax;
 mod virtual_server;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -70,6 +71,8 @@ pub(super) struct Instance {
     /// Valid addresses for a VIP, with a prefix length if the file has one.
     pub(super) addresses: Vec<String>,
     pub(super) tracked_scripts: Vec<TrackedScript>,
+    /// The commands of `notify`, `notify_master` and so on, by their keyword.
+    pub(super) notify: BTreeMap<String, Vec<String>>,
 }
 
 /// An entry of `track_script`.

@@ -48,6 +48,34 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Scr
     Some(script)
 }
 
+/// The keywords for commands at transitions. The options of a VIP have the same names.
+pub(super) const NOTIFY: [&str; 5] =
+    ["notify", "notify_master", "notify_backup", "notify_fault", "notify_stop"];
+
+/// Reads one of [`NOTIFY`]. Returns the keyword with its command.
+pub(super) fn read_notify(
+    statement: &Statement,
+    report: &mut FileReport<'_>,
+) -> Option<(String, Vec<String>)> {
+    // Further words are user and group.
+    let (command, _) = read_command(statement.words.get(1..2).unwrap_or_default());
+    let (line, quoted) = (statement.line, quote(&statement.words));
+    let needs_root = |word: &str| {
+        matches!(file_name(word), "sudo" | "systemctl" | "service" | "ip" | "iptables" | "nft" | "conntrackd")
+            || word.starts_with("/etc/init.d/")
+    };
+    if command.is_empty() {
+        report.left_out(line, format!("{quoted}: it has no command"));
+        return None;
+    }
+    if command.iter().flat_map(|word| word.split_whitespace()).any(needs_root) {
+        report.left_out(line, format!("{quoted}: it needs root, but commands run as the daemon's user"));
+        return None;
+    }
+    report.note(line, format!("{quoted}: runs as the daemon's user; make sure that it works without root"));
+    Some((statement.keyword().to_owned(), command))
+}
+
 /// `track_interface`: succeeds while the interface has a link.
 pub(super) fn of_interface(interface: &str, line: usize) -> Script {
     let carrier = format!("/sys/class/net/{interface}/carrier");

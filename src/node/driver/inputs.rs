@@ -164,6 +164,9 @@ impl Driver {
                 Notification::Health(health::Report::Command { check, outcome }) => {
                     self.handle_command_check(check, outcome);
                 }
+                Notification::Health(health::Report::Notified { change, failure }) => {
+                    self.handle_notified(&change, failure)
+                }
                 Notification::Proxy(report) => self.handle_proxy_report(report),
                 Notification::Gossip(report) => self.handle_gossip(report),
                 Notification::Seed { name, addresses } => {
@@ -408,6 +411,7 @@ impl Driver {
             outcome.as_ref().err().map(|refused: &ReloadRefused| refused.first_line().to_owned());
         match &outcome {
             Ok(reloaded) => {
+                self.repeat_failed_notify();
                 let changed =
                     if reloaded.changed.is_empty() { "nothing".into() } else { reloaded.changed.join(", ") };
                 Event::ConfigReloaded { config: &reloaded.config, changed: &changed, by }.emit();

@@ -14,6 +14,7 @@
 mod cluster_reload;
 mod inputs;
 mod network;
+mod notify;
 mod outputs;
 mod proxy_reports;
 pub(super) mod upgrade;

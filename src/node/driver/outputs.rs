@@ -80,6 +80,7 @@ impl Driver {
             Output::Conflict { vip, by } => self.report_conflict(vip, by),
             Output::Transition(transition) => {
                 self.status.mark_changed();
+                self.notify(&transition);
                 self.failovers.record_transition(transition, &self.metrics, clock::now());
             }
         }

@@ -1,0 +1,133 @@
+//! The commands of `notify`: a task for each VIP runs them in the order of its transitions.
+//!
+//! Only the latest transition waits for its turn. A late command for an earlier one could move a cloud provider's address to a
+//! node that no longer holds the VIP.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::commands::{self, CommandFailure};
+use super::{Report, Reporter};
+use crate::config::{Vip, duration_text};
+use crate::core::{Cause, Transition, VipState};
+
+/// How long a command may continue after the next transition.
+const OUTDATED_TIME: Duration = Duration::from_secs(2);
+/// How long a stopping daemon waits for the commands.
+const STOP_TIME: Duration = Duration::from_secs(5);
+
+/// A transition of a VIP on this node, with everything that its commands get.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct StateChange {
+    pub(crate) vip: Vip,
+    pub(crate) node: String,
+    pub(crate) transition: Transition,
+}
+
+impl StateChange {
+    /// The new state as keepalived names it.
+    pub(crate) fn state(&self) -> &'static str {
+        match self.transition.to {
+            VipState::Active => "MASTER",
+            VipState::Backup => "BACKUP",
+            VipState::Initialize => "FAULT",
+        }
+    }
+
+    fn environment(&self) -> [(&'static str, String); 8] {
+        let addresses: Vec<String> =
+            self.vip.addresses.iter().map(|address| address.ip.to_string()).collect();
+        [
+            ("CHINTHE_NODE", self.node.clone()),
+            ("CHINTHE_VIP", self.vip.name.clone()),
+            ("CHINTHE_ADDRESSES", addresses.join(" ")),
+            ("CHINTHE_INTERFACE", self.vip.interface.on(&self.node).cloned().unwrap_or_default()),
+            ("CHINTHE_STATE", self.state().to_owned()),
+            ("CHINTHE_CAUSE", self.transition.cause.as_str().to_owned()),
+            ("CHINTHE_PRIORITY", self.transition.priority.to_string()),
+            ("CHINTHE_TERM", self.transition.term.to_string()),
+        ]
+    }
+
+    /// Runs `notify` and the command of the new state at the same time. Returns why one of them failed.
+    async fn run_commands(&self) -> Option<String> {
+        let notify = &self.vip.notify;
+        let of_state = match self.transition.to {
+            VipState::Active => &notify.master,
+            VipState::Backup => &notify.backup,
+            VipState::Initialize if self.transition.cause == Cause::Shutdown => &notify.stop,
+            VipState::Initialize => &notify.fault,
+        };
+        let priority = self.transition.priority.to_string();
+        let arguments = ["INSTANCE", &self.vip.name, self.state(), &priority].map(str::to_owned);
+        let (first, second) = tokio::join!(self.run(of_state, &[]), self.run(&notify.always, &arguments));
+        first.or(second)
+    }
+
+    async fn run(&self, command: &[String], arguments: &[String]) -> Option<String> {
+        let (program, limit) = (command.first()?, self.vip.notify.timeout);
+        let reason = match commands::run(&[command, arguments].concat(), &self.environment(), limit)
+            .await
+            .err()?
+        {
+            CommandFailure::Timeout => format!("killed after {} (`notify_timeout`)", duration_text(limit)),
+            CommandFailure::Resources => "no process, file descriptor or memory is left".to_owned(),
+            failure => failure.to_string(),
+        };
+        Some(format!("`{program}`: {reason}"))
+    }
+}
+
+/// The tasks of all VIPs whose commands run.
+#[derive(Default)]
+pub(super) struct Notifier {
+    latest: BTreeMap<String, watch::Sender<Arc<StateChange>>>,
+    tasks: JoinSet<()>,
+}
+
+impl Notifier {
+    pub(super) fn add(&mut self, change: Arc<StateChange>, report: &Reporter) {
+        while self.tasks.try_join_next().is_some() {}
+        self.latest.retain(|_, latest| !latest.is_closed());
+        if let Some(latest) = self.latest.get(&change.vip.name) {
+            latest.send_replace(change);
+        } else {
+            let name = change.vip.name.clone();
+            let (latest, changes) = watch::channel(change);
+            self.latest.insert(name, latest);
+            self.tasks.spawn(run_until_idle(changes, Arc::clone(report)));
+        }
+    }
+
+    /// Waits for the commands, and kills those that take too long.
+    pub(super) async fn finish(self) {
+        if timeout(STOP_TIME, self.tasks.join_all()).await.is_err() {
+            tracing::warn!("a command of `notify` was killed, because the daemon ends");
+        }
+    }
+}
+
+/// Shares its thread with [`Notifier::add`], so no change can arrive between the last test and the end of the task.
+async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: Reporter) {
+    loop {
+        let change = Arc::clone(&changes.borrow_and_update());
+        let mut next = changes.clone();
+        let mut commands = pin!(change.run_commands());
+        let failure = tokio::select! {
+            failure = &mut commands => failure,
+            _ = next.changed() => timeout(OUTDATED_TIME, commands).await.unwrap_or_else(|_| {
+                Some("killed, because the state has changed again".to_owned())
+            }),
+        };
+        report(Report::Notified { change: Arc::clone(&change), failure });
+        if !changes.has_changed().unwrap_or(false) {
+            return;
+        }
+    }
+}

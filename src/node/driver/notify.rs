@@ -1,0 +1,37 @@
+//! Orders for the commands of `notify`, and their results.
+
+use super::Driver;
+use crate::core::Transition;
+use crate::health::StateChange;
+use crate::telemetry::Event;
+use crate::wire::vip_id;
+
+impl Driver {
+    /// Starts the commands of a transition. Does not wait for them.
+    pub(super) fn notify(&mut self, transition: &Transition) {
+        self.incidents.notify_failures.remove(&transition.vip);
+        let mut vips = self.config.vips.iter().filter(|vip| !vip.notify.is_empty());
+        if let Some(vip) = vips.find(|vip| vip_id(&vip.name) == transition.vip) {
+            let node = self.identity.name.clone();
+            self.health_checks.notify(StateChange { vip: vip.clone(), node, transition: transition.clone() });
+        }
+    }
+
+    pub(super) fn handle_notified(&mut self, change: &StateChange, failure: Option<String>) {
+        let (vip, state, transition) = (&change.vip.name, change.state(), &change.transition);
+        self.status.mark_changed();
+        self.incidents.notify_failures.remove(&transition.vip);
+        let Some(reason) = failure else { return };
+        Event::NotifyFailed { vip, state, reason: &reason }.emit();
+        if self.core.vip(transition.vip).is_some_and(|vip| vip.state() == transition.to) {
+            self.incidents.notify_failures.insert(transition.vip, (transition.clone(), reason));
+        }
+    }
+
+    /// Runs the commands that have failed for the present state of their VIP again, as they are configured now.
+    pub(super) fn repeat_failed_notify(&mut self) {
+        for (transition, _) in std::mem::take(&mut self.incidents.notify_failures).values() {
+            self.notify(transition);
+        }
+    }
+}

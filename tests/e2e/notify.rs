@@ -1,0 +1,85 @@
+//! The commands of `notify`.
+
+use std::error::Error;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+
+use chinthe::lab::{ConfigSource, Node, Sandbox};
+
+use crate::harness::{Outcome, Test};
+use crate::problems::{await_none, await_problem};
+use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene};
+
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("notify::a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop", arguments),
+    Test::inside("notify::a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next", hanging),
+    Test::inside("notify::a_script_that_others_can_write_is_refused_and_a_reload_repeats_it", writable),
+];
+
+fn file(node: &Node, name: &str) -> PathBuf {
+    node.machine().run_folder().join(name)
+}
+
+/// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to the file `calls`.
+fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scene, Box<dyn Error>> {
+    let text =
+        POST.replace("track =", &format!("notify = ['/bin/sh', '/run/chinthe/script']\n{options}\ntrack ="));
+    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    for node in lab.nodes() {
+        let script = format!("#!/bin/sh\nexec >> /run/chinthe/calls\n{lines}\n");
+        for (name, text, mode) in [("script", &*script, mode), ("calls", "", 0o666)] {
+            fs::write(file(node, name), text)?;
+            fs::set_permissions(file(node, name), Permissions::from_mode(mode))?;
+        }
+        node.start()?;
+    }
+    Ok(Scene::watch(lab)?)
+}
+
+fn await_last_call(scene: &Scene, node: &str, line: &str) -> Outcome {
+    let calls = file(scene.node(node)?, "calls");
+    let is_last = || fs::read_to_string(&calls).is_ok_and(|calls| calls.lines().last() == Some(line));
+    Ok(scene.lab.wait_for(&format!("`{line}` on {node}"), PATIENCE, is_last)?)
+}
+
+fn arguments(sandbox: Sandbox) -> Outcome {
+    // The daemon has to wait for the last call.
+    let lines = "[ $CHINTHE_CAUSE = shutdown ] && sleep 0.7\n\
+                 grep -q '^CapPrm:.0*$' /proc/self/status && echo $* $CHINTHE_NODE $CHINTHE_ADDRESSES";
+    let on_stop = "notify_stop = ['/bin/sh', '-c', 'echo stop $# >> /run/chinthe/calls']";
+    let scene = start(sandbox, on_stop, lines, 0o755)?;
+    await_last_call(&scene, "ha1", "INSTANCE vi_1 MASTER 103 ha1 192.168.56.69")?;
+    await_last_call(&scene, "ha2", "INSTANCE vi_1 BACKUP 102 ha2 192.168.56.69")?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    await_last_call(&scene, "ha2", "INSTANCE vi_1 MASTER 102 ha2 192.168.56.69")?;
+    await_last_call(&scene, "ha1", "INSTANCE vi_1 FAULT 103 ha1 192.168.56.69")?;
+    assert_eq!(fs::read_to_string(file(scene.node("ha1")?, "calls"))?.matches("stop 0").count(), 1);
+    Ok(())
+}
+
+fn hanging(sandbox: Sandbox) -> Outcome {
+    let options = "notify_timeout = '1h'";
+    let scene = start(sandbox, options, "echo $3; [ $3 = MASTER ] || sleep 100", 0o755)?;
+    await_last_call(&scene, "ha2", "BACKUP")?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+    await_last_call(&scene, "ha2", "MASTER")?;
+
+    let ha2 = scene.node("ha2")?;
+    fs::write(ha2.config(), fs::read_to_string(ha2.config())?.replace("'1h'", "'200ms'"))?;
+    assert!(ha2.command().arg("reload").output()?.status.success());
+    scene.node("ha1")?.power_on()?;
+    await_problem(&scene.lab, "ha2", "notify_failed", &["killed after 200ms"])
+}
+
+fn writable(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "", "echo $3", 0o757)?;
+    for node in scene.lab.nodes() {
+        await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
+        assert_eq!(fs::read_to_string(file(node, "calls"))?, "");
+        fs::set_permissions(file(node, "script"), Permissions::from_mode(0o755))?;
+        node.reload()?;
+    }
+    await_last_call(&scene, "ha1", "MASTER")?;
+    await_none(&scene.lab, &["ha1", "ha2"])
+}
