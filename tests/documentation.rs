@@ -166,7 +166,7 @@ fn the_list_of_metrics_is_complete() {
             }],
             ..Service::default()
         }],
-        checks: vec![Check { name: "g".into(), health: Verdict::Unknown, reason: None, is_reversed: false }],
+        checks: vec![Check { name: "g".into(), health: Verdict::Unknown, reason: None, is_harmless: false }],
         daemon: DaemonCounters { admin_requests: vec![("/", 200, 0)], ..DaemonCounters::default() },
         ..Status::default()
     };

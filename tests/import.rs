@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use chinthe::config::options::{Kind, SETTINGS};
 use chinthe::config::{
-    self, Balance, Config, Endpoint, HealthCheck, HealthCheckKind, Protocol, Service, Step, Tracked,
+    self, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Protocol, Service, Step,
+    Tracked,
 };
 use chinthe::import::{ImportError, Imported, Severity};
 use proptest::prelude::*;
@@ -121,7 +122,7 @@ fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
     assert_eq!(config.cluster.seeds.len(), 2);
     assert_eq!(config.cluster.nodes.keys().collect::<Vec<_>>(), ["ha1"]);
     // Without haproxy.cfg there is no service that could replace the script.
-    assert_eq!(config.checks[0].command, ["pidof", "haproxy"]);
+    assert_eq!(config.checks[0].kind, CheckKind::Command(vec!["pidof".into(), "haproxy".into()]));
     assert!(imported.is_complete());
 }
 
@@ -171,7 +172,7 @@ fn scripts_that_do_not_check_haproxy_become_checks() {
     let imported = import_texts(&text, "").expect("the file has a VIP");
     let config = config(&imported);
     let check = &config.checks[0];
-    assert_eq!(check.command, ["/usr/local/bin/check", "arg"]);
+    assert_eq!(check.kind, CheckKind::Command(vec!["/usr/local/bin/check".into(), "arg".into()]));
     assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (3, 2, 10, 2));
     assert_eq!((config.vips[0].track[0].what, config.vips[0].track[0].weight), (Tracked::Check(0), -20));
     assert_reported(
@@ -687,7 +688,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n}\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -793,15 +794,17 @@ fn everything_that_keepalived_can_track_becomes_a_check() {
         .iter()
         .map(|track| {
             let Tracked::Check(index) = track.what else { panic!("there is no service") };
-            format!(
-                "{} {} {}",
-                config.checks[index].command.last().expect("a word"),
-                track.weight,
-                track.reverse
-            )
+            format!("{:?} {} {}", config.checks[index].kind, track.weight, track.reverse)
         })
         .collect();
-    assert_eq!(tracks, ["/sys/class/net/eth9/carrier -20 false", "nginx 5 false", "/run/pause 0 false"]);
+    assert_eq!(
+        tracks,
+        [
+            r#"Interface("eth9") -20 false"#,
+            r#"Command(["pidof", "nginx"]) 5 false"#,
+            r#"File("/run/pause") 0 false"#
+        ]
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::file::Section;
 use super::report::{Findings, did_you_mean, shown};
 use super::resolve::enabled_services;
-use super::{ADDRESS_OWNER, Config, Endpoint, Quorum, Track, Tracked, Vip};
+use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Quorum, Track, Tracked, Vip};
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check tries all combinations of
 /// healthy and not healthy.
@@ -182,6 +182,11 @@ fn has_no_effect(vip: &Vip, index: usize, config: &Config) -> bool {
     let nodes = candidates(vip, config);
     // Weight 0 decides who is eligible, not who has the higher priority.
     let weighs = vip.track[index].weight != 0;
+    // The number in a file can close any gap between priorities.
+    let is_file = |check: usize| matches!(config.checks[check].kind, CheckKind::File(_));
+    if vip.track.iter().any(|track| matches!(track.what, Tracked::Check(check) if is_file(check))) {
+        return false;
+    }
     if !weighs || nodes.len() < 2 || nodes.len() > MOST_NODES || vip.track.len() > MOST_TRACKED {
         return false;
     }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 mod admin;
 mod changes;
+mod checks;
 mod documentation;
 mod file;
 mod health_check;
@@ -34,6 +35,7 @@ mod values;
 
 pub use admin::{Access, Admin, NodePort};
 pub use changes::{Difference, difference, digest, hex};
+pub use checks::{Check, CheckKind};
 pub use documentation::{example, reference};
 pub use file::accepts;
 pub use health_check::{HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};
@@ -204,23 +206,6 @@ pub struct Proxy {
     pub spin: Duration,
     /// TCP congestion control; `None` for the kernel's.
     pub congestion_control: Option<String>,
-}
-
-/// `[[check]]`: a command that succeeds with exit status 0.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Check {
-    /// The name that `track` refers to.
-    pub name: String,
-    /// Program and arguments; never empty.
-    pub command: Vec<String>,
-    /// From the end of one run to the start of the next.
-    pub interval: Duration,
-    /// The longest run.
-    pub timeout: Duration,
-    /// Successes in a row after which it succeeds again.
-    pub rise: u32,
-    /// Failures in a row after which it fails.
-    pub fall: u32,
 }
 
 /// `[[vip]]`: one or more addresses that move together.

@@ -234,11 +234,15 @@ settings! {
         "The TCP congestion control of the proxy's sockets. Connections to backends have it only if net.ipv4.tcp_allowed_congestion_control lists it. Default: the kernel's.";
 
     "check", Kind::Tables, Optional(""), Reload,
-        "A command that runs repeatedly; exit status 0 is success. keepalived: `vrrp_script`.";
+        "A command that runs repeatedly; exit status 0 is success. Or an interface or a file that is watched. keepalived: `vrrp_script`, `track_interface`, `track_file`.";
     "check.name", Kind::Name, Required("\"chk_disk\""), Reload,
         "The name that `track` refers to.";
-    "check.command", Kind::NonEmpty(&Kind::Text), Required("[\"/usr/local/bin/disk-ok\"]"), Reload,
+    "check.command", Kind::NonEmpty(&Kind::Text), Optional("[\"/usr/local/bin/disk-ok\"]"), Reload,
         "The program and its arguments. No shell is involved.";
+    "check.interface", Kind::Interface, Commented("\"eth2\""), Reload,
+        "Instead of `command` and its times: the check succeeds while this interface is up and has a carrier.";
+    "check.file", Kind::Path, Commented("\"/etc/chinthe/priority\""), Reload,
+        "Instead of `command` and its times: the number in this file, multiplied by the weight in `track`, is added to the priority. The node can't hold the virtual IP if the product is -254 or less, or if the weight is 0 and the number is not. A missing file counts as 0.";
     "check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one run to the start of the next.";
     "check.timeout", INTERVAL, Commented("\"2s\""), Reload,
@@ -279,7 +283,7 @@ settings! {
     "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,
         "A `[[service]]`. It is healthy while it listens and at least one backend is up.";
     "vip.track.check", Kind::Name, Commented("\"chk_disk\""), Reload,
-        "Instead of `service`: a `[[check]]`. It is healthy while its command succeeds.";
+        "Instead of `service`: a `[[check]]`. It is healthy while it succeeds.";
     "vip.track.weight", Kind::Integer(-254, 254), Default("0"), Reload,
         "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
     "vip.track.reverse", Kind::Flag, Default("false"), Reload,

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::admin::admin;
 use super::changes::Values;
+use super::checks::check;
 use super::file::{At, FromScalar, Section};
 use super::report::{Findings, did_you_mean, shown};
 use super::services::{check_forwarding, service, unique_listeners};
@@ -22,7 +23,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     let absent = Section::default();
     let part = |key| file.section(key).unwrap_or(&absent);
     let admin = admin(part("admin"), findings);
-    let checks: Vec<Check> = file.sections("check").iter().map(check).collect();
+    let checks: Vec<Check> = file.sections("check").iter().map(|section| check(section, findings)).collect();
     // The mistakes of a disabled service are reported, too.
     let (services, disabled): (Vec<_>, Vec<_>) = file
         .sections("service")
@@ -135,18 +136,6 @@ fn proxy(section: &Section) -> Proxy {
     }
 }
 
-fn check(section: &Section) -> Check {
-    let interval = section.get("interval").unwrap_or_default();
-    Check {
-        name: section.get("name").unwrap_or_default(),
-        command: section.list("command").into_iter().map(|at| at.value).collect(),
-        interval,
-        timeout: section.get("timeout").unwrap_or(interval),
-        rise: count(section, "rise"),
-        fall: count(section, "fall"),
-    }
-}
-
 fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
     Vip {
         name: section.get("name").unwrap_or_default(),
@@ -249,10 +238,6 @@ pub(super) fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr
 
 pub(super) fn size(section: &Section, key: &str) -> Option<usize> {
     section.get::<i64>(key).and_then(|size| usize::try_from(size).ok())
-}
-
-fn count(section: &Section, key: &str) -> u32 {
-    section.get::<i64>(key).and_then(|count| u32::try_from(count).ok()).unwrap_or_default()
 }
 
 fn per_node<T: FromScalar>(section: &Section, key: &str) -> PerNode<T> {

@@ -56,6 +56,13 @@ pub enum Input {
         /// Whether the command succeeded.
         success: bool,
     },
+    /// The number in the file of a `[[check]]`.
+    FileChecked {
+        /// The check.
+        check: CheckId,
+        /// The number. The check succeeds with 0.
+        number: i16,
+    },
     /// Another member's verdicts on a service's backends.
     HealthViews {
         /// The other member.

@@ -81,7 +81,7 @@ pub use self::settings::{
 };
 pub use self::time::Time;
 pub use self::transition::{Cause, Phases, Transition, Verdict, VipState};
-pub use self::vip::candidacy::{Candidacy, Contribution};
+pub use self::vip::candidacy::{Candidacy, CheckResult, Contribution};
 pub use self::vip::{Damping, VipInstance};
 
 use self::reach::Reach;
@@ -263,11 +263,8 @@ impl Core {
                     service.set_connections(active);
                 }
             }
-            Input::CommandChecked { check, success } => {
-                if let Some(check) = self.checks.get_mut(&check) {
-                    check.record(success);
-                }
-            }
+            Input::CommandChecked { check, success } => self.record_check(check, success, None),
+            Input::FileChecked { check, number } => self.record_check(check, number == 0, Some(number)),
 
             Input::Override { target, entry } => {
                 if self.overrides.apply(target.clone(), entry) == Ok(true) {

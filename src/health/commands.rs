@@ -1,4 +1,4 @@
-//! The commands of `[[check]]`: a task for each command runs it again and again and reports its exit status.
+//! Commands of checks and of `notify`: how they are started, limited in time, and refused.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -17,16 +17,12 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
-
-use super::{Report, Reporter};
-use crate::config::Check;
-use crate::core::CheckId;
+use tokio::time::timeout;
 
 /// The time from `SIGTERM` to `SIGKILL` for a command that exceeds its timeout.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Why a command failed.
+/// Why a command or another `[[check]]` failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CommandFailure {
     #[error("exit status {0}")]
@@ -42,6 +38,12 @@ pub(crate) enum CommandFailure {
     Resources,
     #[error("others can write `{}`: `chmod go-w` on it allows the command", .0.display())]
     Writable(PathBuf),
+    #[error("the interface `{0}` is missing, is down, or has no carrier")]
+    LinkDown(String),
+    #[error("the file has the number {0}")]
+    Number(i16),
+    #[error("the file can't be read: {0}")]
+    Unreadable(io::ErrorKind),
 }
 
 fn start_error(error: io::ErrorKind) -> String {
@@ -49,17 +51,6 @@ fn start_error(error: io::ErrorKind) -> String {
         io::ErrorKind::NotFound => "there is no such file".into(),
         io::ErrorKind::PermissionDenied => "it is not executable for chinthe".into(),
         error => error.to_string(),
-    }
-}
-
-pub(super) async fn run_repeatedly(id: CheckId, check: Check, report: Reporter) {
-    loop {
-        let outcome = run(&check.command, &[], check.timeout).await;
-        if let Err(failure) = &outcome {
-            tracing::debug!(check = check.name, %failure, "check failed");
-        }
-        report(Report::Command { check: id, outcome });
-        sleep(check.interval).await;
     }
 }
 
@@ -208,10 +199,11 @@ mod tests {
     use std::sync::Arc;
 
     use tokio::sync::mpsc;
-    use tokio::time::Instant;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::health::HealthChecks;
+    use crate::config::{Check, CheckKind};
+    use crate::health::{HealthChecks, Report, Reporter};
     use crate::wire::check_id;
 
     const LONG: Duration = Duration::from_secs(20);
@@ -343,7 +335,7 @@ mod tests {
         let pid = PidFile::new("dropped");
         let check = |name: &str, words: Vec<String>| Check {
             name: name.into(),
-            command: words,
+            kind: CheckKind::Command(words),
             interval: Duration::from_millis(1),
             timeout: LONG,
             rise: 1,

@@ -23,6 +23,7 @@ mod names;
 mod notify;
 mod protocols;
 mod service_records;
+mod tracked;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -156,7 +157,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                     let unchanged = before.remove(&id).filter(|(running, _)| *running == check);
                     let command = unchanged.unwrap_or_else(|| {
                         let task =
-                            Task::spawn(commands::run_repeatedly(id, check.clone(), Arc::clone(&report)));
+                            Task::spawn(tracked::run_repeatedly(id, check.clone(), Arc::clone(&report)));
                         (check, task)
                     });
                     commands.insert(id, command);

@@ -57,6 +57,9 @@ pub(super) fn options_text(table: &str, options: &Options) -> String {
 fn write_check(out: &mut Lines, script: &Script) {
     out.header("[[check]]");
     out.value("name", quoted(&script.name));
+    if let Some((key, value)) = &script.watched {
+        return out.value(key, quoted(value));
+    }
     out.value("command", list(script.command.iter().cloned()));
     out.value("interval", duration(script.interval));
     if let Some(timeout) = script.timeout {

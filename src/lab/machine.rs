@@ -262,6 +262,12 @@ impl Machine {
         self.switch.links.attach(&self.port_of(name), switch)
     }
 
+    /// Pulls the cable of an interface that was added, or plugs it in.
+    pub fn set_carrier(&self, name: &str, on: bool) -> Result<(), LabError> {
+        let port = self.port_of(name);
+        if on { self.switch.links.up(&port) } else { self.switch.links.down(&port) }
+    }
+
     /// The port of an interface that was added.
     fn port_of(&self, interface: &str) -> String {
         format!("{}-{interface}", self.name)

@@ -10,7 +10,7 @@ use super::cluster_reload::Requests;
 use super::gossip_keys::{self, Clocks, Failover};
 use super::scrape_targets::{ScrapeTargets, reachable_address};
 use crate::config::{Config, Identity};
-use crate::core::{Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
+use crate::core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
 use crate::peers::gossip::{Directory, Entry, STATE};
 use crate::status::Problem;
 use crate::wire::{member_id, service_id};
@@ -35,7 +35,7 @@ pub(super) struct ClusterState {
 }
 
 /// Each other member's results of the checks, in the file's order. Members with another configuration are missing.
-pub(super) type CheckResults = BTreeMap<MemberId, Vec<Verdict>>;
+pub(super) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
 
 /// What the driver has to do after new values have arrived.
 #[derive(Debug, Default)]

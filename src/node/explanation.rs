@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use super::status_snapshot::StatusSource;
 use crate::config::{self, Track, Tracked, duration_text};
 use crate::core::{
-    Candidacy, Cause, Contribution, Health, MemberId, MemberState, Verdict, VipInstance, VipState, Weight,
+    Candidacy, Cause, CheckResult, Contribution, MemberId, MemberState, Verdict, VipInstance, VipState,
+    Weight,
 };
 use crate::status::{self, Explanation};
 use crate::wire::{check_id, member_id, vip_id};
@@ -92,7 +93,10 @@ impl StatusSource<'_> {
         }
         let contributions = vip.track.iter().map(|track| {
             let weight = Weight { weight: track.weight, reverse: track.reverse };
-            weight.contribution(self.is_healthy(track, id))
+            match self.check_result(track, id).and_then(|result| result.number) {
+                Some(number) => weight.multiplied_by(number),
+                None => weight.contribution(self.is_healthy(track, id)),
+            }
         });
         (vip.priority.on(name).copied().unwrap_or(100), contributions.collect())
     }
@@ -108,17 +112,21 @@ impl StatusSource<'_> {
                 }
                 return service.is_reached_by(id);
             }
-            Tracked::Check(index) if is_own => {
-                let check = check_id(&self.config.checks.get(index)?.name);
-                self.core.checks().get(&check).map(Health::verdict)?
-            }
-            Tracked::Check(index) => *self.check_results.get(&id)?.get(index)?,
+            Tracked::Check(_) => self.check_result(track, id)?.verdict,
         };
         match verdict {
             Verdict::Unknown => None,
             Verdict::Up => Some(true),
             Verdict::Down => Some(false),
         }
+    }
+
+    fn check_result(&self, track: &Track, id: MemberId) -> Option<CheckResult> {
+        let Tracked::Check(index) = track.what else { return None };
+        if id == member_id(&self.identity.name) {
+            return Some(self.core.check_result(check_id(&self.config.checks.get(index)?.name)));
+        }
+        self.check_results.get(&id)?.get(index).copied()
     }
 
     fn tracked_name(&self, track: &Track) -> &str {
@@ -300,6 +308,12 @@ impl StatusSource<'_> {
         let mut tracks = vip.track.iter().zip(contributions);
         let (track, _) = tracks.find(|(_, contribution)| **contribution == Contribution::Ineligible)?;
         let name = self.tracked_name(track);
+        if let Some(number) = self.check_result(track, part.id).and_then(|result| result.number) {
+            return Some(format!(
+                "the file of `{name}` has the number {number}, with weight {}",
+                track.weight
+            ));
+        }
         let state = match (track.what, self.is_healthy(track, part.id)) {
             (_, None) => format!("`{name}` has no result yet"),
             (Tracked::Check(_), Some(false)) => format!("the check `{name}` fails"),

@@ -22,7 +22,7 @@ use super::start::{core_settings, reduce_to_witness};
 use super::status_snapshot::StatusSource;
 use crate::config::{self, Config, Identity, PerNode, Tracked};
 use crate::core::{
-    AdminState, Cause, Core, Health, Input, LinkState, Mac, MemberState, Override, OverrideTarget,
+    AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, MemberState, Override, OverrideTarget,
     OverrideValue, Rehearsal, Stamp, Time, Verdict, VipId,
 };
 use crate::status::{self, Explanation};
@@ -78,11 +78,17 @@ struct Node {
     obstacles: BTreeMap<VipId, Cause>,
     /// Whether it reaches each backend, by service.
     backends: Vec<Vec<bool>>,
-    /// Whether each check succeeds.
-    checks: Vec<bool>,
+    /// The result of each check.
+    checks: Vec<CheckResult>,
 }
 
 type Nodes = BTreeMap<String, Node>;
+
+/// The result of a check that works or fails. A file that fails has the number 1.
+fn assumed(check: &config::Check, works: bool) -> CheckResult {
+    let number = matches!(check.kind, config::CheckKind::File(_)).then_some((!works).into());
+    CheckResult { verdict: if works { Verdict::Up } else { Verdict::Down }, number }
+}
 
 impl Situation {
     /// The VIP with its holder and candidates after the changes, or why the request is invalid.
@@ -176,10 +182,12 @@ impl Situation {
             service.backends().iter().map(reaches).collect()
         });
         let checks = self.config.checks.iter().enumerate().map(|(index, check)| {
-            let own = self.core.checks().get(&check_id(&check.name)).map(Health::verdict);
+            let own = Some(self.core.check_result(check_id(&check.name)));
             let other = || self.check_results.get(&id).and_then(|results| results.get(index)).copied();
-            let verdict = if is_own { own } else { other() };
-            !is_running || verdict != Some(Verdict::Down)
+            let result = if is_own { own } else { other() };
+            result
+                .filter(|result| is_running && result.verdict == Verdict::Down)
+                .unwrap_or(assumed(check, true))
         });
         let (obstacles, checks) = (obstacles.collect(), checks.collect());
         Node { address, is_running, obstacles, backends: backends.collect(), checks }
@@ -266,7 +274,9 @@ impl Situation {
                 for (_, node) in affected {
                     match what {
                         Tracked::Service(index) => node.backends[*index].fill(*works),
-                        Tracked::Check(index) => node.checks[*index] = *works,
+                        Tracked::Check(index) => {
+                            node.checks[*index] = assumed(&self.config.checks[*index], *works);
+                        }
                     }
                 }
             }
@@ -311,8 +321,13 @@ impl Situation {
                     rehearsal.handle(other, Input::HealthViews { member: id, service: service_id, verdicts });
                 }
             }
-            for (check, success) in self.config.checks.iter().zip(node.checks.iter().copied()) {
-                rehearsal.handle(id, Input::CommandChecked { check: check_id(&check.name), success });
+            for (check, result) in self.config.checks.iter().zip(&node.checks) {
+                let check = check_id(&check.name);
+                let input = match result.number {
+                    Some(number) => Input::FileChecked { check, number },
+                    None => Input::CommandChecked { check, success: result.verdict == Verdict::Up },
+                };
+                rehearsal.handle(id, input);
             }
             for vip in self.config.vips.iter().map(|vip| vip_id(&vip.name)) {
                 let mut mac = Mac::default();
@@ -347,10 +362,7 @@ impl Situation {
         let holder = rehearsal.holder(vip);
         let is_source = |name: &&String| holder.is_none_or(|id| id == member_id(name));
         let running = || nodes.iter().filter(|(_, node)| node.is_running).map(|(name, _)| name);
-        let check_results = nodes.iter().map(|(name, node)| {
-            let verdict = |success: &bool| if *success { Verdict::Up } else { Verdict::Down };
-            (member_id(name), node.checks.iter().map(verdict).collect())
-        });
+        let check_results = nodes.iter().map(|(name, node)| (member_id(name), node.checks.clone()));
         let mut result = status::Vip { name: name.clone(), ..status::Vip::default() };
         let source =
             running().find(is_source).and_then(|name| Some((name, rehearsal.core(member_id(name))?)));

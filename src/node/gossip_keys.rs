@@ -6,6 +6,7 @@
 //! | `addr` | address of the admin server, if other nodes can reach it |
 //! | `cfg` | first 16 digits of the configuration's digest |
 //! | `chk` | results of the `[[check]]` commands: one letter for each check, `?`, `U` or `D` |
+//! | `num` | the numbers in the files of these checks, separated by commas; nothing for a check without one |
 //! | `h/ID` | health views of a service: one letter for each backend, `?`, `U` or `D` |
 //! | `vip/ID` | this node's latest takeover of a VIP: `TERM;TRACEPARENT` |
 //! | `pb/N` | a problem that only this node may see, as JSON; empty if there is none any more |
@@ -23,8 +24,8 @@ use std::time::Duration;
 use super::cluster_reload::{Answer, Request};
 use crate::config::{Config, Identity, Service, is_name};
 use crate::core::{
-    AdminState, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue, Stamp, Time,
-    Verdict, VipId,
+    AdminState, CheckResult, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue,
+    Stamp, Time, Verdict, VipId,
 };
 use crate::peers::gossip::{MAX_VALUE_LENGTH, STATE};
 use crate::status::Problem;
@@ -33,6 +34,7 @@ use crate::wire::{check_id, member_id, vip_id};
 
 const DIGEST: &str = "cfg";
 const CHECKS: &str = "chk";
+const NUMBERS: &str = "num";
 const RELOAD: &str = "rl";
 const OVERRIDE: &str = "adm/";
 const PROBLEM: &str = "pb/";
@@ -89,6 +91,9 @@ pub(super) fn node_values(
         let verdicts = config.checks.iter().map(|check| core.checks().get(&check_id(&check.name)));
         let letters = verdicts.map(|health| letter(health.map(Health::verdict).unwrap_or_default()));
         values.insert(CHECKS.to_owned(), letters.collect());
+        let numbers = config.checks.iter().map(|check| core.check_result(check_id(&check.name)).number);
+        let numbers: Vec<_> = numbers.map(|number| number.map_or(String::new(), |n| n.to_string())).collect();
+        values.insert(NUMBERS.to_owned(), numbers.join(",").trim_end_matches(',').to_owned());
     }
     for (configured, service) in config.services.iter().zip(core.services()) {
         let letters = service.backends().iter().map(|backend| letter(backend.views().get(me)));
@@ -204,8 +209,10 @@ pub(super) fn check_results(
     values: &BTreeMap<String, String>,
     config: &Config,
     digest: &str,
-) -> Option<Vec<Verdict>> {
-    verdicts(values, CHECKS, config.checks.len(), digest)
+) -> Option<Vec<CheckResult>> {
+    let mut numbers = values.get(NUMBERS).map_or("", String::as_str).split(',');
+    let result = |verdict| CheckResult { verdict, number: numbers.next().and_then(|text| text.parse().ok()) };
+    Some(verdicts(values, CHECKS, config.checks.len(), digest)?.into_iter().map(result).collect())
 }
 
 fn verdicts(

@@ -17,7 +17,7 @@ use crate::admin::{OverrideEntry, OverrideList, OverrideSetting};
 use crate::config::{self, Config, Identity};
 use crate::core::{
     Backend, Cause, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideValue, Service, Time,
-    Verdict, VipId, VipState,
+    Verdict, VipId, VipState, Weight,
 };
 use crate::health::CommandFailure;
 use crate::proxy::{
@@ -230,6 +230,11 @@ impl StatusSource<'_> {
             let all = self.config.vips.iter().flat_map(|vip| &vip.track);
             all.filter(|track| track.what == config::Tracked::Check(index))
         };
+        let is_harmless = |&config::Track { weight, reverse, .. }| {
+            let excludes =
+                |number| Weight { weight, reverse }.multiplied_by(number) == Contribution::Ineligible;
+            self.core.check_result(id).number.map_or(reverse, |number| !excludes(number))
+        };
         Some(status::Check {
             name: check.name.clone(),
             health,
@@ -239,7 +244,7 @@ impl StatusSource<'_> {
                 .filter(|_| health == Verdict::Down)
                 .as_ref()
                 .map(CommandFailure::to_string),
-            is_reversed: tracks().next().is_some() && tracks().all(|track| track.reverse),
+            is_harmless: tracks().next().is_some() && tracks().all(is_harmless),
         })
     }
 

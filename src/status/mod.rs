@@ -198,9 +198,9 @@ pub struct Check {
     /// Why it fails, such as `exit status 1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// All VIPs that track it do so with `reverse`: its failure is the usual state.
+    /// Its failure is no problem: all VIPs track it with `reverse`, or its number only changes priorities.
     #[serde(skip)]
-    pub is_reversed: bool,
+    pub is_harmless: bool,
 }
 
 /// One VIP.
@@ -416,7 +416,7 @@ impl fmt::Display for Peer {
 impl Check {
     /// Whether it fails although it should succeed.
     pub fn is_failure(&self) -> bool {
-        self.health == Verdict::Down && !self.is_reversed
+        self.health == Verdict::Down && !self.is_harmless
     }
 }
 

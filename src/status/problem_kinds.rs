@@ -107,7 +107,7 @@ kinds! {
     NotifyFailed "notify_failed" Degraded Node after 0 s:
         "A command of `notify` has failed at the latest transition of its VIP.";
     CheckFails "check_fails" Degraded Node after 0 s:
-        "The command of a `[[check]]` fails.";
+        "A `[[check]]` fails.";
     BackendDown "backend_down" Degraded Node after 0 s:
         "A backend is down.";
     ReloadRefused "reload_refused" Degraded Node after 0 s:

@@ -97,7 +97,8 @@ impl Status {
         for check in self.checks.iter().filter(|check| check.is_failure()) {
             let reason = check.reason.as_deref().map(|reason| format!(": {reason}")).unwrap_or_default();
             let message = format!("check `{}` fails on `{node}`{reason}", check.name);
-            let hint = "run the command of this `[[check]]` on that node by hand";
+            let hint =
+                "run the command of this `[[check]]` on that node by hand, or look at its interface or file";
             found.add(ProblemKind::CheckFails, &check.name, message, hint);
         }
         if let [used, others @ ..] = &self.secret_ids[..]
@@ -558,9 +559,9 @@ mod tests {
         let mut status = pair();
         let reason = Some("exit status 1".into());
         status.checks =
-            vec![Check { name: "disk".into(), health: Verdict::Down, reason, is_reversed: false }];
+            vec![Check { name: "disk".into(), health: Verdict::Down, reason, is_harmless: false }];
         assert_eq!(messages(&status), ["check `disk` fails on `ha1`: exit status 1"]);
-        status.checks[0].is_reversed = true;
+        status.checks[0].is_harmless = true;
         assert_eq!(status.find_problems(), []);
     }
 

@@ -128,9 +128,9 @@ events! {
         "A client was refused because its address has reached `max_connections_per_source` or `max_rate_per_source`.";
 
     INFO "check.up" CheckUp(check: &'a str, from: &'a str)
-        "The command of a `[[check]]` succeeds.";
+        "A `[[check]]` succeeds.";
     WARN "check.down" CheckDown(check: &'a str, from: &'a str, reason: &'a str)
-        "The command of a `[[check]]` fails.";
+        "A `[[check]]` fails.";
     WARN "notify.failed" NotifyFailed(vip: &'a str, state: &'a str, reason: &'a str)
         "A command of `notify` has failed, was refused, or was killed.";
 

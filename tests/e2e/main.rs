@@ -64,6 +64,7 @@ mod strangers;
 mod survive;
 mod thirty;
 mod traces;
+mod tracking;
 mod udp;
 mod upgrade;
 mod views;
@@ -130,6 +131,7 @@ fn main() -> ExitCode {
             quorum::TESTS,
             handover::TESTS,
             notify::TESTS,
+            tracking::TESTS,
             migration::TESTS,
             import::TESTS,
             spread::TESTS,

@@ -50,7 +50,8 @@ impl Trace {
             | Input::HealthChecked { .. }
             | Input::AddressProbed { .. }
             | Input::AddressAnswered { .. }
-            | Input::CommandChecked { .. } => {}
+            | Input::CommandChecked { .. }
+            | Input::FileChecked { .. } => {}
             Input::GuardResigned { .. }
             | Input::Resolved { .. }
             | Input::HealthViews { .. }

@@ -20,6 +20,8 @@ pub struct Health {
     rise: u32,
     fall: u32,
     state: State,
+    /// The latest number in the file of a `[[check]]`.
+    pub(in crate::core) number: Option<i16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +34,7 @@ enum State {
 impl Health {
     /// Starts as `Unknown`. A `rise` or `fall` of 0 counts as 1.
     pub fn new(rise: u32, fall: u32) -> Self {
-        Self { rise: rise.max(1), fall: fall.max(1), state: State::Unknown }
+        Self { rise: rise.max(1), fall: fall.max(1), state: State::Unknown, number: None }
     }
 
     /// Records one result. Returns whether the verdict changed.

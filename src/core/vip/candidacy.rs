@@ -7,7 +7,7 @@
 
 use crate::core::Core;
 use crate::core::event::LinkState;
-use crate::core::ids::VipId;
+use crate::core::ids::{CheckId, VipId};
 use crate::core::services::Health;
 use crate::core::services::Service;
 use crate::core::settings::{Tracked, Weight};
@@ -38,6 +38,15 @@ pub enum Contribution {
     Ineligible,
 }
 
+/// The state of a `[[check]]` on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct CheckResult {
+    /// Whether it succeeds.
+    pub verdict: Verdict,
+    /// The number in its file, if it reads one.
+    pub number: Option<i16>,
+}
+
 impl Candidacy {
     /// Applies the contributions to a base priority. The priority of an address owner doesn't change.
     pub fn new(base: u8, contributions: impl IntoIterator<Item = Contribution>) -> Self {
@@ -55,6 +64,17 @@ impl Candidacy {
 }
 
 impl Weight {
+    /// The contribution of a file with this number.
+    pub fn multiplied_by(self, number: i16) -> Contribution {
+        if self.weight == 0 {
+            return self.contribution(Some(number == 0));
+        }
+        match i32::from(number) * i32::from(self.weight) * if self.reverse { -1 } else { 1 } {
+            ..=-254 => Contribution::Ineligible,
+            points => Contribution::Points(points.min(253)),
+        }
+    }
+
     /// The contribution while the tracked service or check is `healthy`; `None` while there is no result yet.
     pub fn contribution(self, healthy: Option<bool>) -> Contribution {
         let weight = i32::from(self.weight);
@@ -72,6 +92,19 @@ impl Weight {
 }
 
 impl Core {
+    pub(in crate::core) fn record_check(&mut self, id: CheckId, success: bool, number: Option<i16>) {
+        if let Some(check) = self.checks.get_mut(&id) {
+            check.record(success);
+            self.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
+        }
+    }
+
+    /// The state of a check on this node.
+    pub fn check_result(&self, id: CheckId) -> CheckResult {
+        let result = |check: &Health| CheckResult { verdict: check.verdict(), number: check.number };
+        self.checks.get(&id).map(result).unwrap_or_default()
+    }
+
     /// What each tracked service and check contributes to this node's candidacy for a VIP, in the file's order.
     pub fn contributions(&self, vip: VipId) -> impl Iterator<Item = Contribution> {
         self.vip_index(vip).into_iter().flat_map(|index| self.contributions_at(index, false))
@@ -80,6 +113,11 @@ impl Core {
     /// With `ignore_lost_backends`, services count as healthy.
     fn contributions_at(&self, vip: usize, ignore_lost_backends: bool) -> impl Iterator<Item = Contribution> {
         self.settings.vips[vip].track.iter().map(move |(tracked, weight)| {
+            if let Tracked::Check(id) = tracked
+                && let Some(number) = self.check_result(*id).number
+            {
+                return weight.multiplied_by(number);
+            }
             let healthy = match tracked {
                 Tracked::Service(_) if ignore_lost_backends => Some(true),
                 Tracked::Service(_) | Tracked::Check(_) => self.is_tracked_healthy(tracked),

@@ -187,16 +187,8 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
         keyword if script::NOTIFY.contains(&keyword) => {
             instance.notify.extend(script::read_notify(statement, report))
         }
-        "track_script" => {
+        "track_script" | "track_process" | "track_file" => {
             instance.tracked_scripts.extend(statement.children().iter().map(tracked_script));
-        }
-        "track_process" => instance.tracked_scripts.extend(statement.children().iter().map(tracked_script)),
-        "track_file" => {
-            for entry in statement.children() {
-                let tracked = tracked_script(entry);
-                let weight = tracked.weight.map(script::of_file);
-                instance.tracked_scripts.push(TrackedScript { weight, ..tracked });
-            }
         }
         "track_interface" => {
             for entry in statement.children().iter().filter(|entry| is_interface(entry.keyword())) {

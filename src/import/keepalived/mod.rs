@@ -36,8 +36,10 @@ pub(super) struct Node {
 pub(super) struct Script {
     pub(super) name: String,
     pub(super) line: usize,
-    /// Program and arguments.
+    /// Program and arguments. Empty if something is watched instead.
     pub(super) command: Vec<String>,
+    /// The option `interface` or `file`, with its value.
+    pub(super) watched: Option<(&'static str, String)>,
     pub(super) interval: Duration,
     pub(super) timeout: Option<Duration>,
     pub(super) rise: u32,

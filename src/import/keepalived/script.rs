@@ -78,13 +78,14 @@ pub(super) fn read_notify(
 
 /// `track_interface`: succeeds while the interface has a link.
 pub(super) fn of_interface(interface: &str, line: usize) -> Script {
-    let carrier = format!("/sys/class/net/{interface}/carrier");
-    let command = ["grep", "-q", "1", &carrier].map(str::to_owned).into();
-    Script { command, ..empty(&format!("interface-{interface}"), line) }
+    Script {
+        watched: Some(("interface", interface.to_owned())),
+        ..empty(&format!("interface-{interface}"), line)
+    }
 }
 
-/// `vrrp_track_process`: succeeds while the process runs. `vrrp_track_file`: succeeds while the file is missing or has the
-/// number 0. Returns `None` if it names neither.
+/// `vrrp_track_process`: succeeds while the process runs. `vrrp_track_file`: reads a number.
+/// Returns `None` if it names neither.
 pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>) -> Option<Script> {
     let is_file = block.keyword().ends_with("file");
     let mut script = empty(block.argument(), block.line);
@@ -94,9 +95,9 @@ pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>)
         let argument = statement.argument().to_owned();
         match statement.keyword() {
             "process" if !is_file => script.command = vec!["pidof".to_owned(), argument],
-            "file" if is_file => {
-                let test = "! grep -qs '[1-9]' \"$0\"";
-                script.command = ["/bin/sh", "-c", test, &argument].map(str::to_owned).into();
+            "file" if is_file && !argument.is_empty() => script.watched = Some(("file", argument)),
+            "init_file" if is_file && statement.words.len() <= 2 && matches!(&*argument, "" | "0") => {
+                report.note(statement.line, "`init_file`: not needed, a missing file counts as 0");
             }
             "weight" if parse_weight(&statement.words[1..]).is_some() => {
                 script.weight = parse_weight(&statement.words[1..]).unwrap_or_default();
@@ -104,21 +105,13 @@ pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>)
             _ => report.left_out(statement.line, format!("{}: not supported", quote(&statement.words))),
         }
     }
-    if script.name.is_empty() || script.command.last().is_none_or(String::is_empty) {
+    if script.name.is_empty()
+        || (script.watched.is_none() && script.command.last().is_none_or(String::is_empty))
+    {
         report.left_out(block.line, format!("{}: it has no name, or nothing to track", quote(&block.words)));
         return None;
     }
-    if is_file {
-        let text = format!("{}: the check only distinguishes 0 from other numbers", quote(&block.words));
-        report.note(block.line, text);
-        script.weight = of_file(script.weight);
-    }
     Some(script)
-}
-
-/// The weight of a file counts while it has a number other than 0, so while its check fails.
-pub(super) fn of_file(Weight { weight, reverse }: Weight) -> Weight {
-    if weight > 0 { Weight { weight: -weight, reverse: !reverse } } else { Weight { weight, reverse } }
 }
 
 /// A script without a command, with keepalived's defaults.
@@ -127,6 +120,7 @@ fn empty(name: &str, line: usize) -> Script {
         name: name.to_owned(),
         line,
         command: Vec::new(),
+        watched: None,
         interval: Duration::from_secs(1),
         timeout: None,
         rise: 1,

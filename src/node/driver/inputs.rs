@@ -267,7 +267,14 @@ impl Driver {
         if let Err(failure) = &outcome {
             self.incidents.record_check_failure(id, failure.clone());
         }
-        self.handle(Input::CommandChecked { check: id, success: outcome.is_ok() });
+        let is_file = |check: &config::Check| {
+            matches!(check.kind, config::CheckKind::File(_)) && check_id(&check.name) == id
+        };
+        self.handle(match outcome {
+            Ok(()) if self.config.checks.iter().any(is_file) => Input::FileChecked { check: id, number: 0 },
+            Err(CommandFailure::Number(number)) => Input::FileChecked { check: id, number },
+            _ => Input::CommandChecked { check: id, success: outcome.is_ok() },
+        });
         let to = verdict(&self.core);
         let Some(check) = self.config.checks.iter().find(|check| check_id(&check.name) == id) else { return };
         if from == to {

@@ -150,7 +150,7 @@ fn status() -> Status {
             name: "chk_disk".to_owned(),
             health: Verdict::Unknown,
             reason: None,
-            is_reversed: false,
+            is_harmless: false,
         }],
         ..Status::default()
     }

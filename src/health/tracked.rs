@@ -1,0 +1,99 @@
+//! The task of a `[[check]]`: it runs a command or reads an interface or a file, again and again.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::commands::{self, CommandFailure};
+use super::{Report, Reporter};
+use crate::config::{Check, CheckKind};
+use crate::core::CheckId;
+
+pub(super) async fn run_repeatedly(id: CheckId, check: Check, report: Reporter) {
+    let mut has_failed = false;
+    loop {
+        let outcome = match check.kind.clone() {
+            CheckKind::Command(command) => commands::run(&command, &[], check.timeout).await,
+            CheckKind::Interface(name) => check_interface(name),
+            // The file system may not answer. Then the latest result stays.
+            CheckKind::File(path) => {
+                spawn_blocking(move || check_file(&path)).await.unwrap_or(Err(CommandFailure::Resources))
+            }
+        };
+        if let Err(failure) = &outcome {
+            tracing::debug!(check = check.name, %failure, "check failed");
+        }
+        // A file is empty for a moment while a program replaces its number.
+        let is_uncertain = has_failed && outcome.is_ok() && matches!(check.kind, CheckKind::File(_));
+        has_failed = outcome.is_err();
+        if !is_uncertain {
+            report(Report::Command { check: id, outcome });
+        }
+        sleep(check.interval).await;
+    }
+}
+
+/// Does not use `/sys`, which can belong to another network namespace.
+#[allow(unsafe_code)]
+fn check_interface(name: String) -> Result<(), CommandFailure> {
+    let socket = UnixDatagram::unbound().map_err(|_| CommandFailure::Resources)?;
+    // SAFETY: all zeros are a valid `ifreq`.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    for (place, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *place = byte as libc::c_char;
+    }
+    // SAFETY: the kernel reads the name in `request` and writes the flags into it.
+    let found = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS as _, &raw mut request) } == 0;
+    // SAFETY: the field is a number, and it is initialized.
+    let flags = i32::from(unsafe { request.ifr_ifru.ifru_flags });
+    if found && flags & libc::IFF_RUNNING != 0 { Ok(()) } else { Err(CommandFailure::LinkDown(name)) }
+}
+
+fn check_file(path: &Path) -> Result<(), CommandFailure> {
+    let mut start = [0; 128];
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+    match file.and_then(|mut file| file.read(&mut start)).map(|length| parse_number(&start[..length])) {
+        Ok(0) => Ok(()),
+        Ok(number) => Err(CommandFailure::Number(number)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(match error.raw_os_error() {
+            Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM) => CommandFailure::Resources,
+            _ => CommandFailure::Unreadable(error.kind()),
+        }),
+    }
+}
+
+/// The decimal number at the start of a text, or 0.
+fn parse_number(text: &[u8]) -> i16 {
+    let (sign, rest) = match text.trim_ascii_start() {
+        [b'-', rest @ ..] => (-1, rest),
+        [b'+', rest @ ..] | rest => (1, rest),
+    };
+    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit());
+    sign * digits.fold(0_i16, |number, digit| number.saturating_mul(10).saturating_add((digit - b'0').into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_that_does_not_begin_with_a_number_counts_as_0() {
+        for (text, number) in [(" -20\n", -20), ("+5 x", 5), ("", 0), ("x1", 0), ("99999999999", i16::MAX)] {
+            assert_eq!(parse_number(text.as_bytes()), number, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_missing_or_endless_file_counts_as_0_and_a_folder_fails() {
+        assert_eq!(check_file(Path::new("/nonexistent")), Ok(()));
+        assert_eq!(check_file(Path::new("/dev/zero")), Ok(()));
+        assert_eq!(check_file(Path::new("/")), Err(CommandFailure::Unreadable(io::ErrorKind::IsADirectory)));
+    }
+}

@@ -1,0 +1,82 @@
+//! Tracked commands, interfaces and files. Holders and priorities are those of keepalived 2.2.7 in the same situations.
+
+use std::fs;
+
+use chinthe::lab::{ConfigSource, LabError, Sandbox};
+
+use crate::harness::{Outcome, Test};
+use crate::problems::{await_none, await_problem};
+use crate::scene::{self, PATIENCE, POST, Scene};
+
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("tracking::a_command_that_hangs_loses_its_weight", hanging_command),
+    Test::inside("tracking::an_interface_without_a_link_lowers_the_priority_or_excludes_the_node", interface),
+    Test::inside("tracking::the_number_in_a_file_multiplies_the_weight", file),
+];
+
+fn config(check: &str, weight: i16) -> String {
+    POST.replace("service = \"myweb\", weight = 2", &format!("check = 'it', weight = {weight}"))
+        .replace("[[vip]]", &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"))
+}
+
+/// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP has 0.
+fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabError> {
+    for (node, priority) in scene.lab.nodes().iter().zip(priorities) {
+        scene.lab.wait_for(&format!("priority {priority} on {}", node.name()), PATIENCE, || {
+            let vip = &node.status().unwrap_or_default()["vips"][0];
+            if vip["state"] == "initialize" { priority == 0 } else { vip["effective_priority"] == priority }
+        })?;
+    }
+    scene.await_holder(holder, PATIENCE)
+}
+
+fn hanging_command(sandbox: Sandbox) -> Outcome {
+    let check =
+        "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config(check, 2))))?;
+    expect(&scene, "ha1", [103, 102])?;
+    fs::write(scene.lab.machine("ha1")?.run_folder().join("hang"), "")?;
+    Ok(expect(&scene, "ha2", [101, 102])?)
+}
+
+fn interface(sandbox: Sandbox) -> Outcome {
+    let text = |weight| config("interface = 'eth2'", weight);
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text(-10))))?;
+    expect(&scene, "ha1", [91, 90])?;
+    for node in scene.lab.nodes() {
+        node.machine().add_interface("eth2")?;
+    }
+    let ha1 = scene.node("ha1")?;
+    for (weight, without_link) in [(-10, 91), (0, 0)] {
+        fs::write(ha1.config(), text(weight))?;
+        ha1.reload()?;
+        expect(&scene, "ha1", [101, 100])?;
+        ha1.machine().set_carrier("eth2", false)?;
+        expect(&scene, "ha2", [without_link, 100])?;
+        await_problem(&scene.lab, "ha2", "check_fails", &["on `ha1`: the interface `eth2`"])?;
+        ha1.machine().set_carrier("eth2", true)?;
+    }
+    Ok(expect(&scene, "ha1", [101, 100])?)
+}
+
+fn file(sandbox: Sandbox) -> Outcome {
+    let text = config("file = '/run/chinthe/number'", 2);
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))?;
+    expect(&scene, "ha1", [101, 100])?;
+    for (node, number, holder, priorities) in [
+        ("ha2", 5, "ha2", [101, 110]),
+        ("ha2", -20, "ha1", [101, 60]),
+        ("ha1", -127, "ha2", [0, 60]),
+        ("ha1", -126, "ha2", [1, 60]),
+        ("ha1", 200, "ha1", [254, 60]),
+    ] {
+        fs::write(scene.lab.machine(node)?.run_folder().join("number"), format!("{number}\n"))?;
+        expect(&scene, holder, priorities)?;
+    }
+    let ha1 = scene.node("ha1")?;
+    scene.lab.wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
+        let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).output();
+        output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("60 = 100 - 40 (it)"))
+    })?;
+    await_none(&scene.lab, &["ha1", "ha2"])
+}
