@@ -91,6 +91,19 @@ fn a_disabled_service_is_validated_but_takes_no_port_and_no_part_in_an_election(
 }
 
 #[test]
+fn the_vips_of_a_group_cannot_have_different_rules() {
+    let first = with("[[vip]]", "[[vip]]\ngroup = 'g'");
+    let text = |line| {
+        format!("{first}[[vip]]\nname = 'z'\naddress = '10.0.0.1'\ninterface = 'eth2'\ngroup = 'g'\n{line}")
+    };
+    assert_eq!(lints(&text("")), "");
+    assert!(lints(&text("priority = 7")).contains("`priority` has no effect"));
+    assert!(errors(&text("priority = 255")).contains("can't move with a `group`"));
+    assert!(errors(&text("placement = 'spread'")).contains("exclude each other"));
+    assert!(errors(&text("track = [{ service = 'myweb' }]")).contains("with another weight"));
+}
+
+#[test]
 fn the_example_file_is_generated_from_the_table_of_options() {
     let committed = include_str!("../config/example.toml");
     if committed != example() {

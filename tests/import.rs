@@ -688,7 +688,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -817,6 +817,18 @@ fn notify_keeps_its_arguments_but_not_its_user_and_a_command_for_root_is_reporte
     assert_eq!(notify.master, ["/bin/one", "a b", "c"]);
     assert!(notify.backup.is_empty());
     assert_eq!(remarks(&imported, Severity::LeftOut).len(), 1);
+}
+
+#[test]
+fn the_instances_of_a_sync_group_become_a_group_with_all_their_interfaces() {
+    let group = "vrrp_sync_group G {\n group {\n VI_1\n VI_2\n }\n track_interface { eth9 }\n notify_master /bin/up\n}\n";
+    let second = "vrrp_instance VI_2 {\n priority 150\n virtual_ipaddress {\n 10.1.0.9 dev eth1\n 10.2.0.9 dev eth2\n }\n}\n";
+    let imported = import_texts(&format!("{group}{INSTANCE}}}\n{second}"), "").expect("the file has VIPs");
+    assert!(imported.is_complete(), "{:?}", imported.report);
+    let vips = config(&imported).vips;
+    let found: Vec<_> =
+        vips.iter().map(|vip| (vip.elected_as(), vip.track.len(), vip.notify.master.len())).collect();
+    assert_eq!(found, [("VI_1", 1, 1), ("VI_1", 1, 0), ("VI_1", 1, 0)]);
 }
 
 #[test]

@@ -118,7 +118,11 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
         findings.lint(&section.span_of("priority"), message, "use 1 to 254".to_owned());
     }
     let nodes = config.cluster.nodes.len().max(config.cluster.seeds.len());
-    if nodes > 1 && !section.mentions("priority") && !section.mentions("placement") {
+    if nodes > 1
+        && vip.elected_as() == vip.name
+        && !section.mentions("priority")
+        && !section.mentions("placement")
+    {
         let message = format!(
             "vip {} has no `priority`: all nodes are equal, and the one with the highest address comes first",
             shown(&vip.name)

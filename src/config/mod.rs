@@ -18,6 +18,7 @@ mod changes;
 mod checks;
 mod documentation;
 mod file;
+mod groups;
 mod health_check;
 pub mod identity;
 mod lints;
@@ -235,6 +236,8 @@ pub struct Vip {
     pub probe: VipProbe,
     /// Services and checks that change the priority.
     pub track: Vec<Track>,
+    /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without a group.
+    pub leader: Option<String>,
     /// The commands that run when its state changes.
     pub notify: Notify,
 }

@@ -278,6 +278,8 @@ settings! {
         "Which node holds the virtual IP if several have the same priority. address: the one with the highest address. spread: virtual IPs are distributed evenly among these nodes.";
     "vip.probe", Kind::Word(&["address", "none"], &[]), Default("\"address\""), Reload,
         "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting 4.85 s, until every lease has expired (a node that receives no other one: at least 16 `interval`s); for networks that don't answer ARP.";
+    "vip.group", Kind::Name, Commented("\"web\""), Reload,
+        "Virtual IPs of the same group are held by the same node. Each tracks what any of them tracks. The first one by name sets `priority` and the options of `preempt` for all. keepalived: `vrrp_sync_group`.";
     "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
         "Services and checks that change the priority.";
     "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,

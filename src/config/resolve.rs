@@ -11,6 +11,7 @@ use super::admin::admin;
 use super::changes::Values;
 use super::checks::check;
 use super::file::{At, FromScalar, Section};
+use super::groups::join_groups;
 use super::report::{Findings, did_you_mean, shown};
 use super::services::{check_forwarding, service, unique_listeners};
 use super::{
@@ -33,7 +34,9 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     let services = services.into_iter().map(|(_, service)| service).collect();
     let disabled_services = disabled.into_iter().map(|(_, service)| service.name).collect();
     let known = Known::new(file);
-    let vips = file.sections("vip").iter().map(|section| vip(section, &known, findings)).collect();
+    let mut vips: Vec<Vip> =
+        file.sections("vip").iter().map(|section| vip(section, &known, findings)).collect();
+    join_groups(&mut vips, file.sections("vip"), findings);
     no_vrrp_by_majority(file, findings);
     unique_names(file, findings);
     not_too_many_vips(file, findings);
@@ -158,6 +161,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
             Some(_) | None => VipProbe::Address,
         },
         track: tracks(section, known, findings),
+        leader: None,
         notify: notify(section),
     }
 }

@@ -229,6 +229,7 @@ mod tests {
                     advertisement_interval: INTERVAL,
                     preempt_policy: PreemptPolicy::default(),
                     probe_method: ProbeMethod::Arp,
+                    leader: None,
                     track: Vec::new(),
                 }],
                 services: Vec::new(),

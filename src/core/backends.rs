@@ -92,6 +92,7 @@ impl Core {
         let had_link = self.has_link();
         let before = std::mem::replace(&mut self.links[vip], state);
         self.vips[vip].mac = mac;
+        self.vips[vip].is_link_known = true;
         self.revision += 1;
         self.advertise_now = true;
         if before == state {

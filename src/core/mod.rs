@@ -305,6 +305,7 @@ impl Core {
         self.continue_slow_starts(now);
         self.remove_expired_members(now);
         self.update_readiness(now);
+        self.update_groups(now);
         for index in 0..self.vips.len() {
             self.update_reach(index, now);
             let candidacy = self.update_candidacy(index, now);

@@ -183,6 +183,7 @@ mod tests {
                 advertisement_interval: Duration::from_millis(100),
                 preempt_policy: PreemptPolicy { preempt, ..PreemptPolicy::default() },
                 probe_method: ProbeMethod::Arp,
+                leader: None,
                 track: Vec::new(),
             }],
             services: Vec::new(),

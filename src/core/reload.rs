@@ -155,6 +155,7 @@ mod tests {
                 advertisement_interval: Duration::from_millis(100),
                 preempt_policy: PreemptPolicy::default(),
                 probe_method: ProbeMethod::Arp,
+                leader: None,
                 track,
             }],
             services: vec![ServiceSettings {

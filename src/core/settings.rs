@@ -116,6 +116,8 @@ pub struct VipSettings {
     pub probe_method: ProbeMethod,
     /// What changes the priority, and by how much.
     pub track: Vec<(Tracked, Weight)>,
+    /// The leader of the VIP's group, which can be the VIP itself. All VIPs of a group have the same priority and `track`.
+    pub leader: Option<VipId>,
 }
 
 /// When a living holder hands a VIP to another node.

@@ -93,11 +93,13 @@ pub enum Cause {
     Drain,
     /// The daemon is stopping.
     Shutdown,
+    /// Another VIP of the same group has moved, or this node can't hold it.
+    Group,
 }
 
 impl Cause {
     /// All causes, in order.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Ready,
         Self::Vacant,
         Self::HolderSilent,
@@ -117,11 +119,15 @@ impl Cause {
         Self::AddressRemoved,
         Self::Drain,
         Self::Shutdown,
+        Self::Group,
     ];
 
     /// Whether a node that releases a VIP for this reason still reaches its clients.
     pub(super) const fn leaves_holder_working(self) -> bool {
-        matches!(self, Self::Priority | Self::Moved | Self::Ineligible | Self::Drain | Self::Shutdown)
+        matches!(
+            self,
+            Self::Priority | Self::Moved | Self::Ineligible | Self::Drain | Self::Shutdown | Self::Group
+        )
     }
 
     /// The name in logs and metrics.
@@ -146,6 +152,7 @@ impl Cause {
             Self::AddressRemoved => "address_removed",
             Self::Drain => "drain",
             Self::Shutdown => "shutdown",
+            Self::Group => "group",
         }
     }
 }

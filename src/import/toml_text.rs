@@ -90,6 +90,9 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         let delays = vip.preempt_delays.iter().map(|(node, delay)| (node, duration(*delay)));
         out.value("preempt_delay", table(delays));
     }
+    if let Some(group) = &vip.vrrp.group {
+        out.value("group", quoted(group));
+    }
     if !vip.track.is_empty() {
         let entries: Vec<String> = vip.track.iter().map(track_entry).collect();
         out.value("track", format_args!("[{}]", entries.join(", ")));

@@ -156,6 +156,10 @@ impl<'a> VipMerger<'a> {
                 format!("instance {name}: the first node tracks other scripts or weights, which are used");
             report.left_out(line, text);
         }
+        if instance.group.is_some() != vip.vrrp.group.is_some() {
+            report
+                .left_out(line, format!("instance {name}: the first node has other groups, which are used"));
+        }
         if instance.notify != vip.vrrp.notify {
             let text =
                 format!("instance {name}: the first node has other commands of `notify`, which are used");

@@ -181,7 +181,7 @@ impl StatusSource<'_> {
         if let Some(cause) = part.obstacle {
             return self.obstacle_text(cause, vip, part);
         }
-        let pinned_to = self.core.overrides().pin(&vip.name, self.now);
+        let pinned_to = self.core.overrides().pin(vip.elected_as(), self.now);
         let Some(holder) = holder else {
             if part.address_answered {
                 return "it waits, because another machine still answers for the address".to_owned();
@@ -248,7 +248,7 @@ impl StatusSource<'_> {
     }
 
     fn delay_of_hand_back(&self, vip: &config::Vip, holder: MemberId, to: MemberId) -> Option<Duration> {
-        let vip = vip_id(&vip.name);
+        let vip = vip_id(vip.elected_as());
         if holder == member_id(&self.identity.name) {
             let until = self.core.vip(vip)?.damping().delayed_until(to, self.now)?;
             return Some(until.since(self.now));
@@ -287,6 +287,7 @@ impl StatusSource<'_> {
                 format!("an operator drains it; `chinthe ready --node {}` ends that", part.name)
             }
             Cause::Shutdown => "it is stopping".to_owned(),
+            Cause::Group => "it can't hold another VIP of the same `group`".to_owned(),
             Cause::NoMajority => "it has no majority of votes".to_owned(),
             Cause::Conflict => "another machine uses the address".to_owned(),
             Cause::GuardLost => {

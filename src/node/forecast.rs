@@ -93,6 +93,8 @@ fn assumed(check: &config::Check, works: bool) -> CheckResult {
 impl Situation {
     /// The VIP with its holder and candidates after the changes, or why the request is invalid.
     pub(super) fn forecast(mut self, vip: &str, changes: &str) -> Result<status::Vip, String> {
+        let configured = self.config.vips.iter().find(|known| known.name == vip);
+        let pin = configured.and_then(|vip| self.core.overrides().pin(vip.elected_as(), self.now));
         self.simplify_config(vip)?;
         let mut nodes = self.nodes();
         let changes = self.parse(changes, &nodes)?;
@@ -102,7 +104,6 @@ impl Situation {
             self.start(&mut rehearsal, name, &nodes);
         }
         // The present holder comes first, also if another node would win an election.
-        let pin = self.core.overrides().pin(&self.config.vips[0].name, self.now);
         let present = self.core.holder(vip, self.now);
         self.set(&mut rehearsal, &self.vip_target(), OverrideValue::Holder(pin.or(present)), 1);
         self.apply(&mut rehearsal, &nodes);
@@ -123,7 +124,8 @@ impl Situation {
         let Some(index) = vips.iter().position(|vip| vip.name == name) else {
             return Err(format!("there is no VIP `{name}`"));
         };
-        let chosen = vips.remove(index);
+        // It has the priorities of its group already.
+        let chosen = config::Vip { leader: None, ..vips.remove(index) };
         let is_spread = chosen.placement == config::Placement::Spread;
         vips.retain(|vip| is_spread && vip.placement == config::Placement::Spread);
         vips.insert(0, chosen);

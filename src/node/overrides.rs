@@ -23,6 +23,12 @@ pub(super) fn apply(
     now: Time,
 ) -> OverrideResult {
     check_target(core, config, identity, &request.target)?;
+    let mut request = request.clone();
+    if let OverrideTarget::Vip { vip } = &mut request.target
+        && let Some(configured) = config.vips.iter().find(|known| known.name == *vip)
+    {
+        configured.elected_as().clone_into(vip);
+    }
     let wall_clock = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default();
     for setting in &request.settings {
         if let OverrideSetting::Holder(Some(node)) = setting {

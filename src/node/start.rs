@@ -386,6 +386,7 @@ fn vip_settings(config: &Config, vip: &config::Vip, node: &str) -> VipSettings {
             config::VipProbe::None => core::ProbeMethod::Timeout,
         },
         track: track.collect(),
+        leader: vip.leader.as_deref().map(vip_id),
     }
 }
 

@@ -24,6 +24,7 @@ mod failover;
 mod fence;
 mod foreign;
 mod full_rate;
+mod groups;
 mod guard;
 mod handover;
 mod harness;
@@ -132,6 +133,7 @@ fn main() -> ExitCode {
             handover::TESTS,
             notify::TESTS,
             tracking::TESTS,
+            groups::TESTS,
             migration::TESTS,
             import::TESTS,
             spread::TESTS,

@@ -38,7 +38,11 @@ fn check_holder(world: &World, vip: usize) -> Result<Option<usize>, String> {
         [holder] => Some(holder),
         _ => return Err(format!("the machines {holders:?} hold vip{}", vip + 1)),
     };
-    if let Some(holder) = holder {
+    if world.common.grouped && vip > 0 {
+        if holder != check_holder(world, 0)? {
+            return Err(format!("vip{} is not on the node that holds its group", vip + 1));
+        }
+    } else if let Some(holder) = holder {
         check_best_holder(world, vip, holder, &candidates)?;
     }
     for (index, machine) in world.machines.iter().enumerate() {

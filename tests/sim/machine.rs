@@ -19,6 +19,8 @@ pub(crate) struct Common {
     pub(crate) interval: Duration,
     /// The number of VIPs. They have the same settings.
     pub(crate) vips: usize,
+    /// They are one group.
+    pub(crate) grouped: bool,
     pub(crate) placement: Placement,
     /// Repeated hand-backs are delayed.
     pub(crate) damped: bool,
@@ -53,6 +55,7 @@ impl Common {
         Self {
             interval,
             vips: 1,
+            grouped: false,
             placement: Placement::Address,
             // In scripted tests nodes come and go all the time.
             damped: false,
@@ -270,6 +273,7 @@ pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, com
         },
         probe_method: common.probe_method,
         track: track.clone(),
+        leader: common.grouped.then(|| vip_id(0)),
     };
     let check = |check: usize| CheckSettings { id: check_id(check), rise: common.rise, fall: common.fall };
     Settings {

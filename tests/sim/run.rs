@@ -31,10 +31,12 @@ pub(crate) enum Features {
     DeadPorts,
     /// Also an attacker who repeats messages.
     Attacker,
+    /// The VIPs are one group.
+    Group,
 }
 
 impl Features {
-    /// Everything.
+    /// Everything for VIPs without a group.
     pub(crate) const ALL: Self = Self::Attacker;
 }
 
@@ -126,6 +128,9 @@ impl Scenario {
             if common.watches_neighbours {
                 faults.add_dead_ports(&mut dead_ports, nodes.len());
             }
+        }
+        if features == Features::Group {
+            (common.grouped, common.vips, common.placement) = (true, common.vips.max(2), Placement::Address);
         }
         Self { seed, common, nodes, faults, wall_clocks_ahead }
     }

@@ -90,8 +90,8 @@ fn sweep() {
     assert!(failures.is_empty(), "{} seeds failed: {}", failures.len(), listed.join(" "));
     if seeds >= SEEDS {
         // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the next guard continues its
-        // holds. For the core, an interface without addresses is the same as one that is down.
-        let exceptions = [Cause::GuardLost, Cause::WithoutAddress, Cause::AddressRefused];
+        // holds. For the core, an interface without addresses is the same as one that is down. Groups have their own test.
+        let exceptions = [Cause::GuardLost, Cause::WithoutAddress, Cause::AddressRefused, Cause::Group];
         for cause in Cause::ALL.iter().filter(|cause| !exceptions.contains(cause)) {
             let occurs = outcomes.iter().any(|(_, outcome)| outcome.causes.contains(cause.as_str()));
             assert!(occurs, "no transition has the cause {}", cause.as_str());
@@ -111,6 +111,17 @@ fn seeds_that_failed_once_do_not_fail_again() {
             assert_eq!(run(*seed, features, Trace::silent()).failure, None, "seed {seed:#x}, {features:?}");
         }
     }
+}
+
+#[test]
+fn the_vips_of_a_group_are_on_one_node_after_all_faults() {
+    let mut has_followed = false;
+    for seed in 0..from_environment("SIM_GROUP_SEEDS").unwrap_or(60) {
+        let outcome = run(seed, Features::Group, Trace::silent());
+        assert_eq!(outcome.failure, None, "seed {seed:#x}");
+        has_followed |= outcome.causes.contains(Cause::Group.as_str());
+    }
+    assert!(has_followed);
 }
 
 #[test]

@@ -162,7 +162,7 @@ impl Core {
         let delay = self.reach_delay(vip);
         let reach = &mut self.reach[vip];
         reach.backends.update(better_connected.is_some(), delay, now);
-        let is_partial = self.links[vip] == LinkState::Partial;
+        let is_partial = self.links[vip] == LinkState::Partial || self.vips[vip].group.is_partial;
         let mut limit = if is_partial { LOWEST_PRIORITY } else { ADDRESS_OWNER };
         if reach.backends.yields()
             && let Some(theirs) = better_connected

@@ -40,10 +40,12 @@
 //! | `candidacy` | this node's priority, and whether it is eligible |
 //! | `ranking` | the order of the candidates, and the choice of a successor |
 //! | `placement` | the distribution of VIPs over nodes of equal priority |
+//! | `group` | VIPs that are held by the same node |
 //! | `handback` | the delay of repeated hand-backs to the same node |
 
 mod acquire;
 pub(super) mod candidacy;
+mod group;
 mod handback;
 pub(super) mod placement;
 mod ranking;
@@ -84,6 +86,8 @@ pub struct VipInstance {
     probe_method: ProbeMethod,
     /// The link-layer address of the VIP's interface on this node.
     pub(super) mac: Mac,
+    /// The guard has reported the state of that interface.
+    pub(super) is_link_known: bool,
     /// The term of the current hold, or the highest term that any node has advertised.
     term: u32,
     state: State,
@@ -93,6 +97,7 @@ pub struct VipInstance {
     /// The highest effective priority during the current hold.
     peak_priority: u8,
     damping: Damping,
+    group: group::Group,
     /// Clients are still connected through this node, although it has released the VIP.
     pub(super) is_draining: bool,
     /// When this node last ran late: the next messages that it reads may be old.
@@ -214,12 +219,14 @@ impl VipInstance {
             preempt_policy: settings.preempt_policy,
             probe_method: settings.probe_method,
             mac: Mac::default(),
+            is_link_known: false,
             term: 0,
             state: Initialize,
             candidacy: Candidacy { effective_priority: 1, eligible: false },
             candidate_since: Time::ZERO,
             peak_priority: 0,
             damping: Damping::default(),
+            group: group::Group::default(),
             is_draining: false,
             stalled_at: None,
             barred: None,
@@ -350,7 +357,7 @@ impl VipInstance {
             mac: self.mac,
             suspects_holder: self.suspects_holder(),
             acquiring: self.is_acquiring(),
-            pinned: context.pinned_to == Some(context.me),
+            pinned: self.pinned_to(context) == Some(context.me),
             reported_holder,
             address_answered: self.is_address_answered(context),
             conflict: other_holders + usize::from(self.is_holding()) > 1,
@@ -397,7 +404,8 @@ impl VipInstance {
         } else if !self.candidacy.eligible {
             Some(Cause::Ineligible)
         } else {
-            self.barred_at(context.now).map(|(_, cause)| cause)
+            let barred = self.barred_at(context.now).map(|(_, cause)| cause);
+            barred.or(self.group.has_obstacle.then_some(Cause::Group))
         }
     }
 

@@ -22,7 +22,7 @@ pub(super) struct Rank {
 impl VipInstance {
     pub(super) fn own_rank(&self, context: &ElectionContext<'_>) -> Rank {
         Rank {
-            is_pinned: context.pinned_to == Some(context.me),
+            is_pinned: self.pinned_to(context) == Some(context.me),
             effective_priority: self.candidacy.effective_priority,
             position: position(self.placement(), self.id, context.me),
             address: context.address,
@@ -37,7 +37,7 @@ impl VipInstance {
         context: &ElectionContext<'_>,
     ) -> Rank {
         Rank {
-            is_pinned: context.pinned_to == Some(id),
+            is_pinned: self.pinned_to(context) == Some(id),
             effective_priority: advertised.effective_priority,
             position: position(self.placement(), self.id, id),
             address: member.address(),
@@ -116,7 +116,7 @@ impl VipInstance {
     pub(super) fn hand_over_to(&mut self, context: &ElectionContext<'_>) -> Option<MemberId> {
         let now = context.now;
         self.damping.retain(|id| context.members.get(id).is_some_and(|m| m.state(now) != MemberState::Left));
-        if let Some(pinned_to) = context.pinned_to {
+        if let Some(pinned_to) = self.pinned_to(context) {
             // That node has to know the operator's override, or it would hand the VIP back at once.
             let target = self.best_candidate(context, |id, advertised| {
                 id == pinned_to && advertised.pinned && self.can_succeed(id, advertised, context)
@@ -124,6 +124,9 @@ impl VipInstance {
             if target.is_some() || pinned_to == context.me {
                 return target;
             }
+        }
+        if self.group.is_led {
+            return None;
         }
         let priority = context.priority_to_exceed;
         let preempts = |id, advertised: &VipAdvertisement| {

@@ -42,6 +42,7 @@ impl Node {
             advertisement_interval: INTERVAL,
             preempt_policy: PreemptPolicy::default(),
             probe_method: ProbeMethod::Arp,
+            leader: None,
             track: Vec::new(),
         };
         let settings = Settings {

@@ -448,7 +448,13 @@ impl VipInstance {
             return Some((Cause::Conflict, Some(other)));
         }
         let better = self.hand_over_to(context)?;
-        let cause = if context.pinned_to == Some(better) { Cause::Moved } else { Cause::Priority };
+        let cause = if self.group.is_led {
+            Cause::Group
+        } else if context.pinned_to == Some(better) {
+            Cause::Moved
+        } else {
+            Cause::Priority
+        };
         Some((cause, Some(better)))
     }
 

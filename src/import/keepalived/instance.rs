@@ -8,7 +8,7 @@ use crate::config::{accepts, is_interface};
 
 use super::super::report::Severity::{LeftOut, Note, Repaired};
 use super::super::report::{FileReport, Unconverted};
-use super::super::words::quote;
+use super::super::words::{quote, valid_name};
 use super::script;
 use super::syntax::Statement;
 use super::{Defaults, Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
@@ -75,6 +75,7 @@ pub(super) fn read(
         peers: Vec::new(),
         addresses: Vec::new(),
         tracked_scripts: Vec::new(),
+        group: None,
         notify: BTreeMap::new(),
     };
     let mut draft = Draft { instance, addresses: Vec::new(), scripts: Vec::new() };
@@ -121,13 +122,18 @@ fn by_interface(
         if !instances.is_empty() {
             name = format!("{name}-{interface}");
             let text = format!(
-                "instance {}: its addresses on {interface} become the VIP `{name}`, which can move alone",
+                "instance {}: its addresses on {interface} become the VIP `{name}`, in the same group",
                 instance.name
             );
-            report.left_out(instance.line, text);
+            report.note(instance.line, text);
         }
         let notify = if instances.is_empty() { instance.notify.clone() } else { BTreeMap::new() };
         instances.push(Instance { name, interface, notify, addresses: vec![address], ..instance.clone() });
+    }
+    if instances.len() > 1 {
+        for part in &mut instances {
+            part.group = Some(valid_name(&instance.name));
+        }
     }
     instances
 }
@@ -185,18 +191,10 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             }
         }
         keyword if script::NOTIFY.contains(&keyword) => {
-            instance.notify.extend(script::read_notify(statement, report))
+            instance.notify.extend(script::read_notify(statement, report));
         }
-        "track_script" | "track_process" | "track_file" => {
-            instance.tracked_scripts.extend(statement.children().iter().map(tracked_script));
-        }
-        "track_interface" => {
-            for entry in statement.children().iter().filter(|entry| is_interface(entry.keyword())) {
-                let script = script::of_interface(entry.keyword(), entry.line);
-                let tracked = tracked_script(entry);
-                instance.tracked_scripts.push(TrackedScript { name: script.name.clone(), ..tracked });
-                draft.scripts.push(script);
-            }
+        keyword if TRACK.contains(&keyword) => {
+            instance.tracked_scripts.extend(read_track(statement, &mut draft.scripts));
         }
         keyword => report.unconverted(line, &quoted, keyword, SETTINGS),
     }
@@ -311,6 +309,23 @@ fn add_address(
 /// The address without its prefix length.
 pub(in super::super) fn without_prefix(address: &str) -> &str {
     address.split('/').next().unwrap_or(address)
+}
+
+/// The blocks that list what an instance or a group tracks.
+pub(super) const TRACK: [&str; 4] = ["track_script", "track_process", "track_file", "track_interface"];
+
+/// Reads one of [`TRACK`]. Adds the checks of interfaces to `scripts`.
+pub(super) fn read_track(block: &Statement, scripts: &mut Vec<Script>) -> Vec<TrackedScript> {
+    let mut entries: Vec<TrackedScript> = block.children().iter().map(tracked_script).collect();
+    if block.keyword() == "track_interface" {
+        entries.retain(|entry| is_interface(&entry.name));
+        for entry in &mut entries {
+            let script = script::of_interface(&entry.name, entry.line);
+            entry.name.clone_from(&script.name);
+            scripts.push(script);
+        }
+    }
+    entries
 }
 
 /// Reads an entry such as `chk_haproxy` or `chk_haproxy weight 2 reverse`.

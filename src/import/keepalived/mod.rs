@@ -1,5 +1,6 @@
 //! Reads keepalived.conf: the scripts and VRRP instances of one node.
 
+mod group;
 mod instance;
 mod script;
 mod syntax;
@@ -73,6 +74,7 @@ pub(super) struct Instance {
     /// Valid addresses for a VIP, with a prefix length if the file has one.
     pub(super) addresses: Vec<String>,
     pub(super) tracked_scripts: Vec<TrackedScript>,
+    pub(super) group: Option<String>,
     /// The commands of `notify`, `notify_master` and so on, by their keyword.
     pub(super) notify: BTreeMap<String, Vec<String>>,
 }
@@ -87,7 +89,6 @@ pub(super) struct TrackedScript {
 }
 
 const BLOCKS: &Unconverted = &[
-    (LeftOut, "not supported; addresses that must move together belong in one `[[vip]]`", "vrrp_sync_group"),
     (
         LeftOut,
         "not supported; `listen` of a `[[service]]` can have several addresses",
@@ -135,7 +136,7 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
             }
             "virtual_server" => node.services.extend(virtual_server::read(statement, report)),
             // Read below, because the defaults may follow later.
-            "vrrp_instance" => {}
+            "vrrp_instance" | "vrrp_sync_group" => {}
             keyword => report.unconverted(statement.line, &quote(&statement.words), keyword, BLOCKS),
         }
     }
@@ -144,6 +145,10 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
         node.instances.extend(instances);
         node.scripts.extend(scripts);
     }
+    for statement in statements.iter().filter(|statement| statement.keyword() == "vrrp_sync_group") {
+        group::read(statement, &mut node, report);
+    }
+    group::align(&mut node, report);
     node
 }
 

@@ -1,0 +1,92 @@
+//! `vrrp_sync_group`: instances that move together.
+
+use std::collections::BTreeMap;
+
+use super::super::report::FileReport;
+use super::super::report::Severity::{LeftOut, Note};
+use super::super::words::{quote, valid_name};
+use super::syntax::Statement;
+use super::{Instance, Node, instance, script};
+
+/// Puts instances into a group. The first one gets what the group itself tracks and runs.
+pub(super) fn read(block: &Statement, node: &mut Node, report: &mut FileReport<'_>) {
+    let lists = block.children().iter().filter(|statement| statement.keyword() == "group");
+    let mut lines = Vec::new();
+    for name in lists.flat_map(Statement::children).flat_map(|entry| &entry.words) {
+        match node.instances.iter().find(|instance| instance.name == name.text) {
+            // An instance with several interfaces has become several ones with the same line.
+            Some(instance) => lines.push(instance.line),
+            None => report.left_out(block.line, format!("`{}`: there is no such instance", name.text)),
+        }
+    }
+    let mut members: Vec<&mut Instance> =
+        node.instances.iter_mut().filter(|instance| lines.contains(&instance.line)).collect();
+    for member in &mut members {
+        member.group = Some(valid_name(block.argument()));
+    }
+    let Some(first) = members.first_mut() else { return };
+    report.note(block.line, format!("{}: all weights count, for the whole group", quote(&block.words)));
+    for statement in block.children() {
+        let (line, quoted) = (statement.line, quote(&statement.words));
+        match statement.keyword() {
+            "group" => {}
+            keyword if instance::TRACK.contains(&keyword) => {
+                first.tracked_scripts.extend(instance::read_track(statement, &mut node.scripts));
+            }
+            keyword if first.notify.contains_key(keyword) => {
+                report.left_out(line, format!("{quoted}: instance {} has such a command, too", first.name));
+            }
+            keyword if script::NOTIFY.contains(&keyword) => {
+                first.notify.extend(script::read_notify(statement, report));
+                if keyword == "notify" {
+                    report.left_out(
+                        line,
+                        format!("{quoted}: it gets `INSTANCE {}` instead of the group's name", first.name),
+                    );
+                }
+            }
+            keyword => {
+                let table = &[
+                    (Note, "not needed", "sync_group_tracking_weight global_tracking"),
+                    (LeftOut, "not supported", "smtp_alert track_bfd notify_*"),
+                ];
+                report.unconverted(line, &quoted, keyword, table);
+            }
+        }
+    }
+}
+
+/// Gives the instances of each group the rules of the first one, which tracks everything for them.
+pub(super) fn align(node: &mut Node, report: &mut FileReport<'_>) {
+    let mut firsts: BTreeMap<String, &mut Instance> = BTreeMap::new();
+    for instance in &mut node.instances {
+        let Some(group) = instance.group.clone() else { continue };
+        let (line, name) = (instance.line, &instance.name);
+        if instance.priority == u8::MAX {
+            instance.priority -= 1;
+            report.note(line, format!("instance {name}: the highest priority in a group is 254"));
+        }
+        let Some(first) = firsts.get_mut(&group) else {
+            firsts.insert(group, instance);
+            continue;
+        };
+        let rules = (first.priority, first.preempt, first.preempt_delay);
+        if rules != (instance.priority, instance.preempt, instance.preempt_delay) {
+            report.left_out(
+                line,
+                format!("instance {name}: the group uses priority and preemption of {}", first.name),
+            );
+            (instance.priority, instance.preempt, instance.preempt_delay) = rules;
+        }
+        for tracked in instance.tracked_scripts.drain(..) {
+            match first.tracked_scripts.iter().find(|known| known.name == tracked.name) {
+                None => first.tracked_scripts.push(tracked),
+                Some(known) if known.weight == tracked.weight => {}
+                Some(known) => report.left_out(
+                    tracked.line,
+                    format!("`{}`: the group uses the weight of line {}", known.name, known.line),
+                ),
+            }
+        }
+    }
+}
