@@ -161,7 +161,14 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
     let is_alone = config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
     local_seed
         .or_else(|| seeds.iter().chain(&vips).find_map(|ip| source_towards(*ip)))
+        .or_else(|| vips.iter().flat_map(|vip| neighbours(*vip)).find_map(source_towards))
         .or_else(|| is_alone.then_some(Ipv4Addr::LOCALHOST.into()))
+}
+
+/// Addresses beside a VIP. They have the route to its network also while the VIP itself is still on this host.
+fn neighbours(vip: IpAddr) -> Vec<IpAddr> {
+    let IpAddr::V4(vip) = vip else { return Vec::new() };
+    (1..16).map(|bits| Ipv4Addr::from_bits(vip.to_bits() ^ bits).into()).collect()
 }
 
 fn addresses(seed: &Endpoint, host: &impl Host) -> Vec<SocketAddr> {

@@ -18,7 +18,11 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
     if config.cluster.seeds.is_empty() && config.cluster.nodes.len() < 2 && !config.vips.is_empty() {
         let span = cluster.map_or(0..0, |cluster| cluster.span_of("seeds"));
         let hint = "add the other nodes to `seeds`".to_owned();
-        findings.lint(&span, "there is no other node that could take over".into(), hint);
+        findings.lint(
+            &span,
+            "there is no other node that could take over, unless multicast finds one".into(),
+            hint,
+        );
     }
     if let Some(cluster) = cluster {
         lint_quorum(cluster, config, findings);

@@ -175,7 +175,7 @@ settings! {
         "The cluster's name. Nodes ignore messages from clusters with other names.";
     "cluster.seeds", Kind::List(&Kind::Endpoint(Some(PEER_PORT))),
         Required("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
-        "Addresses or names of nodes to contact first. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. Use [] for a single node.";
+        "Addresses or names of nodes to contact first. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. With [], nodes find each other by multicast if they have an IPv4 address in the subnet of the first virtual IP; a node that never starts is then not reported.";
     "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     "cluster.quorum", Kind::Word(&["none", "majority"], &[]), Default("\"none\""), Restart,

@@ -16,7 +16,7 @@ pub struct Settings {
     pub address: IpAddr,
     /// The program's version.
     pub version: String,
-    /// How long a starting node waits for the peers' state. Zero if the configuration names no peers.
+    /// How long a starting node waits for the peers' state. Zero if there can be no peers.
     pub sync_patience: Duration,
     /// The first bytes of the configuration's digest.
     pub config: [u8; 8],

@@ -53,7 +53,12 @@ pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, hostname: &str, rep
     let of_haproxy = services.iter().filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
     let (vips, checks) = VipMerger::new(&names, of_haproxy, report).merge(nodes, &seeds);
-    if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
+    let is_ipv4 =
+        vips.first().and_then(|vip| vip.addresses.first()).is_some_and(|first| !first.contains(':'));
+    if seeds.is_empty() && is_ipv4 {
+        let text = "no node's address is known: nodes in the VIP's subnet find each other by multicast; add them to `seeds`, so that a missing one is reported";
+        report.for_file(0).note(0, text);
+    } else if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
         let severity = if vips.is_empty() { Severity::Note } else { Severity::LeftOut };
         report.for_file(0).add(0, severity, "no node's address is known: add the nodes to `seeds`");
     }

@@ -323,9 +323,9 @@ pub(crate) fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 
         address: identity.address,
         version: env!("CARGO_PKG_VERSION").into(),
         sync_patience: match (config.cluster.seeds.is_empty(), expected_peers) {
-            (true, 0) => Duration::ZERO,
-            // This node is the only seed. Nodes that joined through it may have state that it does not have.
-            (false, 0) => SYNC_PATIENCE / 2,
+            (true, 0) if config.vips.is_empty() => Duration::ZERO,
+            // This node is the only seed, or there is none. Nodes that joined through it may have state that it does not have.
+            (_, 0) => SYNC_PATIENCE / 2,
             _ => SYNC_PATIENCE,
         },
         config: std::array::from_fn(|i| digest[i]),

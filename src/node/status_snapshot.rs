@@ -295,7 +295,11 @@ impl StatusSource<'_> {
             other_holders: other_holders.map(|(_, member)| member.name().to_owned()).collect(),
             clients_unreachable: self.core.obstacle_to(election.id(), now) == Some(Cause::ClientsUnreachable),
             notify_failure: self.incidents.notify_failures.get(&election.id()).map(|(_, why)| why.clone()),
-            foreign_host: self.incidents.foreign_host(election.id(), now).map(mac_text),
+            foreign_host: self
+                .incidents
+                .foreign_host(election.id(), now)
+                .filter(|mac| !core.members().is_member_mac(election.id(), *mac))
+                .map(mac_text),
             obstacle: core.obstacle_to(election.id(), now),
         }
     }

@@ -339,7 +339,10 @@ impl Peers {
             let (datagram, from) = self.beacons.receive()?;
             let opened = match self.beacon_envelope.open(datagram, Route::BEACON, now) {
                 // The handshake takes place by unicast and holds for both.
-                Ok(Opened::Reply(_)) => Err(Reject::Unproven),
+                Ok(Opened::Reply(_)) => {
+                    self.contact_holder(from.ip());
+                    Err(Reject::Unproven)
+                }
                 opened => opened,
             };
             (Channel::Beacon, opened, from)
@@ -370,6 +373,14 @@ impl Peers {
                 Received::Rejected(channel, reject, from)
             }
         })
+    }
+
+    /// A node without configured peers finds its cluster by the beacon of a holder: the query begins the handshake. It is shorter than
+    /// the beacon, so a recording with a forged sender address does not multiply traffic.
+    fn contact_holder(&mut self, address: IpAddr) {
+        if !self.addresses.values().any(|source| *source == Source::Configured) {
+            self.send(address, &Message::Query);
+        }
     }
 
     /// A node with another secret, cluster name or version, or with this node's name, may be unknown here. Then it would

@@ -17,6 +17,7 @@ mod command_line;
 mod connections;
 mod control_loop;
 mod differential;
+mod discovery;
 mod doctor;
 mod draining;
 mod explain;
@@ -134,6 +135,7 @@ fn main() -> ExitCode {
             notify::TESTS,
             tracking::TESTS,
             groups::TESTS,
+            discovery::TESTS,
             migration::TESTS,
             import::TESTS,
             spread::TESTS,
