@@ -11,7 +11,7 @@ use crate::config::{self, Config, Identity};
 use crate::core::{Cause, Core, Incarnation, Input, LinkState, Mac, MemberId, Settings, Time};
 use crate::wire::proxy_header::{self, Header};
 use crate::wire::seal::{Channel, Envelope, Keyring, Route};
-use crate::wire::{arp, member_id, message, ndp};
+use crate::wire::{arp, member_id, message, ndp, vrrp};
 use crate::{admin, forwarding, health, import, node, peers};
 
 /// The names of the targets.
@@ -22,6 +22,7 @@ pub const TARGETS: &[&str] = &[
     "message",
     "envelope",
     "neighbours",
+    "vrrp",
     "core",
     "gossip",
     "gossip_values",
@@ -52,6 +53,7 @@ pub fn run(target: &str, data: &[u8]) {
         "health" => health::fuzz(data),
         "admin" => admin::fuzz(data),
         "proxy_header" => read_proxy_header(data),
+        "vrrp" => read_vrrp(data),
         "core" => run_core(data),
         other => panic!("there is no target `{other}`"),
     }
@@ -73,6 +75,7 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
                 ["192.0.2.1:80", "[2001:db8::1]:80"].map(|text| text.parse().ok().map(|at| (at, at)));
             [addresses.map(proxy_header::version_1), addresses.map(proxy_header::version_2)].concat()
         }
+        "vrrp" => [0x21, 0x31].map(|kind| [&[kind, 51, 100, 1][..], &[1; 40]].concat()).into(),
         _ => vec![Vec::new()],
     }
 }
@@ -100,6 +103,15 @@ fn read_proxy_header(data: &[u8]) {
         assert_eq!(proxy_header::read(&data[..length]), Header::Complete { length, addresses });
         for written in [proxy_header::version_1(addresses), proxy_header::version_2(addresses)] {
             assert_eq!(proxy_header::read(&written), Header::Complete { length: written.len(), addresses });
+        }
+    }
+}
+
+fn read_vrrp(data: &[u8]) {
+    let _ = vrrp::Advertisement::decode_ipv4_packet(data);
+    for is_ipv6 in [false, true] {
+        if let Some(read) = vrrp::Advertisement::decode(data, is_ipv6) {
+            assert_eq!(vrrp::Advertisement::decode(&read.encode(ROUTE.from, ROUTE.to), is_ipv6), Some(read));
         }
     }
 }

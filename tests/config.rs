@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe::config::options::{Absent, Kind, SETTINGS, Setting};
+use chinthe::config::options::{Absent, SETTINGS, Setting};
 use chinthe::config::{
     self, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, Quorum,
     Track, Tracked, example, parse, warnings,
@@ -135,7 +135,7 @@ fn options_with_their_default_value_can_be_left_out() {
 #[test]
 fn the_example_file_has_every_option() {
     for setting in SETTINGS {
-        let there = matches!(setting.kind, Kind::Later(_)) || example().contains(setting.key());
+        let there = example().contains(setting.key());
         assert!(there, "{}", setting.path);
         assert!(setting.meaning.ends_with('.'), "{}", setting.path);
         let parent = setting.path.rsplit_once('.').map_or("", |(parent, _)| parent);

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use chinthe::config::options::{Kind, SETTINGS};
+use chinthe::config::options::SETTINGS;
 use chinthe::config::{
     self, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Protocol, Service, Step,
     Tracked,
@@ -98,7 +98,7 @@ fn lines_of_the_post_that_are_not_needed_are_explained() {
     for line in [
         "note: keepalived-ha1.conf:2: script chk_haproxy: replaced by tracking `myweb`, which also notices that all backends are down",
         "note: keepalived-ha1.conf:13: `advert_int 2`: chinthe nodes use 100ms; kept as a comment",
-        "note: keepalived-ha1.conf:14: `virtual_router_id 101`: chinthe nodes don't need it; kept as a comment",
+        "note: keepalived-ha1.conf:14: `virtual_router_id 101`: only `chinthe adopt` needs it; kept as a comment",
         "note: haproxy.cfg:4: `chroot /var/lib/haproxy`: only concerns haproxy's own process",
         "note: haproxy.cfg:23: `option httplog`: haproxy's logs only; see `chinthe events` and the metrics",
     ] {
@@ -688,7 +688,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_ipaddress { 10.0.0.9 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 10.0.0.7 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -742,9 +742,11 @@ listen old
     let keepalived = &format!("{keepalived}{UDP_SERVER}");
     let imported = import_texts(keepalived, haproxy).expect("the files make a configuration");
     let mut found = Vec::new();
-    let toml = DeTable::parse(&imported.toml).expect("it is TOML");
+    let text = imported.toml.replace("# vrrp", "vrrp");
+    config::parse(&text, "with vrrp").expect("the comment is a valid option");
+    let toml = DeTable::parse(&text).expect("it is TOML");
     add_paths(toml.get_ref(), "", &mut found);
-    for setting in SETTINGS.iter().filter(|setting| !matches!(setting.kind, Kind::Later(_))) {
+    for setting in SETTINGS {
         let is_excepted = ONLY_IN_CHINTHE.iter().any(|path| {
             setting.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         });

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
+use super::adopt_api::{AdoptRequest, AdoptResult};
 use super::daemon::Reloaded;
 use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
@@ -187,6 +188,15 @@ pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
 pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, ClientError> {
     let path = format!("/api/v1/forecast?vip={}&if={}", encode(vip), encode(changes));
     parse(target, &request(target, Request::get(path), String::new())?)
+}
+
+/// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
+pub fn adopt(target: &Target, token: Option<&str>, order: &AdoptRequest) -> Result<AdoptResult, ClientError> {
+    let path = format!("/api/v1/adopt?vip={}{}", encode(&order.vip), if order.undo { "&undo" } else { "" });
+    match request(target, with_token(Request::post(path), token), String::new()) {
+        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => Ok(Err(detail)),
+        reply => parse(target, &reply?).map(Ok),
+    }
 }
 
 /// Gets the events that the node stores. Blocks for up to 5 s.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use super::access::{Operator, Token};
+use super::adopt_api::{AdoptRequest, AdoptResult};
 use super::events::NewEvent;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
@@ -37,6 +38,8 @@ pub trait Daemon {
     }
     /// Who would hold a VIP after changes such as `ha1 down`. The result is dropped if another forecast is running.
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult>;
+    /// Takes a VIP from keepalived, or gives it back.
+    fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult>;
     /// How many events were lost since the start because they came too fast.
     fn dropped_events(&self) -> u64;
 }

@@ -9,6 +9,7 @@
 //! changes need a token.
 
 mod access;
+mod adopt_api;
 mod bind;
 mod client;
 mod context;
@@ -28,10 +29,11 @@ mod server;
 mod tls;
 
 pub use access::{Operator, Token, TokenError, read_token, read_token_text};
+pub use adopt_api::{AdoptRequest, AdoptResult};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp};
 pub use client::{
-    ClientError, InvalidUrl, Target, fetch_events, fetch_forecast, fetch_status, follow_events, reload,
-    set_override, upgrade,
+    ClientError, InvalidUrl, Target, adopt, fetch_events, fetch_forecast, fetch_status, follow_events,
+    reload, set_override, upgrade,
 };
 pub use daemon::{
     Daemon, ForecastResult, MetricsFormat, OverrideRefused, OverrideResult, ReloadRefused, ReloadResult,

@@ -9,9 +9,10 @@ use hyper::{Method, Request, StatusCode};
 use super::access::Transport;
 use super::context::{Client, Context};
 use super::http::{Reply, closing, problem};
-use super::{events_api, forecast_api, monitoring_api, overrides_api, page, reload_api};
+use super::{adopt_api, events_api, forecast_api, monitoring_api, overrides_api, page, reload_api};
 use crate::config::Access;
 
+const ADOPT: &str = "/api/v1/adopt";
 const EVENTS: &str = "/api/v1/events";
 const OVERRIDES: &str = "/api/v1/administration";
 const RELOAD: &str = "/api/v1/reload";
@@ -19,7 +20,7 @@ pub(super) const UPGRADE: &str = "/api/v1/upgrade";
 const FORECAST: &str = "/api/v1/forecast";
 
 /// All paths, for the request counts.
-pub(super) const PATHS: [&str; 15] = [
+pub(super) const PATHS: [&str; 16] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -30,6 +31,7 @@ pub(super) const PATHS: [&str; 15] = [
     "/metrics",
     "/api/v1/status",
     "/api/v1/prometheus/targets",
+    ADOPT,
     EVENTS,
     OVERRIDES,
     RELOAD,
@@ -84,6 +86,8 @@ where
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     match (request.method(), path) {
+        (&Method::POST, Some(ADOPT)) => adopt_api::adopt(request, client.transport, context).await,
+        (_, Some(ADOPT)) => method_not_allowed(ADOPT),
         (&Method::POST, Some(OVERRIDES)) => overrides_api::set(request, client.transport, context).await,
         (&Method::POST, Some(RELOAD | UPGRADE)) => {
             reload_api::reload(request, client.transport, context).await
@@ -130,7 +134,7 @@ fn not_found() -> Reply {
 
 fn method_not_allowed(path: &str) -> Reply {
     let allowed = match path {
-        RELOAD | UPGRADE => "POST",
+        ADOPT | RELOAD | UPGRADE => "POST",
         OVERRIDES => "GET, HEAD, POST",
         _ => "GET, HEAD",
     };

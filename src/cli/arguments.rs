@@ -36,6 +36,8 @@ Exit status: 0 no errors, 1 there are errors.")]
 A report on standard error lists all lines that were repaired or left out.
 Exit status: 0 everything was converted, 1 parts were left out, 2 nothing was written.")]
     Import(ImportArguments),
+    /// Take a VIP over from running keepalived nodes
+    Adopt(super::adopt::AdoptArguments),
     /// Run a test cluster on this machine, without root
     Lab(LabArguments),
     /// Show nodes, VIPs, backends and problems

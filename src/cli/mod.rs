@@ -1,6 +1,7 @@
 //! The command line. Results go to standard output; errors, warnings and reports go to standard error.
 
 mod admin_target;
+mod adopt;
 mod arguments;
 mod check;
 mod doctor;
@@ -51,6 +52,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Check(arguments) => check::run(&arguments),
         Command::Doctor(arguments) => doctor::run(&arguments),
         Command::Import(arguments) => import::run(&arguments),
+        Command::Adopt(arguments) => adopt::run(arguments),
         Command::Lab(arguments) => Ok(run_lab(arguments)),
         Command::Status(arguments) => status::run(&arguments),
         Command::Explain(arguments) => explain::run(&arguments),

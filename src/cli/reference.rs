@@ -67,7 +67,6 @@ fn configuration_page() -> String {
             }
         };
         match setting.kind {
-            Kind::Later(_) => continue,
             Kind::Table => page.control("SS", [&*format!("[{}]", setting.path)]),
             Kind::Tables => page.control("SS", [&*format!("[[{}]]", setting.path)]),
             _ => page.control("TP", []).text([bold(setting.path), roman(value)]),

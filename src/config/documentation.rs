@@ -34,7 +34,7 @@ pub fn example() -> String {
 /// The table of all options in Markdown, for `config/README.md`.
 pub fn reference() -> String {
     let mut out = String::from("| option | value | default | reload | meaning |\n|---|---|---|---|---|\n");
-    for setting in SETTINGS.iter().filter(|setting| !matches!(setting.kind, Kind::Later(_))) {
+    for setting in SETTINGS {
         let default = match (setting.absent, setting.kind) {
             (_, Kind::Table | Kind::Tables | Kind::Inline) => String::new(),
             (Absent::Default(text), _) => format!("`{text}`"),
@@ -79,9 +79,6 @@ fn write_table(out: &mut String, setting: &Setting) {
 }
 
 fn write_key(out: &mut String, setting: &Setting) {
-    if matches!(setting.kind, Kind::Later(_)) {
-        return;
-    }
     write_comment(out, "", setting.meaning);
     for inner in Setting::below(setting.path) {
         write_comment(out, &format!("  {}: ", inner.key()), inner.meaning);

@@ -330,15 +330,12 @@ impl Reader<'_, '_> {
 
     fn misfit(&mut self, setting: &Setting, span: &Range<usize>, misfit: Misfit) {
         let Misfit { message, hint } = misfit;
-        let message = match setting.kind {
-            Kind::Later(_) => format!("`{}` is {message}", setting.path),
-            _ => format!("`{}`: {message}", setting.path),
-        };
+        let message = format!("`{}`: {message}", setting.path);
         self.findings.problem(span, message, hint);
     }
 
     fn unknown_key(&mut self, path: &str, key: &Spanned<DeString<'_>>) {
-        let known = || Setting::below(path).filter(|s| !matches!(s.kind, Kind::Later(_))).map(Setting::key);
+        let known = || Setting::below(path).map(Setting::key);
         let hint = match did_you_mean(key.get_ref(), known()) {
             Some(meant) => format!("did you mean `{meant}`?"),
             None => {
@@ -359,6 +356,7 @@ impl Reader<'_, '_> {
                 self.findings.absence(&section.span, format!("missing `[{}]`", setting.path), hint);
                 return;
             }
+            (_, Absent::Commented(_)) => return,
             // An omitted table has the defaults of its keys.
             (Kind::Table | Kind::Inline, _) => {
                 Value::Section(self.section(setting.path, &DeTable::new(), section.span.clone()))
@@ -368,7 +366,7 @@ impl Reader<'_, '_> {
                 self.findings.absence(&section.span, message, example(setting));
                 return;
             }
-            (_, Absent::Optional(_) | Absent::Commented(_)) => return,
+            (_, Absent::Optional(_)) => return,
             (Kind::PerNode(kind), Absent::Default(text)) => {
                 Value::Nodes { all: default_scalar(*kind, text), nodes: Vec::new() }
             }

@@ -33,6 +33,7 @@ pub mod secret;
 mod services;
 mod syntax;
 mod values;
+mod vrrp;
 
 pub use admin::{Access, Admin, NodePort};
 pub use changes::{Difference, difference, digest, hex};
@@ -52,6 +53,7 @@ pub use services::{
     Backend, Balance, ConnectionLog, Forward, Network, ProxyHeader, Service, Timeouts, Transport,
 };
 pub use values::{duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen};
+pub use vrrp::Vrrp;
 
 /// The priority of the node whose own address the VIP is (VRRP's address owner).
 pub(crate) const ADDRESS_OWNER: u8 = 255;
@@ -240,6 +242,8 @@ pub struct Vip {
     pub leader: Option<String>,
     /// The commands that run when its state changes.
     pub notify: Notify,
+    /// keepalived's virtual router for the same addresses.
+    pub vrrp: Option<Vrrp>,
 }
 
 /// `vip.notify` and the options that begin with `notify_`. A command that is not set is empty.

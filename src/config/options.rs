@@ -96,8 +96,6 @@ pub enum Kind {
     PerNode(&'static Kind),
     /// A table with a value for each named node.
     ByNode(&'static Kind),
-    /// An option of later versions. The text says what to do until then.
-    Later(&'static str),
 }
 
 impl Setting {
@@ -302,8 +300,24 @@ settings! {
         "A command that runs instead of `notify_fault` when a holder or backup stops.";
     "vip.notify_timeout", INTERVAL, Default("\"60s\""), Reload,
         "Each of these commands is killed after this time.";
-    "vip.vrrp", Kind::Later("remove it: chinthe nodes don't need it among themselves"), Commented(""), Reload,
-        "VRRP on the wire, beside keepalived nodes.";
+    "vip.vrrp", Kind::Inline, Commented(""), Reload,
+        "For a migration with `chinthe adopt`: the virtual router of keepalived that has this address. The holder sends VRRP advertisements with priority 255 for it, so that keepalived stays BACKUP. Remove it when keepalived is stopped on all nodes.";
+    "vip.vrrp.vrid", Kind::Integer(1, 255), Required("101"), Reload,
+        "keepalived's `virtual_router_id`.";
+    "vip.vrrp.version", Kind::Integer(2, 3), Default("2"), Reload,
+        "The version of VRRP. IPv6 always uses 3.";
+    "vip.vrrp.auth_pass", Kind::Text, Commented("\"mylittle\""), Reload,
+        "Version 2: the password of `auth_type PASS`. Its first 8 bytes count.";
+    "vip.vrrp.mode", Kind::Word(&["multicast", "unicast"], &[]), Default("\"multicast\""), Reload,
+        "How advertisements are sent.";
+    "vip.vrrp.peers", Kind::NonEmpty(&Kind::Address), Commented("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
+        "unicast: the addresses of all keepalived nodes.";
+    "vip.vrrp.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, Duration::from_secs(255)), Default("\"1s\""), Reload,
+        "keepalived's `advert_int`.";
+    "vip.vrrp.addresses", Kind::NonEmpty(&Kind::Address), Commented("[\"fe80::69\", \"2001:db8::69\"]"), Reload,
+        "keepalived's `virtual_ipaddress`. Default: the addresses of the virtual IP that have the IP version of its first one.";
+    "vip.vrrp.interface", Kind::Interface, Commented("\"eth0\""), Reload,
+        "The interface for the advertisements. Default: that of the virtual IP.";
 
     "service", Kind::Tables, Optional(""), Reload,
         "A TCP or UDP service: listeners, and the backends that share their connections. HAProxy: `listen`, or `frontend` with its `backend`.";

@@ -14,6 +14,7 @@ use super::file::{At, FromScalar, Section};
 use super::groups::join_groups;
 use super::report::{Findings, did_you_mean, shown};
 use super::services::{check_forwarding, service, unique_listeners};
+use super::vrrp::vrrp;
 use super::{
     ADDRESS_OWNER, Check, Cluster, Config, Detail, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, Notify,
     PerNode, Placement, Proxy, Quorum, Track, Tracked, Vip, VipAddress, VipProbe,
@@ -163,6 +164,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         track: tracks(section, known, findings),
         leader: None,
         notify: notify(section),
+        vrrp: vrrp(section, findings),
     }
 }
 

@@ -15,7 +15,7 @@ pub fn schema() -> Value {
 }
 
 fn table(path: &str) -> Value {
-    let settings = || Setting::below(path).filter(|setting| !matches!(setting.kind, Kind::Later(_)));
+    let settings = || Setting::below(path);
     let properties: Map<String, Value> =
         settings().map(|setting| (setting.key().into(), option(setting))).collect();
     let required = settings().filter(|setting| matches!(setting.absent, Absent::Required(_)));
@@ -63,8 +63,7 @@ fn values(kind: Kind, path: &str) -> Value {
         | Kind::Listen
         | Kind::ListenOrNone
         | Kind::Syslog
-        | Kind::Endpoint(_)
-        | Kind::Later(_) => {
+        | Kind::Endpoint(_) => {
             json!({ "type": "string" })
         }
     }

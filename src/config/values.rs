@@ -88,7 +88,6 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Misfit> 
         Kind::Syslog => syslog(text(kind, value)?).map(|at| Scalar::Socket(Some(at))),
         Kind::Endpoint(port) => endpoint(text(kind, value)?, port).map(Scalar::Endpoint),
         Kind::Word(words, later) => word(text(kind, value)?, words, later).map(Scalar::Text),
-        Kind::Later(hint) => Err(Misfit::new("not available in this version", hint)),
         Kind::Table
         | Kind::Tables
         | Kind::Inline
@@ -150,7 +149,6 @@ pub(super) fn expects(kind: Kind) -> String {
         Kind::List(_) | Kind::NonEmpty(_) => "a list in brackets".into(),
         Kind::PerNode(inner) => format!("{}, or a table with a value per node", expects(*inner)),
         Kind::ByNode(_) => "a table with a value per node".into(),
-        Kind::Later(_) => "no value in this version".into(),
     }
 }
 

@@ -2,26 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 use super::{Case, Finding};
+use crate::wire::vrrp::{Advertisement, GROUP, PROTOCOL};
 
-/// RFC 9568 section 8.
-const PROTOCOL: i32 = 112;
-const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
 /// Two advertisement intervals of the default, 1 s, and a little more.
 const PATIENCE: Duration = Duration::from_millis(2200);
-
-/// What an advertisement contains.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Advertisement {
-    router: u8,
-    addresses: Vec<Ipv4Addr>,
-}
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -49,11 +40,16 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 }
 
 fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding> {
-    let vips =
-        || case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (&vip.name, one.ip)));
+    let vips = || case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (vip, one.ip)));
     let mut findings = Vec::new();
-    for (from, Advertisement { router, addresses }) in routers {
-        for (name, ip) in vips().filter(|(_, ip)| addresses.iter().any(|address| *ip == *address)) {
+    for (from, Advertisement { vrid: router, addresses, .. }) in routers {
+        for (vip, ip) in vips().filter(|(_, ip)| addresses.contains(ip)) {
+            let name = &vip.name;
+            if vip.vrrp.as_ref().is_some_and(|vrrp| vrrp.vrid == *router) {
+                findings
+                    .push(Finding::ok(format!("`{name}`: the virtual router of `vrrp` has {ip} at {from}")));
+                continue;
+            }
             findings.push(Finding::error(
                 format!("`{name}`: a VRRP router at {from} also has {ip} (virtual router id {router})"),
                 "two programs would hold the address: stop keepalived there before chinthe starts",
@@ -71,7 +67,7 @@ fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding>
 
 /// Collects the advertisements on the interfaces of the VIPs, by sender.
 fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
-    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(PROTOCOL)))?;
+    let mut socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(i32::from(PROTOCOL))))?;
     for vip in &case.config.vips {
         // An interface that is missing or has joined already is no error here.
         let interface = vip.interface.on(&case.identity.name);
@@ -88,25 +84,11 @@ fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
         // A timeout of zero would be none.
         socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         if let Ok(length) = socket.read(&mut buffer)
-            && let Some((from, advertisement)) = parse(&buffer[..length])
+            && let Some((from, advertisement)) = Advertisement::decode_ipv4_packet(&buffer[..length])
         {
-            routers.insert(from.into(), advertisement);
+            routers.insert(from, advertisement);
         }
     }
-}
-
-/// Reads an IPv4 packet with a VRRP advertisement of version 2 or 3, which have the same layout up to the addresses.
-fn parse(packet: &[u8]) -> Option<(Ipv4Addr, Advertisement)> {
-    let header = usize::from(packet.first()? & 15) * 4;
-    let from = Ipv4Addr::from(*packet.get(12..16)?.first_chunk::<4>()?);
-    let body = packet.get(header..)?;
-    let [kind, router, _priority, count, ..] = *body else { return None };
-    if !matches!(kind, 0x21 | 0x31) {
-        return None;
-    }
-    let (addresses, _) = body.get(8..)?.as_chunks::<4>();
-    let addresses = addresses.iter().take(count.into()).map(|address| Ipv4Addr::from(*address)).collect();
-    Some((from, Advertisement { router, addresses }))
 }
 
 /// Whether a process with this name runs on this host.
@@ -114,31 +96,4 @@ fn is_running(name: &str) -> bool {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let names = processes.filter_map(|process| std::fs::read_to_string(process.path().join("comm")).ok());
     names.into_iter().any(|running| running.trim_end() == name)
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// An advertisement of keepalived: version 2, router 51, priority 100, one address.
-    const PACKET: [u8; 32] = [
-        0x45, 0xc0, 0, 40, 0, 1, 0, 0, 255, 112, 0, 0, 192, 168, 56, 22, 224, 0, 0, 18, // IPv4
-        0x21, 51, 100, 1, 1, 1, 0, 0, 192, 168, 56, 69, // VRRP
-    ];
-
-    #[test]
-    fn an_advertisement_names_its_router_and_addresses() {
-        let advertisement = Advertisement { router: 51, addresses: vec![Ipv4Addr::new(192, 168, 56, 69)] };
-        assert_eq!(parse(&PACKET), Some((Ipv4Addr::new(192, 168, 56, 22), advertisement)));
-        assert_eq!(parse(&PACKET[..20]), None);
-    }
-
-    proptest! {
-        #[test]
-        fn random_packets_are_read_without_a_panic(packet in prop::collection::vec(any::<u8>(), 0..80)) {
-            let _ = parse(&packet);
-        }
-    }
 }

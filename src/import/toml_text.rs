@@ -7,7 +7,7 @@ use crate::config::options::{Kind, Setting};
 use crate::config::{MAX_RANGE_PORTS, duration_text};
 
 use super::cluster::Cluster;
-use super::keepalived::Script;
+use super::keepalived::{Script, without_prefix};
 use super::options::Options;
 use super::services::Service;
 use super::vips::{Track, TrackTarget, Vip};
@@ -114,19 +114,34 @@ fn track_entry(track: &Track) -> String {
     format!("{{ {target}, weight = {}{reverse} }}", track.weight.weight)
 }
 
-/// The settings of VRRP on the wire, which are written as a comment.
+/// The settings of VRRP on the wire, which are written as a comment: only a migration needs them.
 fn vrrp_table(vip: &Vip) -> Option<String> {
     let instance = &vip.vrrp;
-    let mut cells = vec![format!("vrid = {}", instance.vrid?), format!("version = {}", instance.version)];
+    let is_ipv6 = instance.advertised.first()?.is_ipv6();
+    let version = if is_ipv6 { 3 } else { instance.version };
+    let mut cells = vec![format!("vrid = {}", instance.vrid?), format!("version = {version}")];
     cells.extend(instance.password.as_ref().map(|password| format!("auth_pass = {}", quoted(password))));
     if vip.peers.is_empty() {
         cells.push("mode = \"multicast\"".to_owned());
     } else {
         cells.push("mode = \"unicast\"".to_owned());
-        cells.push(format!("peers = {}", list(vip.peers.iter().map(ToString::to_string))));
+        cells.push(format!(
+            "peers = {}",
+            list(vip.peers.iter().filter(|peer| peer.is_ipv6() == is_ipv6).map(ToString::to_string))
+        ));
     }
-    let interval = instance.advertisement_interval.unwrap_or(Duration::from_secs(1));
+    let mut interval = instance.advertisement_interval.unwrap_or(Duration::from_secs(1));
+    if version == 2 {
+        interval = Duration::from_secs((interval + Duration::from_millis(500)).as_secs().max(1));
+    }
     cells.push(format!("advertisement_interval = {}", duration(interval)));
+    let advertised = instance.advertised.iter().map(ToString::to_string);
+    if advertised.clone().ne(vip.addresses.iter().map(|address| without_prefix(address))) {
+        cells.push(format!("addresses = {}", list(advertised)));
+    }
+    if instance.advertised_on != instance.interface {
+        cells.push(format!("interface = {}", quoted(&instance.advertised_on)));
+    }
     Some(format!("{{ {} }}", cells.join(", ")))
 }
 

@@ -17,6 +17,7 @@ mod children;
 pub(crate) mod privileges;
 mod process;
 mod program;
+mod vrrp;
 
 use std::fs::{self, File};
 use std::io;
@@ -81,6 +82,8 @@ enum Request {
     TakeOver,
     /// Become the program of the daemon.
     Upgrade,
+    /// Open a socket for the `vrrp` of the VIP with this name.
+    OpenVrrp(String),
 }
 
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted connections inherit it. After a planned

@@ -261,6 +261,10 @@ impl LauncherProcess {
             Request::CheckProgram if self.program.is_at(&self.installed) => (Ok(()), None),
             Request::CheckProgram => (Err(io::ErrorKind::NotFound.into()), None),
             Request::Bind(address) => (self.bind(attached, address), None),
+            Request::OpenVrrp(vip) => match super::vrrp::open(&self.config, &vip) {
+                Ok(socket) => (Ok(()), Some(socket.into())),
+                Err(error) => (Err(error), None),
+            },
             Request::Open(path) => match self.open(&path) {
                 Ok(file) => (Ok(()), Some(file)),
                 Err(error) => (Err(error), None),

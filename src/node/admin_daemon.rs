@@ -9,14 +9,14 @@ use super::background::ReloadRequests;
 use super::driver_inbox::{InboxSender, Notification};
 use super::status_snapshot::Snapshot;
 use crate::admin::{
-    Daemon, ForecastResult, MetricsFormat, Operator, OverrideList, OverrideRequest, OverrideResult,
-    ReloadResult, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, MetricsFormat, Operator, OverrideList,
+    OverrideRequest, OverrideResult, ReloadResult, RequestCounts,
 };
 use crate::guard::clock;
 use crate::launcher::Launcher;
 use crate::proxy::{Counters, Proxy};
 use crate::status::{DaemonCounters, Status};
-use crate::telemetry::{Exposition, Tracing, log};
+use crate::telemetry::{Event, Exposition, Tracing, log};
 
 pub(super) struct AdminDaemon {
     pub(super) snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -129,6 +129,13 @@ impl Daemon for AdminDaemon {
                 });
             }
         });
+        result
+    }
+
+    fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult> {
+        let (answer, result) = oneshot::channel();
+        Event::OperatorAdopt { vip: &request.vip, undo: request.undo, by: &operator.to_string() }.emit();
+        self.driver.send(Notification::Adopt(request, answer));
         result
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::cluster_reload;
 use super::forecast::Situation;
 use super::start::Files;
-use crate::admin::{Operator, OverrideRequest, OverrideResult, ReloadResult};
+use crate::admin::{AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadResult};
 use crate::peers::gossip;
 use crate::{health, proxy};
 
@@ -54,6 +54,8 @@ pub(super) enum Notification {
         by: String,
         answer: Option<oneshot::Sender<ReloadResult>>,
     },
+    /// An operator moves a VIP from keepalived, or back.
+    Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
     /// A forecast needs a copy of the node's state.
     CopyState(oneshot::Sender<Situation>),
     /// SIGTERM or SIGINT.

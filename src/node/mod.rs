@@ -13,6 +13,7 @@
 //! All threads report to the driver's inbox. The driver publishes snapshots for the admin server.
 
 mod admin_daemon;
+mod adoption;
 mod background;
 mod cluster_reload;
 mod cluster_state;
@@ -378,6 +379,7 @@ fn assemble(
         seed_names,
         reload_requests: cluster_requests,
         node_port,
+        adoption: adoption::Adoption::default(),
         workers: WorkerWatch::default(),
         failovers,
         status,

@@ -22,6 +22,7 @@
 
 pub(crate) mod gossip;
 mod sockets;
+pub(crate) mod vrrp;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

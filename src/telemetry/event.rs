@@ -136,6 +136,8 @@ events! {
 
     INFO "operator.said" OperatorSaid(of: &'a str, says: &'a str, lasting: &'a str, by: &'a str)
         "An operator has set an override on this node.";
+    INFO "operator.adopt" OperatorAdopt(vip: &'a str, undo: bool, by: &'a str)
+        "An operator has asked this node to take a VIP from keepalived, or to give it back.";
 
     ERROR "guard.lost" GuardLost(error: &'a str)
         "The guard has died or hangs. The daemon starts another one.";

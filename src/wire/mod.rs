@@ -10,6 +10,7 @@ pub(crate) mod message;
 pub(crate) mod ndp;
 pub(crate) mod proxy_header;
 pub(crate) mod seal;
+pub(crate) mod vrrp;
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -41,4 +42,12 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
     let length = getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux has getrandom(2) since 3.17");
     debug_assert_eq!(length, N);
     bytes
+}
+
+/// The Internet checksum (RFC 1071) of at most 64 KiB.
+fn checksum(bytes: &[u8]) -> u16 {
+    let words = bytes.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
+    let sum: u32 = words.sum();
+    let folded = (sum & 0xffff) + (sum >> 16);
+    !((folded & 0xffff) + (folded >> 16)) as u16
 }

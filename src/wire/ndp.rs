@@ -129,10 +129,7 @@ fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     bytes.extend((message.len() as u32).to_be_bytes());
     bytes.extend([0, 0, 0, ICMPV6]);
     bytes.extend(message);
-    let words = bytes.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
-    let sum: u32 = words.sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    !((folded & 0xffff) + (folded >> 16)) as u16
+    super::checksum(&bytes)
 }
 
 #[cfg(test)]

@@ -162,6 +162,14 @@ impl Daemon for LargeCluster {
         oneshot::channel().1
     }
 
+    fn adopt(
+        &self,
+        _: chinthe::admin::AdoptRequest,
+        _: Operator,
+    ) -> oneshot::Receiver<chinthe::admin::AdoptResult> {
+        oneshot::channel().1
+    }
+
     fn forecast(&self, _vip: String, _changes: String) -> oneshot::Receiver<ForecastResult> {
         oneshot::channel().1
     }

@@ -1,113 +1,245 @@
-//! The migration from keepalived + haproxy to chinthe as the README describes it, with a client that notices any gap.
+//! The migration from keepalived + haproxy to chinthe and back, as the documentation describes it.
 
-use std::fs;
+use std::error::Error;
+use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ClientPlan, Machine, Sandbox, TARGET};
+use chinthe::import::import;
+use chinthe::lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Outcome, Test, is_installed};
-use crate::scene::{self, PATIENCE, VIP, has_vip, is_ready};
+use crate::scene::{self, FAILOVER, PATIENCE, Scene, has_address, is_ready};
 
-pub(crate) const TESTS: &[Test] =
-    &[Test::inside("migration::clients_hardly_notice_the_move_from_keepalived_and_haproxy", migrate)];
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("migration::with_the_tutorials_files_at_most_two_requests_fail_each_way", tutorial).alone(),
+    Test::inside("migration::with_version_3_and_multicast_at_most_two_requests_fail_each_way", multicast)
+        .alone(),
+    Test::inside("migration::with_ipv6_at_most_two_requests_fail_each_way", ipv6).alone(),
+    Test::inside(
+        "migration::another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap",
+        mistakes,
+    ),
+    Test::inside("migration::a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup", third_node),
+];
 
-/// The longest gap at a step of the migration. chinthe takes the address after keepalived has released it.
-const LONGEST_GAP: Duration = Duration::from_secs(1);
-
-const HAPROXY: &str = "defaults
-  mode tcp
-  timeout connect 5s
-  timeout client 50s
-  timeout server 50s
-listen myweb
-  bind *:80
-  server web1 192.168.56.11:80 check
-  server web2 192.168.56.12:80 check
-";
-
-fn keepalived(name: &str, state: &str, priority: u8) -> String {
-    format!(
-        "global_defs {{\n  router_id {name}\n}}\nvrrp_instance vi_1 {{\n  state {state}\n  interface eth1\n  \
-         virtual_router_id 101\n  priority {priority}\n  advert_int 1\n  virtual_ipaddress {{\n    {VIP}/24\n  }}\n}}\n"
-    )
-}
+const KEEPALIVED: [(&str, &str); 2] = [
+    ("ha1", include_str!("../fixtures/post/keepalived-ha1.conf")),
+    ("ha2", include_str!("../fixtures/post/keepalived-ha2.conf")),
+];
+const HAPROXY: &str = include_str!("../fixtures/post/haproxy.cfg");
 
 /// keepalived and haproxy on one machine.
-struct OldPair {
-    keepalived: Child,
-    haproxy: Child,
-}
+struct OldPair([Child; 2]);
 
 impl OldPair {
-    fn start(machine: &Machine, state: &str, priority: u8) -> Result<Self, Box<dyn std::error::Error>> {
-        let folder = machine.run_folder();
-        fs::write(folder.join("keepalived.conf"), keepalived(machine.name(), state, priority))?;
-        fs::write(folder.join("haproxy.cfg"), HAPROXY)?;
-        let start = |program: &str| {
-            let mut command = machine.command(program);
-            command.stdout(Stdio::null()).stderr(Stdio::null());
-            command
-        };
-        let mut keepalived = start("keepalived");
-        keepalived.args(["--dont-fork", "--log-console", "--use-file"]).arg(folder.join("keepalived.conf"));
+    /// Returns when haproxy listens and keepalived is BACKUP.
+    fn start(lab: &Lab, name: &str) -> Result<Self, Box<dyn Error>> {
+        let machine = lab.machine(name)?;
+        let file = |name: &str| machine.run_folder().join(name);
+        let haproxy = machine
+            .command("haproxy")
+            .args(["-db", "-f"])
+            .arg(file("haproxy.cfg"))
+            .stderr(Stdio::null())
+            .spawn()?;
+        let address = (machine.address(), 80);
+        let connect = || std::net::TcpStream::connect(address);
+        lab.wait_for("haproxy to listen", PATIENCE, || machine.namespace().within(connect).is_ok())?;
+        let mut keepalived = machine.command("keepalived");
+        keepalived.args(["--dont-fork", "--log-console", "--use-file"]).arg(file("keepalived.conf"));
         for option in ["--pid", "--vrrp_pid", "--checkers_pid"] {
-            keepalived.arg(option).arg(folder.join(format!("keepalived{option}")));
+            keepalived.arg(option).arg(file(&format!("keepalived{option}")));
         }
-        let haproxy = start("haproxy").args(["-db", "-f"]).arg(folder.join("haproxy.cfg")).spawn()?;
-        Ok(Self { keepalived: keepalived.spawn()?, haproxy })
+        let keepalived = keepalived.stderr(File::create(file("keepalived.log"))?).spawn()?;
+        let is_backup =
+            || fs::read_to_string(file("keepalived.log")).is_ok_and(|log| log.contains("BACKUP STATE"));
+        lab.wait_for("keepalived to start", PATIENCE, is_backup)?;
+        Ok(Self([keepalived, haproxy]))
+    }
+
+    /// `systemctl stop`, without systemd.
+    fn stop(self) -> Outcome {
+        for mut program in self.0 {
+            kill_process(Pid::from_child(&program), Signal::TERM)?;
+            program.wait()?;
+        }
+        Ok(())
     }
 }
 
-/// `systemctl stop`, without systemd.
-fn stop(mut program: Child) -> Outcome {
-    let id = Pid::from_child(&program);
-    kill_process(id, Signal::TERM)?;
-    program.wait()?;
-    Ok(())
-}
-
-fn migrate(sandbox: Sandbox) -> Outcome {
+/// Starts the old programs with changes to the tutorial's files, and a client with 200 requests per second. chinthe has the
+/// imported file with the same changes, but does not run yet.
+fn with_old_pair(
+    sandbox: Sandbox,
+    changes: &[(&str, &str)],
+    target: SocketAddr,
+    steps: impl FnOnce(&Scene, [OldPair; 2]) -> Outcome,
+) -> Outcome {
     if ["keepalived", "haproxy"].iter().any(|program| !is_installed(program, program)) {
         return Ok(());
     }
-    let lab = scene::post(sandbox).without_daemons().start()?;
-    let arp_monitor = lab.arp_monitor(VIP)?;
-    let client = lab.client(ClientPlan::of(TARGET))?;
-    let holder = |name: &'static str| {
-        let answers = || arp_monitor.holder().as_deref() == Some(name);
-        lab.wait_for(&format!("{name} to answer for the VIP"), PATIENCE, answers)?;
-        let since = Instant::now();
-        lab.wait_for("the client to be served", PATIENCE, || client.answered_since(since))
+    let change = |(name, text): (&str, &str)| {
+        (name.to_owned(), changes.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to)))
     };
-    let first = OldPair::start(lab.machine("ha1")?, "MASTER", 101)?;
-    let second = OldPair::start(lab.machine("ha2")?, "BACKUP", 100)?;
-    holder("ha1")?;
+    let (keepalived, haproxy) = (KEEPALIVED.map(change), [change(("haproxy.cfg", HAPROXY))]);
+    let (_, text) = change(("", &import(&keepalived, &haproxy, "ha1")?.toml.replace("# vrrp", "vrrp")));
+    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)).without_daemons().start()?;
+    // The section `global` needs users and folders of the host.
+    let proxies = &haproxy[0].1[HAPROXY.find("\ndefaults").ok_or("no defaults")?..];
+    for (name, text) in &keepalived {
+        let folder = lab.machine(name)?.run_folder();
+        fs::write(folder.join("keepalived.conf"), text)?;
+        fs::write(folder.join("haproxy.cfg"), format!("{}\n", proxies.replace("errorfile", "#")))?;
+    }
+    let old = [OldPair::start(&lab, "ha1")?, OldPair::start(&lab, "ha2")?];
+    let arp_monitor = lab.arp_monitor(target.ip())?;
+    lab.wait_for("keepalived's election", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    let client = lab.client(ClientPlan { interval: Duration::from_millis(5), ..ClientPlan::of(target) })?;
+    lab.wait_for("the client to be served", PATIENCE, || client.first_answer().is_some())?;
+    steps(&Scene { client, arp_monitor, lab }, old)
+}
 
-    // Step 1: the backup. keepalived on ha1 still has the address, so chinthe must not take it.
-    let began = Instant::now();
-    stop(second.keepalived)?;
-    stop(second.haproxy)?;
-    let ha2 = lab.node("ha2")?;
-    ha2.start()?;
-    lab.wait_for("chinthe to be ready on ha2", PATIENCE, || is_ready(ha2))?;
-    assert!(!has_vip(lab.machine("ha2")?));
-    assert_eq!(client.tally(began).failed(), 0, "a client noticed the change of the backup");
+fn start_chinthe(scene: &Scene, name: &str) -> Outcome {
+    let node = scene.node(name)?;
+    node.start()?;
+    Ok(scene.lab.wait_for("chinthe to be ready", PATIENCE, || is_ready(node))?)
+}
 
-    // Step 2: the holder releases the address, and chinthe on ha2 takes it.
-    let began = Instant::now();
-    stop(first.keepalived)?;
-    holder("ha2")?;
-    let to_chinthe = client.gap(began);
+fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
+    scene.node(name)?.terminate()?;
+    Ok(scene.node(name)?.wait_exit(PATIENCE).map(drop)?)
+}
 
-    // Step 3: chinthe replaces haproxy on ha1, and the address returns to the node with the higher priority.
-    let began = Instant::now();
-    stop(first.haproxy)?;
-    lab.node("ha1")?.start()?;
-    holder("ha1")?;
-    let back = client.gap(began);
-    eprintln!("gaps: {to_chinthe:?} when keepalived stopped, {back:?} when the VIP returned to ha1");
-    assert!(to_chinthe < LONGEST_GAP && back < LONGEST_GAP);
+/// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
+fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
+    let output = scene.node(node)?.command().args(["adopt", "vi_1"]).args(options).output()?;
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    assert!(output.status.code() == Some(status) && text.contains(part), "{text}");
     Ok(())
+}
+
+/// The failed requests since `began`, after all that have started until now have had their time.
+fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
+    let over_at = Instant::now() + Duration::from_millis(1100);
+    scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(over_at))?;
+    let tally = scene.client.tally(began);
+    eprintln!("{tally:?}, longest gap {:?}", scene.client.gap(began));
+    Ok(tally.failed())
+}
+
+fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr) -> Outcome {
+    with_old_pair(sandbox, changes, target, |scene, [mut first, mut second]| {
+        let only_on = |name: &str| {
+            let is_right =
+                || scene.lab.machines().all(|one| has_address(one, target.ip()) == (one.name() == name));
+            scene.lab.wait_for(&format!("only {name} to have the address"), FAILOVER, is_right)
+        };
+        // A busy machine can stop a process in the middle of a move. Then the measurement is repeated.
+        for _ in 0..3 {
+            let began = Instant::now();
+            second.stop()?;
+            start_chinthe(scene, "ha2")?;
+            only_on("ha1")?;
+            adopt(scene, "ha2", &[], 0, "chinthe holds `vi_1`; ")?;
+            only_on("ha2")?;
+            first.stop()?;
+            start_chinthe(scene, "ha1")?;
+            scene.await_home()?;
+            let there = count_failed(scene, began)?;
+
+            let began = Instant::now();
+            adopt(scene, "ha1", &["--undo"], 1, "`ha2` would take `vi_1` again")?;
+            stop_chinthe(scene, "ha1")?;
+            first = OldPair::start(&scene.lab, "ha1")?;
+            only_on("ha2")?;
+            adopt(scene, "ha2", &["--undo"], 0, "keepalived holds")?;
+            only_on("ha1")?;
+            stop_chinthe(scene, "ha2")?;
+            second = OldPair::start(&scene.lab, "ha2")?;
+            only_on("ha1")?;
+            if there.max(count_failed(scene, began)?) <= 2 {
+                return Ok(());
+            }
+        }
+        Err("more than two requests have failed in each attempt".into())
+    })
+}
+
+const VERSION_3: (&str, &str) = ("advert_int 2", "advert_int 0.2\nversion 3");
+const MULTICAST: [(&str, &str); 4] = [
+    VERSION_3,
+    ("unicast_src_ip", "#"),
+    ("unicast_peer {\n        192.168.56.21\n    }", ""),
+    ("unicast_peer {\n        192.168.56.22\n    }", ""),
+];
+
+/// keepalived needs seconds for each start and stop, so some tests only run with `tests/run --long`.
+fn runs_all() -> bool {
+    let runs_all = std::env::var_os("CHINTHE_ALL_MIGRATIONS").is_some();
+    if !runs_all {
+        eprintln!("skipped: it needs CHINTHE_ALL_MIGRATIONS=1");
+    }
+    runs_all
+}
+
+fn tutorial(sandbox: Sandbox) -> Outcome {
+    there_and_back(sandbox, &[], TARGET.into())
+}
+
+/// The files name no node, so the chinthe nodes have to find each other by multicast, too.
+fn multicast(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    there_and_back(sandbox, &MULTICAST, TARGET.into())
+}
+
+fn ipv6(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    let ipv6 = [("192.168.56.69", "fe80::69/64\nfd56::69/64"), ("*:80", ":::80")];
+    let seeds = ("seeds = []", "seeds = ['192.168.56.21', '192.168.56.22']");
+    there_and_back(sandbox, &[&MULTICAST[..], &ipv6, &[seeds]].concat(), "[fd56::69]:80".parse()?)
+}
+
+fn mistakes(sandbox: Sandbox) -> Outcome {
+    let changes = [("advert_int 2", "advert_int 1"), ("\"mylittle\"", "\"another\"")];
+    with_old_pair(sandbox, &changes, TARGET.into(), |scene, [first, second]| {
+        let began = Instant::now();
+        second.stop()?;
+        start_chinthe(scene, "ha2")?;
+        adopt(scene, "ha2", &[], 1, "keepalived keeps `vi_1`: it has another `auth_pass`")?;
+        assert_eq!(scene.client.tally(began).failed(), 0);
+        assert!(!scene.arp_monitor.answerers(began).contains("ha2"));
+
+        first.stop()?;
+        scene.await_holder("ha2", PATIENCE)?;
+        adopt(scene, "ha2", &["--undo"], 1, "keepalived has not taken `vi_1`")?;
+        adopt(scene, "ha2", &[], 0, "already")?;
+        assert!(scene.client.gap(began) < FAILOVER);
+        Ok(())
+    })
+}
+
+fn third_node(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    with_old_pair(sandbox, &[VERSION_3], TARGET.into(), |scene, _| {
+        let began = Instant::now();
+        start_chinthe(scene, "ha3")?;
+        adopt(scene, "ha3", &[], 0, "after a short gap")?;
+        scene.await_holder("ha3", PATIENCE)?;
+        // Without advertisements, keepalived takes over after 3.6 s.
+        let since = Instant::now();
+        assert!(!holds_within(Duration::from_secs(4), || scene.arp_monitor.answerers(since).len() > 1));
+        eprintln!("longest gap {:?}", scene.client.gap(began));
+        assert!(scene.client.gap(began) < FAILOVER);
+        scene.moves_to("ha1", FAILOVER * 2, |lab| lab.node("ha3")?.terminate())?;
+        Ok(())
+    })
 }

@@ -95,6 +95,14 @@ impl Daemon for TestDaemon {
         reload::reload(operator, cluster)
     }
 
+    fn adopt(
+        &self,
+        _: crate::admin::AdoptRequest,
+        _: Operator,
+    ) -> oneshot::Receiver<crate::admin::AdoptResult> {
+        oneshot::channel().1
+    }
+
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
         let (answer, result) = oneshot::channel();
         let forecast = if changes == "ha1 down" {

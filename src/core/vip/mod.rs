@@ -41,9 +41,11 @@
 //! | `ranking` | the order of the candidates, and the choice of a successor |
 //! | `placement` | the distribution of VIPs over nodes of equal priority |
 //! | `group` | VIPs that are held by the same node |
+//! | `adoption` | moves from and to a machine outside the cluster |
 //! | `handback` | the delay of repeated hand-backs to the same node |
 
 mod acquire;
+mod adoption;
 pub(super) mod candidacy;
 mod group;
 mod handback;
@@ -97,6 +99,8 @@ pub struct VipInstance {
     /// The highest effective priority during the current hold.
     peak_priority: u8,
     damping: Damping,
+    /// An operator gives the VIP to the next machine that announces its address.
+    is_offered: bool,
     group: group::Group,
     /// Clients are still connected through this node, although it has released the VIP.
     pub(super) is_draining: bool,
@@ -226,6 +230,7 @@ impl VipInstance {
             candidate_since: Time::ZERO,
             peak_priority: 0,
             damping: Damping::default(),
+            is_offered: false,
             group: group::Group::default(),
             is_draining: false,
             stalled_at: None,

@@ -129,6 +129,7 @@ impl VipInstance {
                     }
                 }
             }
+            Holding { .. } if self.is_offered => self.state = self.release(None, Cause::Moved, context.now),
             Holding { .. } => {
                 self.outputs.push(conflict);
                 self.outputs.push(Output::Announce { vip: self.id, anew: false });

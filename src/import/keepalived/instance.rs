@@ -73,6 +73,8 @@ pub(super) fn read(
         password: None,
         source: None,
         peers: Vec::new(),
+        advertised: Vec::new(),
+        advertised_on: String::new(),
         addresses: Vec::new(),
         tracked_scripts: Vec::new(),
         group: None,
@@ -102,6 +104,7 @@ pub(super) fn read(
         instance.preempt = true;
         report.repaired(block.line, "removed `nopreempt`, which keepalived ignores beside `state MASTER`");
     }
+    instance.advertised_on.clone_from(&instance.interface);
     (by_interface(&instance, addresses, report), scripts)
 }
 
@@ -128,7 +131,15 @@ fn by_interface(
             report.note(instance.line, text);
         }
         let notify = if instances.is_empty() { instance.notify.clone() } else { BTreeMap::new() };
-        instances.push(Instance { name, interface, notify, addresses: vec![address], ..instance.clone() });
+        let vrid = instance.vrid.filter(|_| instances.is_empty());
+        instances.push(Instance {
+            vrid,
+            name,
+            interface,
+            notify,
+            addresses: vec![address],
+            ..instance.clone()
+        });
     }
     if instances.len() > 1 {
         for part in &mut instances {
@@ -160,7 +171,7 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
         "virtual_router_id" => match argument.parse::<u8>().ok().filter(|vrid| *vrid > 0) {
             Some(vrid) => {
                 instance.vrid = Some(vrid);
-                report.note(line, format!("{quoted}: chinthe nodes don't need it; kept as a comment"));
+                report.note(line, format!("{quoted}: only `chinthe adopt` needs it; kept as a comment"));
             }
             None => report.left_out(line, format!("{quoted}: an id is a number from 1 to 255")),
         },
@@ -188,6 +199,9 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
         "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
             for address in statement.children() {
                 read_addresses(&mut draft.addresses, address, report);
+                if statement.keyword() == "virtual_ipaddress" {
+                    instance.advertised.extend(parse_host(without_prefix(address.keyword())));
+                }
             }
         }
         keyword if script::NOTIFY.contains(&keyword) => {

@@ -71,6 +71,9 @@ pub(super) struct Instance {
     pub(super) password: Option<String>,
     pub(super) source: Option<IpAddr>,
     pub(super) peers: Vec<IpAddr>,
+    /// The addresses in advertisements, and the interface for them.
+    pub(super) advertised: Vec<IpAddr>,
+    pub(super) advertised_on: String,
     /// Valid addresses for a VIP, with a prefix length if the file has one.
     pub(super) addresses: Vec<String>,
     pub(super) tracked_scripts: Vec<TrackedScript>,

@@ -165,7 +165,7 @@ impl Driver {
                     self.handle_command_check(check, outcome);
                 }
                 Notification::Health(health::Report::Notified { change, failure }) => {
-                    self.handle_notified(&change, failure)
+                    self.handle_notified(&change, failure);
                 }
                 Notification::Proxy(report) => self.handle_proxy_report(report),
                 Notification::Gossip(report) => self.handle_gossip(report),
@@ -184,6 +184,9 @@ impl Driver {
                     self.start_new_daemon(Reason::Replace { changed: None, by, answer });
                 }
                 Notification::ClusterReload(order) => self.carry_out_reload_order(order),
+                Notification::Adopt(request, answer) => {
+                    self.adoption.begin(request, answer, &mut self.core, &self.config, clock::now());
+                }
                 Notification::CopyState(recipient) => {
                     // Fails if the client has closed its connection.
                     let _ = recipient.send(Situation {

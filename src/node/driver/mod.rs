@@ -28,6 +28,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::watch;
 
 use super::RunError;
+use super::adoption::Adoption;
 use super::background::SeedName;
 use super::cluster_reload::Requests;
 use super::cluster_state::ClusterState;
@@ -95,6 +96,7 @@ pub(super) struct Driver {
     pub(super) seed_names: watch::Sender<Vec<SeedName>>,
     pub(super) reload_requests: watch::Sender<Requests>,
 
+    pub(super) adoption: Adoption,
     pub(super) workers: WorkerWatch,
     pub(super) cluster: ClusterState,
     pub(super) failovers: FailoverReport,
@@ -162,6 +164,7 @@ impl Driver {
             self.check_address();
             self.update_draining();
             self.handle_deadline(deadline, woke_at);
+            self.update_adoption();
             self.supervise_workers();
             self.supervise_guard(woke_at);
             self.publish_status_if_idle();
@@ -283,6 +286,12 @@ impl Driver {
             self.status.mark_changed();
             self.handle(Input::Draining { vip, draining: false });
         }
+    }
+
+    fn update_adoption(&mut self) {
+        self.adoption.update_sockets(&self.config.vips, &self.identity.name, &self.launcher, clock::now());
+        self.adoption.update(&mut self.core, clock::now());
+        self.carry_out_outputs();
     }
 
     fn supervise_guard(&mut self, woke_at: Time) {

@@ -1,0 +1,71 @@
+//! `vip.vrrp`: the virtual router of keepalived from which a VIP is adopted.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::file::Section;
+use super::report::Findings;
+use super::resolve::positioned_addresses;
+
+/// `vip.vrrp`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vrrp {
+    /// The virtual router's id.
+    pub vrid: u8,
+    /// 2 or 3.
+    pub version: u8,
+    /// As it is sent. Only with version 2.
+    pub password: Option<[u8; 8]>,
+    /// Empty for multicast.
+    pub peers: Vec<IpAddr>,
+    /// Whole seconds with version 2.
+    pub interval: Duration,
+    /// 1 to 255 addresses of one IP version.
+    pub addresses: Vec<IpAddr>,
+    /// `None` for that of the VIP.
+    pub interface: Option<String>,
+}
+
+impl Vrrp {
+    /// Whether the advertisements are sent by IPv6.
+    pub fn is_ipv6(&self) -> bool {
+        self.addresses.iter().any(IpAddr::is_ipv6)
+    }
+}
+
+pub(super) fn vrrp(vip: &Section, findings: &mut Findings<'_>) -> Option<Vrrp> {
+    let section = vip.section("vrrp")?;
+    let list = |key| section.list(key).into_iter().map(|at| at.value).collect::<Vec<IpAddr>>();
+    let byte = |key| u8::try_from(section.get::<i64>(key)?).ok();
+    let (mut addresses, peers) = (list("addresses"), list("peers"));
+    let own = || positioned_addresses(vip).map(|address| address.value.ip);
+    let is_ipv6 = addresses.first().copied().or_else(|| own().next())?.is_ipv6();
+    if addresses.is_empty() {
+        addresses.extend(own().filter(|address| address.is_ipv6() == is_ipv6));
+    }
+    let version = if is_ipv6 { 3 } else { byte("version")? };
+    let interval: Duration = section.get("advertisement_interval")?;
+    let mut refuse = |message: &str, hint: &str| {
+        findings.problem(&section.span, format!("`vip.vrrp`: {message}"), hint.to_owned());
+    };
+    if (section.get::<String>("mode")? == "unicast") != section.mentions("peers") {
+        refuse(
+            "`mode = \"unicast\"` and `peers` need each other",
+            "name all keepalived nodes in `peers`, or remove both",
+        );
+    }
+    if addresses.iter().chain(&peers).any(|address| address.is_ipv6() != is_ipv6) {
+        refuse("addresses and peers have different IP versions", "use those of one `vrrp_instance`");
+    }
+    if addresses.len() > usize::from(u8::MAX) {
+        refuse("an advertisement has at most 255 addresses", "list keepalived's in `addresses`");
+    }
+    if version == 2 && interval.subsec_nanos() != 0 {
+        refuse("version 2 needs an interval of whole seconds", "round it, as keepalived does");
+    }
+    let password = section.get::<String>("auth_pass").filter(|_| version == 2);
+    let password =
+        password.map(|text| std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0)));
+    let interface = section.get("interface");
+    Some(Vrrp { vrid: byte("vrid")?, version, password, peers, interval, addresses, interface })
+}
