@@ -51,10 +51,14 @@ fn arguments(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, on_stop, lines, 0o755)?;
     await_last_call(&scene, "ha1", "INSTANCE vi_1 MASTER 103 ha1 192.168.56.69")?;
     await_last_call(&scene, "ha2", "INSTANCE vi_1 BACKUP 102 ha2 192.168.56.69")?;
+    let ha1 = scene.node("ha1")?;
+    fs::write(file(ha1, "calls"), "")?;
+    assert!(ha1.command().arg("upgrade").output()?.status.success());
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
     await_last_call(&scene, "ha2", "INSTANCE vi_1 MASTER 102 ha2 192.168.56.69")?;
     await_last_call(&scene, "ha1", "INSTANCE vi_1 FAULT 103 ha1 192.168.56.69")?;
-    assert_eq!(fs::read_to_string(file(scene.node("ha1")?, "calls"))?.matches("stop 0").count(), 1);
+    let calls = fs::read_to_string(file(ha1, "calls"))?;
+    assert!(calls.starts_with("stop 0\nINSTANCE vi_1 FAULT"), "the upgrade must add no call: {calls}");
     Ok(())
 }
 

@@ -74,6 +74,8 @@ fn file(sandbox: Sandbox) -> Outcome {
         expect(&scene, holder, priorities)?;
     }
     let ha1 = scene.node("ha1")?;
+    assert!(ha1.command().arg("upgrade").output()?.status.success());
+    assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
     scene.lab.wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
         let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).output();
         output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("60 = 100 - 40 (it)"))

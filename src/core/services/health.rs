@@ -80,9 +80,12 @@ impl Health {
         };
         to.number(verdict, true);
         to.number("other_results", run);
+        to.number("has_number", self.number.is_some());
+        to.number("number", self.number.unwrap_or(0).cast_unsigned());
     }
 
     pub(in crate::core) fn restore(&mut self, from: &Reader<'_>) {
+        self.number = from.is_set("has_number").then(|| from.number::<u16>("number").cast_signed());
         if from.is_set("is_up") {
             self.state = State::Up { failures: from.number("other_results") };
         } else if from.is_set("is_down") {

@@ -29,6 +29,7 @@ impl VipInstance {
     pub(in crate::core) fn restore(&mut self, from: &Reader<'_>, context: &ElectionContext<'_>) {
         self.term = from.number("term");
         self.mac.0.copy_from_slice(&from.number::<u64>("mac").to_be_bytes()[2..]);
+        self.is_link_known = !from.is_empty();
         self.is_draining = from.is_set("is_draining");
         self.peak_priority = from.number("peak_priority");
         self.candidate_since = from.time("candidate_since").unwrap_or_default();
