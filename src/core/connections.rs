@@ -1,10 +1,10 @@
-//! Open connections, as far as they decide who holds a VIP.
+//! Open connections, as far as the election and the advertisements depend on them.
 //!
 //! With `forward = "kernel"` every node has copies of all connections. A node that starts or returns gets them in a *transfer*.
-//! If it took a VIP before, it would reset connections. So:
+//! If it took a VIP during the transfer, it would reset connections. So:
 //!
 //! * A starting node is not ready until it has the connections of all holders.
-//! * A holder that can keep a VIP hands it only to a node that has confirmed its connections.
+//! * A holder hands a VIP only to a node that has confirmed its connections, unless the holder stops or fails.
 //!
 //! Both waits end when no transfer makes progress for 5 s: the other node may have a configuration without such a service.
 
@@ -22,7 +22,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Transfers {
     /// The nodes whose connections have arrived.
     pub received: BTreeSet<IpAddr>,
-    /// The nodes that have confirmed this node's connections.
+    /// The nodes that have confirmed this node's connections. One that falls behind leaves this set again.
     pub confirmed: BTreeSet<IpAddr>,
     /// Increases while a transfer makes progress.
     pub progress: u64,
@@ -37,6 +37,8 @@ pub(super) struct TransferWait {
     pending: BTreeSet<IpAddr>,
     /// When the wait for them ends; `None` if it has ended.
     ends_at: Option<Time>,
+    /// Those of `pending` for which the wait has ended. The transfers of others don't start it again.
+    given_up: BTreeSet<IpAddr>,
 }
 
 impl TransferWait {
@@ -56,8 +58,11 @@ impl TransferWait {
         if !pending.is_subset(&self.pending) {
             self.ends_at = Some(now + STALL_TIMEOUT);
         }
+        if self.ends_at.take_if(|at| now >= *at).is_some() {
+            self.given_up.clone_from(&pending);
+        }
+        self.given_up.retain(|peer| pending.contains(peer));
         self.pending = pending;
-        self.ends_at = self.ends_at.filter(|at| now < *at);
     }
 
     /// Whether this node still waits for the connections of a holder.
@@ -75,8 +80,7 @@ impl TransferWait {
     }
 
     fn is_waiting_for(&self, member: &Member, complete: &BTreeSet<IpAddr>) -> bool {
-        let is_given_up = self.ends_at.is_none() && self.pending.contains(&member.address());
-        !complete.contains(&member.address()) && !is_given_up
+        !complete.contains(&member.address()) && !self.given_up.contains(&member.address())
     }
 }
 

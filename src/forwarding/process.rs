@@ -198,8 +198,8 @@ impl Forwarder {
                 let before = std::mem::replace(&mut self.task, task);
                 if before.entrances != self.task.entrances || !self.are_installed {
                     self.install_rules();
-                    self.end_unusable(&before);
                 }
+                self.end_unusable(&before);
             }
             Order::Stop => self.is_stopped = true,
             Order::Deliver { from, message } => {
@@ -326,7 +326,11 @@ impl Forwarder {
         let mut unused = select(before, |e| e.backends.iter().collect());
         unused.retain(|backend| !now.contains(backend));
         let mut down = select(&self.task, |e| e.down.iter().collect());
-        down.retain(|backend| !down_before.contains(backend));
+        // The earlier holder of a VIP may have reached a backend that is down here.
+        let is_taken = |vip| self.task.held.contains(&vip) && !before.held.contains(&vip);
+        down.retain(|place @ (transport, entrance, _)| {
+            *transport == Transport::Udp && (!down_before.contains(place) || is_taken(entrance.ip()))
+        });
         if unused.is_empty() && down.is_empty() {
             return;
         }
@@ -334,11 +338,7 @@ impl Forwarder {
             let Connection { transport, entrance, backend, .. } = entry.connection;
             let place = (transport, entrance, backend);
             let is_attempt = entry.state == EntryState::Opening && unused.contains(&place);
-            if is_attempt || (transport == Transport::Udp && down.contains(&place)) {
-                let _ = request(
-                    &self.requests,
-                    &conntrack::encode(&[KernelChange::Remove(entry.connection.key())]),
-                );
+            if is_attempt || down.contains(&place) {
                 self.replica.end(entry.connection.key());
             }
         }

@@ -22,7 +22,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
-    /// Accept any sequence number. The connection may have ended since, and its entry must not last longer.
+    /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
     Loosen(Key),
     /// The same, and keep the entry for a long time.
     Renew(Key),
@@ -66,7 +66,7 @@ struct Peer {
     /// The addresses of the VIPs that the peer holds.
     held: BTreeSet<IpAddr>,
     /// The connections in the transfer that is arriving.
-    copy: Option<BTreeSet<Key>>,
+    transferred: Option<BTreeSet<Key>>,
     /// A transfer has arrived.
     is_complete: bool,
 }
@@ -80,7 +80,7 @@ impl Replica {
                 outgoing: None,
                 incoming: Incoming::new(random()),
                 held: BTreeSet::new(),
-                copy: None,
+                transferred: None,
                 is_complete: false,
             });
         }
@@ -92,7 +92,7 @@ impl Replica {
         if entrances == self.entrances {
             return false;
         }
-        // A copy follows the holder, which may still forward the service.
+        // Copies stay until the holder ends them, because its configuration may still have the service.
         let is_removed = |key: &&Key| {
             let place = (key.0, key.2);
             self.held.contains(&key.2.ip()) && self.entrances.contains(&place) && !entrances.contains(&place)
@@ -205,11 +205,11 @@ impl Replica {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         match change {
             Change::Held(held) => peer.held = held,
-            Change::Begin => peer.copy = Some(BTreeSet::new()),
+            Change::Begin => peer.transferred = Some(BTreeSet::new()),
             Change::Open(connection) => {
                 let key = connection.key();
-                if let Some(copy) = &mut peer.copy {
-                    copy.insert(key);
+                if let Some(transferred) = &mut peer.transferred {
+                    transferred.insert(key);
                     // The connection may have ended while the peer's forwarder did not run.
                     if !peer.held.contains(&key.2.ip()) && self.is_known_by_holder(key.2.ip()) {
                         return;
@@ -221,11 +221,11 @@ impl Replica {
             }
             Change::Closed(key) => self.remove_copy(key),
             Change::Complete => {
-                let Some(copy) = peer.copy.take() else { return };
+                let Some(transferred) = peer.transferred.take() else { return };
                 peer.is_complete = true;
                 let is_over = |key: &&Key| {
                     let ip = key.2.ip();
-                    peer.held.contains(&ip) && !self.held.contains(&ip) && !copy.contains(*key)
+                    peer.held.contains(&ip) && !self.held.contains(&ip) && !transferred.contains(*key)
                 };
                 let ended: Vec<Key> = self.open.keys().filter(is_over).copied().collect();
                 for key in ended {
@@ -318,12 +318,11 @@ impl Replica {
         before
     }
 
-    /// The backend of a connection is not used any more. Only the holder's peers follow.
+    /// Ends a connection whose backend is unusable, if this node holds its VIP. Another holder may still reach the backend.
     pub(super) fn end(&mut self, key: Key) {
         if self.held.contains(&key.2.ip()) {
+            self.kernel_changes.push(KernelChange::Remove(key));
             self.close_everywhere(key);
-        } else {
-            self.remove_copy(key);
         }
     }
 
@@ -538,8 +537,10 @@ mod tests {
         cluster.node(21).handle_entry(&open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         cluster.node(22).end(one.key());
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+        assert_eq!(cluster.kernel_changes(22), []);
         assert_eq!(cluster.node(21).counts()[0].open, 1);
+        cluster.node(21).end(one.key());
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ const TYPE_IPV4: u32 = 7;
 const TYPE_IPV6: u32 = 8;
 const TYPE_INTERFACE: u32 = 20;
 
-/// The places in the way of a packet: before the search for a route, and ARP from this machine.
+/// The kernel's hooks: before the search for a route, and ARP from this machine.
 const ARRIVAL: u32 = 0;
 const ARP_OUTPUT: u32 = 1;
 /// Before connection tracking, which would follow connections that are not this node's.
@@ -53,6 +53,8 @@ const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
 const ARP_SENDER: u32 = 14;
 const TCP: [u8; 1] = [6];
+/// Where the TCP header has its flags.
+const TCP_FLAGS: u32 = 13;
 const SYN: [u8; 1] = [0x02];
 
 /// The time to live with which a copy arrives if it is the only one. A node without the connection answers with a reset.
@@ -61,7 +63,7 @@ const ONLY_COPY: u8 = 2;
 const ONE_OF_SEVERAL: u8 = 1;
 /// One of these bits is set in the time to live of a client's own packet.
 const NOT_A_COPY: [u8; 1] = [0xfc];
-/// A TCP port without a service. The nodes use this number for UDP.
+/// A TCP port without a service, so that a search for a socket finds only connections. The nodes use this number for UDP.
 const UNUSED_PORT: u16 = 7780;
 
 /// The content of the rules.
@@ -116,15 +118,17 @@ impl MoveRules {
         }
         self.installed = None;
         let [arp, ipv4, ipv6] = self.send(&moves);
-        let (arp, ipv4) = (arp.wait().await, ipv4.wait().await);
-        // IPv6 can be missing in the kernel.
-        let _ = ipv6.wait().await;
-        // Without `nf_tables` there is nothing to remove.
+        let (arp, ipv4, ipv6) = (arp.wait().await, ipv4.wait().await, ipv6.wait().await);
+        // A kernel without a family refuses the removal of its table, which does no harm.
         if !moves.draining.is_empty() {
             arp?.accepted()?;
         }
-        if !moves.addresses.is_empty() {
+        if moves.addresses.iter().any(|moved| moved.vip.is_ipv4()) {
             ipv4?.accepted()?;
+        }
+        // The example of `try_out` also has to pass on a kernel without IPv6.
+        if moves.addresses.iter().any(|moved| moved.vip.is_ipv6() && !moved.vip.is_unspecified()) {
+            ipv6?.accepted()?;
         }
         self.installed = Some(moves);
         Ok(())
@@ -173,7 +177,7 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
     let Some(most_copies) = addresses().map(|moved| moved.old_holders.macs().count()).max() else {
         return Batch::removal(family, table);
     };
-    let (number, kind, length, target_offset, ttl_offset) =
+    let (family_number, kind, length, target_offset, ttl_offset) =
         if is_ipv6 { (10, TYPE_IPV6, 16, 24, 7) } else { (2, TYPE_IPV4, 4, 16, 8) };
     let target = || Rule::new().load(Header::Network, target_offset, length, 0);
     let tcp = || Rule::new().meta_is(Meta::IpProtocol, &TCP);
@@ -201,23 +205,24 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
     }
     batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Drop));
 
-    batch.add_chain("sort");
+    batch.add_chain("classify");
     batch.add_rule(
-        "sort",
-        &tcp().only_to_transparent_connection(number, UNUSED_PORT).verdict(Verdict::Accept),
+        "classify",
+        &tcp().only_to_transparent_connection(family_number, UNUSED_PORT).verdict(Verdict::Accept),
     );
     let for_another_node = Rule::new().bytes_are(Header::Network, ttl_offset, &[ONE_OF_SEVERAL]);
-    batch.add_rule("sort", &for_another_node.verdict(Verdict::Drop));
+    batch.add_rule("classify", &for_another_node.verdict(Verdict::Drop));
+    // This node has no such connection, so a transparent socket is the listener of a proxied service.
     let from_client =
         target().in_set(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
-    batch.add_rule("sort", &from_client.only_to_transparent_socket().verdict(Verdict::Jump("pass_on")));
+    batch.add_rule("classify", &from_client.only_to_transparent_socket().verdict(Verdict::Jump("pass_on")));
 
     batch.add_base_chain("arrival", "filter", &place(ARRIVAL, BEFORE_TRACKING));
     // A packet with SYN begins a connection, which belongs to this node.
     let to_vip = target().in_set("moved").meta_is(Meta::IpProtocol, &TCP);
     batch.add_rule(
         "arrival",
-        &to_vip.load(Header::Transport, 13, 1, 0).has_none(&SYN).verdict(Verdict::Jump("sort")),
+        &to_vip.load(Header::Transport, TCP_FLAGS, 1, 0).has_none(&SYN).verdict(Verdict::Jump("classify")),
     );
     batch
 }
