@@ -14,6 +14,8 @@ use crate::core::Time;
 pub(super) struct Timers {
     /// All timers up to this tick have expired.
     past: u64,
+    /// The first tick that has timers. The worker needs it twice in each loop.
+    first: Option<u64>,
     /// First slot of each place's list, or [`NO_SLOT`].
     heads: Box<[u32]>,
     /// One bit per place: whether its list has entries.
@@ -43,6 +45,7 @@ impl Timers {
     pub(super) fn new() -> Self {
         Self {
             past: 0,
+            first: None,
             heads: vec![NO_SLOT; PLACES].into_boxed_slice(),
             occupied: [0; WORDS],
             occupied_words: 0,
@@ -53,6 +56,12 @@ impl Timers {
     /// Sets the timer of `slot`, unless it already expires earlier. A timer beyond the end of the wheel expires there.
     #[inline]
     pub(super) fn set(&mut self, slot: usize, at: Time) {
+        if self.links.get(slot).is_none_or(|link| link.tick > at.as_nanos() / TICK_NANOSECONDS) {
+            self.move_forward(slot, at);
+        }
+    }
+
+    fn move_forward(&mut self, slot: usize, at: Time) {
         if slot >= self.links.len() {
             self.links.resize(slot + 1, NO_LINK);
         }
@@ -70,6 +79,7 @@ impl Timers {
         }
         self.occupied[place / 64] |= 1 << (place % 64);
         self.occupied_words |= 1 << (place / 64);
+        self.first = Some(self.first.map_or(tick, |first| first.min(tick)));
     }
 
     /// Removes the timer of `slot`, if there is one.
@@ -92,13 +102,16 @@ impl Timers {
             if self.occupied[place / 64] == 0 {
                 self.occupied_words &= !(1 << (place / 64));
             }
+            if self.first == Some(tick) {
+                self.first = self.next_tick();
+            }
         }
     }
 
     /// When the next timer expires.
     #[inline]
     pub(super) fn next(&self) -> Option<Time> {
-        Some(Time::from_nanos(self.next_tick()?.saturating_mul(TICK_NANOSECONDS)))
+        Some(Time::from_nanos(self.first?.saturating_mul(TICK_NANOSECONDS)))
     }
 
     /// Removes one timer that has expired by `now`, and returns its slot.
@@ -106,7 +119,7 @@ impl Timers {
     pub(super) fn take_expired(&mut self, now: Time) -> Option<usize> {
         // Rounded down: the current tick is not over yet.
         let now = now.as_nanos() / TICK_NANOSECONDS;
-        match self.next_tick().filter(|tick| *tick <= now) {
+        match self.first.filter(|tick| *tick <= now) {
             Some(tick) => {
                 // No earlier tick has a timer. After a long pause of the process, one that is set again must not expire at once for
                 // ever.
