@@ -34,7 +34,7 @@ const CONNECTION_REPORTS: u32 = 0b111;
 const REPORT_BUFFER: usize = 32 << 20;
 /// After a report the process waits this long for others, which saves most of its work under load. A connection that is younger
 /// is not known to other nodes.
-const GATHERING_TIME: Duration = Duration::from_millis(1);
+const GATHERING_TIME: Duration = Duration::from_millis(2);
 /// The longest sleep while a peer has not confirmed a message, and otherwise.
 const SHORT_SLEEP: Duration = Duration::from_millis(5);
 const LONG_SLEEP: Duration = Duration::from_millis(100);

@@ -136,17 +136,17 @@ impl Traffic {
         self.version.packet(self.transport.number())
     }
 
-    /// Loads the target's address and port.
-    fn to(self) -> Rule {
+    /// Loads the target's address and port after the comparisons of `rule`, which are cheaper than the search in a set.
+    fn to(self, rule: Rule) -> Rule {
         let Version { target_offset, address_length, .. } = self.version;
-        let address = self.packet().load(Header::Network, target_offset, address_length, 0);
+        let address = rule.load(Header::Network, target_offset, address_length, 0);
         address.load(Header::Transport, 2, 2, address_length / 4)
     }
 
-    /// Loads the sender's address and port.
-    fn from(self) -> Rule {
+    /// The same for the sender.
+    fn from(self, rule: Rule) -> Rule {
         let Version { source_offset, address_length, .. } = self.version;
-        let address = self.packet().load(Header::Network, source_offset, address_length, 0);
+        let address = rule.load(Header::Network, source_offset, address_length, 0);
         address.load(Header::Transport, 0, 2, address_length / 4)
     }
 
@@ -302,7 +302,7 @@ fn add_timeouts(batch: &mut Batch, traffic: Traffic) {
 fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
     let source = Translate::Source { family: version.family.into() };
-    let unknown = traffic.from().in_set(&traffic.backends()).load_tracked(Tracked::State, 0);
+    let unknown = traffic.from(traffic.packet()).in_set(&traffic.backends()).load_tracked(Tracked::State, 0);
     vec![
         ("track", begins(traffic).report_only(EVENTS)),
         ("from_vip", translated(traffic).load_tracked(version.target, 0).translate(source)),
@@ -314,19 +314,19 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
 
 /// The rules for TCP, which has a beginning and an end.
 fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
-    let flags = |rule: Rule| rule.load(Header::Transport, 13, 1, 0);
-    let status = |rule: Rule| rule.load_tracked(Tracked::Status, 0);
-    let from_client = || flags(traffic.to().in_set(&traffic.entrances()));
-    let backend = || traffic.from().in_set(&traffic.backends());
+    let with = |flag: &[u8]| traffic.packet().load(Header::Transport, 13, 1, 0).has_any(flag);
+    let from_client = |flag: &[u8]| traffic.to(with(flag)).in_set(&traffic.entrances());
+    let backend_status =
+        |flag: &[u8]| traffic.from(with(flag)).in_set(&traffic.backends()).load_tracked(Tracked::Status, 0);
     // Not the health checks, which come from this node's own address.
-    let from_backend = || flags(status(backend()).has_any(&TARGET_TRANSLATED.to_ne_bytes()));
-    let refusal = status(flags(backend()).has_any(&RST)).has_none(&ASSURED.to_ne_bytes());
+    let from_backend = |flag: &[u8]| backend_status(flag).has_any(&TARGET_TRANSLATED.to_ne_bytes());
+    let refusal = backend_status(&RST).has_none(&ASSURED.to_ne_bytes());
     vec![
         ("track", begins(traffic).use_timeouts(&traffic.timeouts())),
-        ("track", from_client().has_any(&FIN).mark(CLIENT_ENDED)),
-        ("track", from_client().has_any(&RST).mark(ENDED)),
-        ("track", from_backend().has_any(&FIN).mark(BACKEND_ENDED)),
-        ("track", from_backend().has_any(&RST).mark(ENDED)),
+        ("track", from_client(&FIN).mark(CLIENT_ENDED)),
+        ("track", from_client(&RST).mark(ENDED)),
+        ("track", from_backend(&FIN).mark(BACKEND_ENDED)),
+        ("track", from_backend(&RST).mark(ENDED)),
         // A backend refuses a new connection. The client tries again after a second, and gets the next backend.
         ("refusals", refusal.verdict(Verdict::Drop)),
     ]
@@ -344,7 +344,9 @@ fn translated(traffic: Traffic) -> Rule {
 
 /// The first packet of a client.
 fn begins(traffic: Traffic) -> Rule {
-    traffic.to().in_set(&traffic.entrances()).load_tracked(Tracked::State, 0).has_any(&NEW.to_ne_bytes())
+    traffic
+        .to(traffic.packet().load_tracked(Tracked::State, 0).has_any(&NEW.to_ne_bytes()))
+        .in_set(&traffic.entrances())
 }
 
 /// Address and port as in a packet, each padded to four bytes.
