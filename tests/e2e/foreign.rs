@@ -106,6 +106,7 @@ fn a_vip_left_on_the_next_holder(sandbox: Sandbox) -> Outcome {
     let scene = Scene::watch(lab)?;
     echo(&mut client, &mut server)?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.node("ha1")?.wait_exit(PATIENCE)?;
     assert!(!has_vip(scene.lab.machine("ha1")?));
     Ok(())
 }
@@ -126,6 +127,7 @@ fn a_vip_of_another_subnet(sandbox: Sandbox) -> Outcome {
     };
     assert!(has_route("ha1")? && !has_route("ha2")?);
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.node("ha1")?.wait_exit(PATIENCE)?;
     assert!(has_route("ha2")? && !has_route("ha1")?, "the route moves with the VIP");
     Ok(())
 }

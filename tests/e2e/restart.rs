@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{LabError, Sandbox};
+use chinthe::lab::{ConfigSource, LabError, Sandbox};
 use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::harness::{Outcome, Test};
@@ -28,7 +28,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("restart::a_stop_takes_less_than_two_seconds", a_stop_takes_less_than_two_seconds),
     Test::inside(
-        "restart::a_busy_holder_stops_in_less_than_two_seconds_too",
+        "restart::without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too",
         a_busy_holder_stops_in_less_than_two_seconds_too,
     ),
     Test::inside("restart::a_second_sigterm_ends_it_at_once", a_second_sigterm_ends_it_at_once),
@@ -62,7 +62,8 @@ fn a_restart_leaves_no_stray_address(sandbox: Sandbox) -> Outcome {
         assert!(!has_vip(ha1.machine()) && has_vip(ha2));
         scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
         scene.await_home()?;
-        assert!(has_vip(ha1.machine()) && !has_vip(ha2));
+        scene.lab.wait_for("the end of the draining", LEASE_AND_SLACK, || !has_vip(ha2))?;
+        assert!(has_vip(ha1.machine()));
     }
     // The last node of the cluster also removes its address.
     for node in ["ha2", "ha1"] {
@@ -165,8 +166,9 @@ fn a_stop_takes_less_than_two_seconds(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_busy_holder_stops_in_less_than_two_seconds_too(sandbox: Sandbox) -> Outcome {
-    // Connections to the VIP end with it, because the client's packets now go to another node.
-    let scene = scene::start(sandbox)?;
+    // By default the node waits for its open connections.
+    let config = scene::POST.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"0s\"\n");
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
     let _idle = scene.lab.machine("client")?.namespace().within(|| TcpStream::connect((scene::VIP, 80)))?;
     let asked = Instant::now();
