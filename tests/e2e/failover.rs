@@ -44,6 +44,7 @@ fn comes_home(
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
     scene.assert_one_answerer();
+    scene.await_drained()?;
     assert!(!has_vip(scene.lab.machine("ha2")?));
     Ok(())
 }

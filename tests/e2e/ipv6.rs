@@ -43,6 +43,7 @@ fn comes_home(scene: &Scene, bring_back: impl FnOnce(&Lab) -> Result<(), LabErro
     scene.moves_to("ha1", FAILOVER, bring_back)?;
     scene.await_home()?;
     let ha2 = scene.lab.machine("ha2")?;
+    scene.await_drained()?;
     assert!(!has_address(ha2, VIP.into()));
     Ok(())
 }

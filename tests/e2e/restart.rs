@@ -62,8 +62,8 @@ fn a_restart_leaves_no_stray_address(sandbox: Sandbox) -> Outcome {
         assert!(!has_vip(ha1.machine()) && has_vip(ha2));
         scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
         scene.await_home()?;
-        scene.lab.wait_for("the end of the draining", LEASE_AND_SLACK, || !has_vip(ha2))?;
-        assert!(has_vip(ha1.machine()));
+        scene.await_drained()?;
+        assert!(has_vip(ha1.machine()) && !has_vip(ha2));
     }
     // The last node of the cluster also removes its address.
     for node in ["ha2", "ha1"] {

@@ -61,7 +61,19 @@ impl Scene {
         let client = lab.client(ClientPlan::of(target))?;
         let scene = Self { client, arp_monitor, lab };
         scene.await_home()?;
+        // Another node may have been ready first.
+        scene.await_drained()?;
         Ok(scene)
+    }
+
+    /// Waits until no node keeps a VIP on its loopback interface for connections from before a planned move.
+    pub(crate) fn await_drained(&self) -> Result<(), LabError> {
+        let is_drained = |node: &Node| {
+            let leased =
+                node.machine().command("ip").args(["address", "show", "dev", "lo", "dynamic"]).output();
+            leased.is_ok_and(|leased| leased.stdout.is_empty())
+        };
+        self.lab.wait_for("the end of the draining", PATIENCE, || self.lab.nodes().iter().all(is_drained))
     }
 
     /// The node with this name.
