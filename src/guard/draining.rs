@@ -184,6 +184,8 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
     // The kernel subtracts one when it sends a copy.
     let mark = |rule: Rule, ttl: u8| rule.load_bytes(&[ttl + 1]).store(Header::Network, ttl_offset, 1);
     let old_holder = |copy: usize| format!("old_holder{copy}");
+    let from_client =
+        || target().in_set(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
 
     let mut batch = Batch::rewrite(family, table);
     batch.add_set("moved", NFT_SET_TIMEOUT, (kind, length), None);
@@ -197,25 +199,30 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
         batch.change_elements(Operation::AddElements, &old_holder(copy), &hops);
     }
 
+    batch.add_chain("copy");
+    for copy in 0..most_copies {
+        batch.add_rule("copy", &target().look_up(&old_holder(copy)).copy_to_neighbour(length / 4));
+    }
+
     batch.add_chain("pass_on");
     batch.add_rule("pass_on", &mark(Rule::new(), ONLY_COPY));
     batch.add_rule("pass_on", &mark(target().in_set(&old_holder(1)), ONE_OF_SEVERAL));
-    for copy in 0..most_copies {
-        batch.add_rule("pass_on", &target().look_up(&old_holder(copy)).copy_to_neighbour(length / 4));
-    }
+    batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Jump("copy")));
     batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Drop));
 
+    batch.add_chain("keep");
+    batch.add_rule("keep", &Rule::new().only_to_full_socket().verdict(Verdict::Accept));
+    // The socket here may be in TIME_WAIT, while the client uses the same port for a newer connection on an old holder.
+    batch.add_rule("keep", &mark(from_client(), ONE_OF_SEVERAL).verdict(Verdict::Jump("copy")));
+    batch.add_rule("keep", &Rule::new().verdict(Verdict::Accept));
+
     batch.add_chain("classify");
-    batch.add_rule(
-        "classify",
-        &tcp().only_to_transparent_connection(family_number, UNUSED_PORT).verdict(Verdict::Accept),
-    );
+    let has_connection = tcp().only_to_transparent_connection(family_number, UNUSED_PORT);
+    batch.add_rule("classify", &has_connection.verdict(Verdict::Jump("keep")));
     let for_another_node = Rule::new().bytes_are(Header::Network, ttl_offset, &[ONE_OF_SEVERAL]);
     batch.add_rule("classify", &for_another_node.verdict(Verdict::Drop));
     // This node has no such connection, so a transparent socket is the listener of a proxied service.
-    let from_client =
-        target().in_set(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
-    batch.add_rule("classify", &from_client.only_to_transparent_socket().verdict(Verdict::Jump("pass_on")));
+    batch.add_rule("classify", &from_client().only_to_transparent_socket().verdict(Verdict::Jump("pass_on")));
 
     batch.add_base_chain("arrival", "filter", &place(ARRIVAL, BEFORE_TRACKING));
     // A packet with SYN begins a connection, which belongs to this node.

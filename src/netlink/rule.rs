@@ -105,6 +105,7 @@ const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
 const RTN_LOCAL: u32 = 2;
 const NFT_SOCKET_TRANSPARENT: u32 = 0;
+const NFT_SOCKET_MARK: u32 = 1;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 
@@ -161,6 +162,11 @@ impl Rule {
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
         let lookup = Attributes::new().number(1, family).number(3, NFT_REG32_00);
         self.load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
+    }
+
+    /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.
+    pub(crate) fn only_to_full_socket(self) -> Self {
+        self.expression("socket", &Attributes::new().number(1, NFT_SOCKET_MARK).number(2, NFT_REG32_00))
     }
 
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.

@@ -13,6 +13,10 @@ use crate::harness::{Outcome, Test};
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
 pub(crate) const TESTS: &[Test] = &[
+    Test::inside(
+        "draining::a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait",
+        a_reused_port,
+    ),
     Test::inside("draining::open_connections_continue_while_the_vip_moves_there_and_back", there_and_back)
         .alone(),
     Test::inside(
@@ -183,16 +187,13 @@ fn three_nodes(sandbox: Sandbox) -> Outcome {
 
 fn another_network(sandbox: Sandbox) -> Outcome {
     let (client, lab) = clients_network::start(sandbox)?;
-    let mut open =
+    let open =
         lab.machine("client")?.namespace().within(|| TcpStream::connect((clients_network::VIP, 80)))?;
     let began = Instant::now();
     tell(&lab, &["move", "vi_1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("ha1 to count the connection", PATIENCE, || kept(ha1) > 0.0)?;
-    open.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    let mut answer = String::new();
-    open.read_to_string(&mut answer)?;
-    assert!(answer.contains("web"), "{answer}");
+    assert_is_answered(open)?;
     assert_eq!(client.tally(began).failed(), 0);
     Ok(())
 }
@@ -235,5 +236,37 @@ fn many_moves(sandbox: Sandbox) -> Outcome {
     assert_eq!(tally.failed(), 0);
     // TCP repeats any other lost packet after this time.
     assert!(longest < Duration::from_millis(200), "{longest:?}");
+    Ok(())
+}
+
+fn a_reused_port(sandbox: Sandbox) -> Outcome {
+    let mut scene = start(sandbox)?;
+    scene.client.finish();
+    let client = scene.lab.machine("client")?.namespace();
+    client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
+    let connect = || client.within(|| TcpStream::connect(TARGET));
+    let move_to = |name: &str| -> Outcome {
+        let before = scene.arp_monitor.announcements(name);
+        tell(&scene.lab, &["move", "vi_1", name])?;
+        let has_moved = || {
+            scene.arp_monitor.holder().as_deref() == Some(name)
+                && scene.arp_monitor.announcements(name) > before
+        };
+        Ok(scene.lab.wait_for("the move", PATIENCE, has_moved)?)
+    };
+    assert_is_answered(connect()?)?;
+    move_to("ha2")?;
+    let open = connect()?;
+    move_to("ha1")?;
+    assert_is_answered(open)
+}
+
+/// Sends a request. The server closes the connection first.
+fn assert_is_answered(mut open: TcpStream) -> Outcome {
+    open.set_read_timeout(Some(PATIENCE))?;
+    open.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut answer = String::new();
+    open.read_to_string(&mut answer)?;
+    assert!(answer.contains("web"), "{answer}");
     Ok(())
 }
