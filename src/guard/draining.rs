@@ -185,7 +185,7 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
     let mark = |rule: Rule, ttl: u8| rule.load_bytes(&[ttl + 1]).store(Header::Network, ttl_offset, 1);
     let old_holder = |copy: usize| format!("old_holder{copy}");
     let from_client =
-        || target().in_set(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
+        || target().look_up(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
 
     let mut batch = Batch::rewrite(family, table);
     batch.add_set("moved", NFT_SET_TIMEOUT, (kind, length), None);
@@ -206,7 +206,7 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
 
     batch.add_chain("pass_on");
     batch.add_rule("pass_on", &mark(Rule::new(), ONLY_COPY));
-    batch.add_rule("pass_on", &mark(target().in_set(&old_holder(1)), ONE_OF_SEVERAL));
+    batch.add_rule("pass_on", &mark(target().look_up(&old_holder(1)), ONE_OF_SEVERAL));
     batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Jump("copy")));
     batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Drop));
 

@@ -281,7 +281,7 @@ impl Rule {
         self.expression("lookup", &lookup)
     }
 
-    /// Continues if the loaded value is in a set.
+    /// Continues if the loaded value is in a set. Linux 6.1 refuses this for a map.
     pub(crate) fn in_set(self, set: &str) -> Self {
         let lookup = Attributes::new().name(1, set).number(2, NFT_REG32_00);
         self.expression("lookup", &lookup)
