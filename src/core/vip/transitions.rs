@@ -147,7 +147,14 @@ impl VipInstance {
         mac: Option<Mac>,
         context: &ElectionContext<'_>,
     ) {
+        // After a stall the resignation can be old, and its sender can have restarted and hold the VIP again. Without a live
+        // member that would reject a claim, only a vacancy check shows that.
+        let is_doubtful = self.stalled_at.is_some_and(|at| context.now.since(at) < TURN_TIME)
+            && context.members.alive(context.now).next().is_none();
         match &self.state {
+            Following { .. } | Suspecting(_) | AwaitingTurn { .. } if was_holder && is_doubtful => {
+                self.state = self.follow_or_suspect(None, context);
+            }
             Following { .. } if was_holder => self.state = self.after_resignation(successor, context),
             // If the address still answers, a second node has it. Replies by the node that resigned don't count:
             // they can be older than its resignation.
