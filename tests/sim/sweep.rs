@@ -71,8 +71,9 @@ const RELOAD_FAILURES: [u64; 12] =
 /// * `0x131cb98`: the test itself was wrong: a machine whose clock stood still during a pause can't know that its grants have expired.
 /// * `0x1336ea7`: the test itself was wrong: a restarted node accepted messages that were sent before the sender's proof.
 /// * `0xbc1`: a node that had been stopped read an old resignation of its last peer, which had restarted and held the VIP again.
-const ATTACKER_FAILURES: [u64; 7] =
-    [0xb5b61, 0x002d_e68d, 0x003d_7a89, 0x003d_3c6b, 0x0131_cb98, 0x0133_6ea7, 0xbc1];
+/// * `0x1ca3537`: two vote requests had the same time, so a grant for an ended term counted for the next one.
+const ATTACKER_FAILURES: [u64; 8] =
+    [0xb5b61, 0x002d_e68d, 0x003d_7a89, 0x003d_3c6b, 0x0131_cb98, 0x0133_6ea7, 0xbc1, 0x01ca_3537];
 
 #[test]
 fn sweep() {

@@ -47,6 +47,8 @@ pub struct Quorum {
     vips: Vec<(VipId, Votes)>,
     /// When the last request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
+    /// The time in the last request; see [`next_stamp`](Self::next_stamp).
+    last_stamp: Time,
     /// Until then a request without a majority's answer is repeated soon.
     urgent_until: Time,
     /// The number of requests since this node last requested another VIP.
@@ -137,6 +139,7 @@ impl Quorum {
             grants_from: now + grant_time,
             vips: vips.into_iter().map(|vip| (vip, Votes::default())).collect(),
             requested_at: None,
+            last_stamp: Time::ZERO,
             urgent_until: now,
             attempts: 0,
             unused: Vec::new(),
@@ -232,7 +235,7 @@ impl Quorum {
     /// Records a member's answer to one of this node's requests.
     pub(super) fn record_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let requested_at = Time::from_nanos(grant.requested_at);
-        if requested_at > now {
+        if requested_at > now.max(self.last_stamp) {
             return;
         }
         let until = self.grant_end(requested_at, grant.valid_for);
@@ -258,8 +261,9 @@ impl Quorum {
 
     /// Sets what this node needs the votes for a VIP for.
     pub(super) fn set_intent(&mut self, vip: usize, intent: Intent, term: u32, now: Time) {
+        let since = self.next_stamp(now);
         let Some((id, votes)) = self.vips.get_mut(vip) else { return };
-        match (votes.set_intent(intent, term, now), intent) {
+        match (votes.set_intent(intent, term, since), intent) {
             (Intent::None, Intent::Acquire | Intent::Hold) => {
                 self.requested_at = None;
                 self.attempts = 0;
@@ -282,7 +286,8 @@ impl Quorum {
         if now < self.request_due_at(now)? && !joins {
             return None;
         }
-        let (requested_at, valid_for) = (now.as_nanos(), self.grant_time);
+        self.last_stamp = self.next_stamp(now);
+        let (requested_at, valid_for) = (self.last_stamp.as_nanos(), self.grant_time);
         let own_vote = Vote { until: self.grant_end(now, valid_for), expected_nodes: self.expected_nodes };
         let mut vips = Vec::new();
         for (vip, votes) in &mut self.vips {
@@ -292,13 +297,19 @@ impl Quorum {
             if now >= self.grants_from
                 && votes.promise(self.me, Incarnation::default(), term, requested_at, now, now + valid_for)
             {
-                votes.record_vote(self.me, now, own_vote);
+                votes.record_vote(self.me, self.last_stamp, own_vote);
             }
         }
         self.requested_at = Some(now);
         self.attempts = self.attempts.saturating_add(1);
         let unused = std::mem::take(&mut self.unused);
         Some(VoteRequest { requested_at, last_sequence: 0, valid_for, vips, unused })
+    }
+
+    /// The time that the next request carries. A grant names its request by this time, so two requests never have the same one.
+    /// Otherwise a grant for a term that has just ended would count for the next term.
+    fn next_stamp(&self, now: Time) -> Time {
+        now.max(self.last_stamp + Duration::from_nanos(1))
     }
 
     /// When the next request is due, if this node needs votes.

@@ -236,3 +236,19 @@ fn a_grant_with_an_impossible_time_does_not_count() {
     one.record_grant(MemberId(2), &grant(at(0)), at(1));
     assert_eq!(one.grants(0, at(1)).until, at(450), "a grant is valid no longer than requested");
 }
+
+#[test]
+fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
+    let (mut one, mut voter) = (node(1, 3), node(3, 3));
+    one.set_intent(0, Intent::Hold, 1, at(0));
+    let old = next_request(&mut one, at(0));
+    one.record_resignation(MemberId(1), VIP, 1);
+    one.set_intent(0, Intent::Acquire, 2, at(0));
+    let new = next_request(&mut one, at(0));
+    for (request, counts) in [(old, false), (new, true)] {
+        let grant =
+            voter.answer_request(MemberId(1), incarnation(1), &request, at(1)).expect("the VIP is free");
+        one.record_grant(MemberId(3), &grant, at(1));
+        assert_eq!(one.grants(0, at(1)).allow_hold(at(1)), counts);
+    }
+}
