@@ -45,6 +45,7 @@ const TYPE_PORT: u32 = 13;
 const TYPE_NUMBER: u32 = 19;
 
 const FIN: [u8; 1] = [0x01];
+const SYN: [u8; 1] = [0x02];
 const RST: [u8; 1] = [0x04];
 /// Bits of [`Tracked::State`].
 const NEW: u32 = 1 << 3;
@@ -250,6 +251,10 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) {
         add_timeouts(batch, traffic);
         all.extend(tcp_rules(traffic));
     }
+    // Each rule costs time for all packets, also for those that it does not match.
+    if !places.iter().any(|place| version.has(place)) {
+        return;
+    }
     for (chain, rule) in all {
         batch.add_rule(chain, &rule);
     }
@@ -302,13 +307,14 @@ fn add_timeouts(batch: &mut Batch, traffic: Traffic) {
 fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
     let source = Translate::Source { family: version.family.into() };
-    let unknown = traffic.from(traffic.packet()).in_set(&traffic.backends()).load_tracked(Tracked::State, 0);
+    let unknown = traffic.from(unknown(traffic)).in_set(&traffic.backends());
     vec![
         ("track", begins(traffic).report_only(EVENTS)),
+        ("track", unknown.clone().mark_as_unknown()),
         ("from_vip", translated(traffic).load_tracked(version.target, 0).translate(source)),
         // A backend's packet of a connection that this node does not know yet. The local TCP stack would answer with a reset.
         // Without an answer, the backend sends the packet again.
-        ("unknown", unknown.has_any(&(NEW | INVALID).to_ne_bytes()).verdict(Verdict::Drop)),
+        ("unknown", unknown.verdict(Verdict::Drop)),
     ]
 }
 
@@ -321,7 +327,9 @@ fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     // Not the health checks, which come from this node's own address.
     let from_backend = |flag: &[u8]| backend_status(flag).has_any(&TARGET_TRANSLATED.to_ne_bytes());
     let refusal = backend_status(&RST).has_none(&ASSURED.to_ne_bytes());
+    let continues = unknown(traffic).load(Header::Transport, 13, 1, 0).has_none(&SYN);
     vec![
+        ("track", traffic.to(continues).in_set(&traffic.entrances()).mark_as_unknown()),
         ("track", begins(traffic).use_timeouts(&traffic.timeouts())),
         ("track", from_client(&FIN).mark(CLIENT_ENDED)),
         ("track", from_client(&RST).mark(ENDED)),
@@ -340,6 +348,11 @@ fn translated(traffic: Traffic) -> Rule {
         .in_set(&traffic.entrances())
         .load_tracked(Tracked::Status, 0)
         .has_any(&TARGET_TRANSLATED.to_ne_bytes())
+}
+
+/// A packet that fits no connection that the kernel knows.
+fn unknown(traffic: Traffic) -> Rule {
+    traffic.packet().load_tracked(Tracked::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
 }
 
 /// The first packet of a client.

@@ -18,6 +18,9 @@
 //!
 //! The rules recognize the proxy's sockets by the option `IP_TRANSPARENT`, which `Launcher::bind` sets.
 //!
+//! With `forward = "kernel"` the new holder knows all connections except those that began just before the move. The forwarder's rules mark
+//! their packets, and the old holder forwards these until the connection is replicated.
+//!
 //! There are tables for ARP, IPv4 and IPv6. If the guard dies, their elements expire after some seconds.
 
 use std::io;
@@ -48,6 +51,8 @@ const ARRIVAL: u32 = 0;
 const ARP_OUTPUT: u32 = 1;
 /// Before connection tracking, which would follow connections that are not this node's.
 const BEFORE_TRACKING: i32 = -310;
+/// After the forwarder's rules have marked unknown packets, and before they choose a backend.
+const AFTER_TRACKING: i32 = -140;
 
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
@@ -61,9 +66,13 @@ const SYN: [u8; 1] = [0x02];
 const ONLY_COPY: u8 = 2;
 /// The same for one of several copies. A node without the connection drops it.
 const ONE_OF_SEVERAL: u8 = 1;
+/// The same for a packet of a service with `forward = "kernel"`. A node without the connection drops it.
+const TO_FORWARD: u8 = 3;
+/// The time to live with which that copy continues to the client or the backend.
+const USUAL_TTL: u8 = 64;
 /// One of these bits is set in the time to live of a client's own packet.
 const NOT_A_COPY: [u8; 1] = [0xfc];
-/// A TCP port without a service, so that a search for a socket finds only connections. The nodes use this number for UDP.
+/// The kernel's search for a connection also tries a listener. It gets this TCP port for that, where it finds none.
 const UNUSED_PORT: u16 = 7780;
 
 /// The content of the rules.
@@ -98,7 +107,7 @@ impl MoveRules {
         Ok(Self { table, requests: Requests::start("moves", Some(NETFILTER))?, installed: None })
     }
 
-    /// Fails if the kernel lacks something that the rules need. It may have to load modules, which would delay a takeover.
+    /// Fails if the kernel lacks something that the rules need. Runs at the start, because loading modules would delay a takeover.
     pub(super) async fn try_out(&mut self) -> io::Result<()> {
         let nowhere = Ipv4Addr::UNSPECIFIED;
         let old_holders = OldHolders::new(&[Mac::default(); 2]);
@@ -231,6 +240,25 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
         "arrival",
         &to_vip.load(Header::Transport, TCP_FLAGS, 1, 0).has_none(&SYN).verdict(Verdict::Jump("classify")),
     );
+
+    batch.add_chain("unknown");
+    batch.add_rule("unknown", &mark(from_client(), TO_FORWARD).verdict(Verdict::Jump("copy")));
+    // Drops the original, which has the changed time to live, too.
+    let original = Rule::new().bytes_are(Header::Network, ttl_offset, &[TO_FORWARD + 1]);
+    batch.add_rule("unknown", &original.verdict(Verdict::Drop));
+    let to_forward = || target().in_set("moved").bytes_are(Header::Network, ttl_offset, &[TO_FORWARD]);
+    batch.add_rule("unknown", &to_forward().verdict(Verdict::Drop));
+
+    batch.add_base_chain("forwarded", "filter", &place(ARRIVAL, AFTER_TRACKING));
+    batch
+        .add_rule("forwarded", &target().in_set("moved").only_if_unknown().verdict(Verdict::Jump("unknown")));
+    let known = to_forward().load_bytes(&[USUAL_TTL]);
+    let known = if is_ipv6 {
+        known.store(Header::Network, ttl_offset, 1)
+    } else {
+        known.store_with_checksum(ttl_offset, 1)
+    };
+    batch.add_rule("forwarded", &known);
     batch
 }
 

@@ -32,7 +32,25 @@ pub(crate) enum Meta {
     IpProtocol,
     /// The index of the interface through which the packet leaves.
     OutputInterface,
+    /// A number that rules can change. It does not leave the machine.
+    Mark,
 }
+
+impl Meta {
+    const fn key(self) -> u32 {
+        match self {
+            Self::EtherType => 1,
+            Self::Mark => 3,
+            Self::OutputInterface => 5,
+            Self::Family => 15,
+            Self::IpProtocol => 16,
+        }
+    }
+}
+
+/// A bit of a packet's mark: the packet continues a forwarded connection that this node does not know. The forwarder's rules set it,
+/// and the guard's rules pass such a packet on after a planned move.
+const UNKNOWN_CONNECTION: u32 = 1 << 29;
 
 /// What the kernel's connection tracking knows of a packet's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,6 +124,9 @@ const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 const RTN_LOCAL: u32 = 2;
 const NFT_SOCKET_TRANSPARENT: u32 = 0;
 const NFT_SOCKET_MARK: u32 = 1;
+const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+/// Where the IPv4 header has its checksum.
+const IPV4_CHECKSUM: u32 = 10;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 
@@ -120,14 +141,22 @@ impl Rule {
 
     /// Compares a property of the packet.
     pub(crate) fn meta_is(self, key: Meta, value: &[u8]) -> Self {
-        let key = match key {
-            Meta::EtherType => 1,
-            Meta::OutputInterface => 5,
-            Meta::Family => 15,
-            Meta::IpProtocol => 16,
-        };
-        let load = Attributes::new().number(2, key).number(1, NFT_REG32_00);
-        self.expression("meta", &load).compare(value)
+        self.load_meta(key).compare(value)
+    }
+
+    fn load_meta(self, what: Meta) -> Self {
+        self.expression("meta", &Attributes::new().number(2, what.key()).number(1, NFT_REG32_00))
+    }
+
+    /// Sets [`UNKNOWN_CONNECTION`].
+    pub(crate) fn mark_as_unknown(self) -> Self {
+        let marked = self.load_meta(Meta::Mark).set_bits(UNKNOWN_CONNECTION);
+        marked.expression("meta", &Attributes::new().number(2, Meta::Mark.key()).number(3, NFT_REG32_00))
+    }
+
+    /// Continues if [`UNKNOWN_CONNECTION`] is set.
+    pub(crate) fn only_if_unknown(self) -> Self {
+        self.load_meta(Meta::Mark).has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
     }
 
     /// Compares bytes of the packet.
@@ -149,6 +178,13 @@ impl Rule {
     pub(crate) fn store(self, header: Header, offset: u32, length: u32) -> Self {
         let store = Attributes::new().number(2, header.base()).number(3, offset).number(4, length);
         self.expression("payload", &store.number(5, NFT_REG32_00))
+    }
+
+    /// The same for the IPv4 header, whose checksum is corrected. `offset` has to be even.
+    pub(crate) fn store_with_checksum(self, offset: u32, length: u32) -> Self {
+        let store = Attributes::new().number(2, Header::Network.base()).number(3, offset).number(4, length);
+        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, IPV4_CHECKSUM);
+        self.expression("payload", &store)
     }
 
     /// Continues if the packet is for a connection or a listener with the option `IP_TRANSPARENT`.
@@ -210,9 +246,11 @@ impl Rule {
 
     /// Sets bits of the connection's mark.
     pub(crate) fn mark(self, bits: u32) -> Self {
-        let marked =
-            self.load_tracked(Tracked::Mark, 0).change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes());
-        marked.set_tracked(Tracked::Mark)
+        self.load_tracked(Tracked::Mark, 0).set_bits(bits).set_tracked(Tracked::Mark)
+    }
+
+    fn set_bits(self, bits: u32) -> Self {
+        self.change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
     }
 
     /// Lets the kernel report only these kinds of changes of the connection.

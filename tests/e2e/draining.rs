@@ -10,6 +10,7 @@ use chinthe::lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, T
 use crate::clients_network;
 use crate::handover::tell;
 use crate::harness::{Outcome, Test};
+use crate::reload::{change, file};
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -36,6 +37,13 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("draining::no_new_connection_fails_or_waits_during_planned_moves", many_moves)
         .alone()
         .within(Duration::from_secs(180)),
+    Test::inside(
+        "draining::no_forwarded_connection_fails_or_waits_during_planned_moves",
+        many_forwarded_moves,
+    )
+    .alone()
+    .within(Duration::from_secs(180)),
+    Test::inside("draining::a_forwarded_connection_that_is_half_open_at_a_move_continues", half_open),
 ];
 
 const CONNECTIONS: usize = 100;
@@ -220,7 +228,41 @@ fn either_node_dies(sandbox: Sandbox) -> Outcome {
 
 /// Moves the VIP 100 times under 500 new connections per second.
 fn many_moves(sandbox: Sandbox) -> Outcome {
-    let mut scene = start(sandbox)?;
+    move_under_load(start(sandbox)?)
+}
+
+fn many_forwarded_moves(sandbox: Sandbox) -> Outcome {
+    move_under_load(Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?)
+}
+
+/// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't begin the connection again.
+fn half_open(sandbox: Sandbox) -> Outcome {
+    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    scene.client.finish();
+    let nft = |name: &str, rules: &str| -> Result<String, Box<dyn std::error::Error>> {
+        let output = scene.lab.machine(name)?.command("nft").arg(rules).output()?;
+        assert!(output.status.success(), "{output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let drop_syn = "table ip test { chain input { type filter hook prerouting priority -400; \
+                    ip daddr 192.168.56.69 tcp flags == FLAGS counter drop; }; }";
+    nft("ha1", &drop_syn.replace("FLAGS", "syn | ack ip ttl 64"))?;
+    nft("ha2", &drop_syn.replace("FLAGS", "syn"))?;
+    // An open connection through the proxy lets ha1 drain for as long as the test needs.
+    let ha1 = scene.node("ha1")?;
+    let proxied = "[[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:81']\nbackend = [{ name = 'web1', address = '192.168.56.11:9000' }]\n";
+    change(ha1, &(file(ha1)? + proxied))?;
+    let client = scene.lab.machine("client")?.namespace();
+    let _proxied = client.within(|| TcpStream::connect((VIP, 81)))?;
+    let connecting =
+        std::thread::spawn(move || client.within(|| TcpStream::connect_timeout(&TARGET.into(), PATIENCE)));
+    let is_half_open = || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
+    scene.lab.wait_for("the backend to answer", PATIENCE, is_half_open)?;
+    tell(&scene.lab, &["move", "vi_1", "ha2"])?;
+    assert_is_answered(connecting.join().expect("it does not panic")?)
+}
+
+fn move_under_load(mut scene: Scene) -> Outcome {
     scene.client =
         scene.lab.client(ClientPlan { interval: Duration::from_millis(2), ..ClientPlan::of(TARGET) })?;
     let began = Instant::now();

@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use super::Driver;
 use super::inputs::wall_clock;
-use crate::config::Forward;
 use crate::core::{
     BackendId, Claimant, Input, Member, MemberId, Message, Output, Override, Verdict, VerdictChange, VipId,
     VipInstance,
@@ -49,8 +48,7 @@ impl Driver {
             Output::Release { vip, planned } => {
                 let now = clock::now();
                 self.failovers.record_release_order(vip, now);
-                let planned =
-                    planned && self.config.services.iter().any(|service| service.forward == Forward::Proxy);
+                let planned = planned && !self.config.services.is_empty();
                 if planned && self.draining.begin(vip, self.addresses_of(vip), now) {
                     self.core.handle(Input::Draining { vip, draining: true }, now);
                 }
