@@ -12,6 +12,9 @@ use crate::launcher::Launcher;
 use crate::proxy::Listeners;
 use crate::wire::service_id;
 
+/// The control loop waits while the launcher opens listeners. A new daemon opens more than this, so that no VIP moves meanwhile.
+const MAX_NEW_LISTENERS: usize = 16;
+
 /// How a running node applies a configuration.
 pub(super) enum Checked {
     InPlace(Box<NewConfig>),
@@ -64,7 +67,8 @@ pub(super) fn check(
         return Err(ReloadRefused { report });
     }
     node_port::check_is_free(Some(&current.admin), &config.admin, identity.address)?;
-    if !difference.needs_restart.is_empty() {
+    let new_listeners = listeners_only_in(&config, current).len();
+    if !difference.needs_restart.is_empty() || new_listeners > MAX_NEW_LISTENERS {
         let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
         return Ok(Checked::NewDaemon(options.chain(difference.changed).collect()));
     }
@@ -77,7 +81,7 @@ pub(super) fn check(
         digest,
         interfaces,
         changed: difference.changed,
-        listeners: Listeners { opened, closed: closed_listeners(current, &config) },
+        listeners: Listeners { opened, closed: listeners_only_in(current, &config) },
         config,
     })))
 }
@@ -86,11 +90,11 @@ pub(super) fn check(
 fn is_port_taken_over(before: &Config, after: &Config) -> bool {
     let ports: BTreeSet<u16> =
         after.services.iter().flat_map(config::Service::listeners).map(SocketAddr::port).collect();
-    closed_listeners(before, after).iter().any(|(_, address)| ports.contains(&address.port()))
+    listeners_only_in(before, after).iter().any(|(_, address)| ports.contains(&address.port()))
 }
 
-/// The addresses on which services listen now and no longer will.
-fn closed_listeners(before: &Config, after: &Config) -> Vec<(ServiceId, SocketAddr)> {
+/// The addresses on which services listen with the first configuration, but not with the second.
+fn listeners_only_in(before: &Config, after: &Config) -> Vec<(ServiceId, SocketAddr)> {
     let mut closed = Vec::new();
     for service in &before.services {
         let after = after.services.iter().find(|after| after.name == service.name);
@@ -109,7 +113,7 @@ mod tests {
     use crate::node::start::example;
 
     #[test]
-    fn a_reload_finds_closed_listeners() {
+    fn a_reload_finds_listeners_only_in() {
         let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());

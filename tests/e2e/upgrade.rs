@@ -20,6 +20,7 @@ use crate::scene::{self, CHINTHE, FAILOVER, PATIENCE, POST, Scene, backend};
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("upgrade::upgrades_in_a_row_and_of_all_nodes_lose_no_request_and_no_connection", in_a_row)
         .within(Duration::from_secs(180)),
+    Test::inside("upgrade::a_reload_that_opens_hundreds_of_ports_moves_no_vip", many_ports),
     Test::inside("upgrade::the_grants_of_a_majority_stay_valid", with_a_majority),
     Test::inside(
         "upgrade::connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart",
@@ -118,6 +119,15 @@ fn in_a_row(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
+fn many_ports(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let ha1 = scene.node("ha1")?;
+    change(ha1, &with(&file(ha1)?, "\"0.0.0.0:80\"", "'0.0.0.0:80', '0.0.0.0:20000-20799'"))?;
+    upgrade(ha1)?;
+    ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:20799"))?;
+    assert_untouched(&scene, began, term)
+}
+
 fn with_a_majority(sandbox: Sandbox) -> Outcome {
     // Both nodes are needed for a majority.
     let config = with(POST, "[cluster]\n", "[cluster]\nquorum = 'majority'\nexpected_nodes = 3\n");
@@ -141,7 +151,9 @@ fn forwarded(sandbox: Sandbox) -> Outcome {
     let restarted = Instant::now();
     scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
     scene.moves_to("ha1", FAILOVER, |_| ha1.start())?;
-    eprintln!("during the restart: {:?}", scene.client.tally(restarted));
+    // A request whose first packet is lost fails after a second.
+    answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
+    assert_eq!(scene.client.tally(restarted).failed(), 0);
     assert_all_survive(sessions);
     Ok(())
 }
