@@ -100,7 +100,9 @@ impl From<io::Error> for HealthCheckFailure {
                 | Errno::PERM
                 | Errno::AFNOSUPPORT,
             ) => Self::Unreachable,
-            Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => Self::Resources,
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM | Errno::ADDRINUSE) => {
+                Self::Resources
+            }
             None if error.kind() == io::ErrorKind::UnexpectedEof => Self::Closed,
             Some(_) | None => Self::Other,
         }

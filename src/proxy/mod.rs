@@ -176,6 +176,7 @@ impl Proxy {
             report: Box::new(report),
             log: Box::new(log),
             max_connections: worker_max_connections,
+            max_sessions: session::usable_ports().div_ceil(workers),
         });
         let mut service_table = ServiceTable::new(listeners.len());
         let plans = service_table.replan(plan);
@@ -362,6 +363,8 @@ struct WorkerConfig {
     log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
     /// How many connections one worker may have.
     max_connections: usize,
+    /// How many local ports its UDP sessions may use.
+    max_sessions: usize,
 }
 
 /// What one worker shares with the threads that control the proxy.

@@ -62,6 +62,15 @@ struct Backend {
     _place: Place,
 }
 
+/// Each session needs a local port. A quarter of them stays free for health checks and name lookups.
+pub(super) fn usable_ports() -> usize {
+    const DEFAULT_PORTS: usize = 28_232;
+    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let mut ends = range.split_whitespace().filter_map(|port| port.parse::<usize>().ok());
+    let ports = ends.next().zip(ends.next()).map_or(DEFAULT_PORTS, |(first, last)| last.abs_diff(first) + 1);
+    ports - ports / 4
+}
+
 impl Backend {
     /// Opens a socket to the next backend of `selection`.
     fn open(
@@ -92,7 +101,10 @@ impl Backend {
                     counters.active.add(1);
                     return Ok(Self { target, socket, counters, _place: place });
                 }
-                Err(StartError::Resources) => return Err(Rejection::Resources),
+                // Unlike with TCP, another backend would get no port either.
+                Err(StartError::Resources | StartError::Failed(ConnectFailure::NoPort)) => {
+                    return Err(Rejection::Resources);
+                }
                 Err(StartError::Failed(reason)) => {
                     selection.exclude(target);
                     context.report_connect_failure(service, target, reason);

@@ -120,7 +120,8 @@ impl Worker {
     /// the clients in its queue.
     fn close_listeners(&mut self, is_selected: impl Fn(&Listener) -> bool) {
         for listener in self.listeners.iter_mut().filter(|listener| is_selected(listener)) {
-            listener.is_ready = true;
+            // A datagram would get no answer here. A new daemon with the same socket reads it instead.
+            listener.is_ready = listener.udp_port.is_none();
         }
         for _ in 0..FINAL_ACCEPT_ROUNDS {
             if !self.listeners.iter().any(|listener| is_selected(listener) && self.can_accept(listener)) {

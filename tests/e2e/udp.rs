@@ -19,6 +19,7 @@ pub(crate) const TESTS: &[Test] = &[
         many,
     ),
     Test::inside("udp::a_closed_port_costs_no_datagram_and_idle_sessions_free_their_places", limits),
+    Test::inside("udp::sessions_leave_local_ports_for_the_health_checks", few_ports),
     Test::inside("udp::a_reload_changes_the_protocol_of_a_port", reload),
 ];
 
@@ -123,6 +124,23 @@ fn limits(sandbox: Sandbox) -> Outcome {
     assert_eq!(exchange(&clients[4..], "x")?, [2]);
     let line = "received_bytes=3 sent_bytes=4 retries=1 end=\"closed\"";
     Ok(lab.wait_for("the log", PATIENCE, || node.log_text().contains(line))?)
+}
+
+fn few_ports(sandbox: Sandbox) -> Outcome {
+    let lab = lab(sandbox, "check = { type = \"udp\" }")?;
+    let node = lab.node("ha1")?;
+    serve(node, 1)?;
+    serve(node, 2)?;
+    let clients = (0..150).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    let namespace = node.machine().namespace();
+    namespace.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20039"))?;
+    start(&lab, node)?;
+    for client in &clients {
+        client.send(b"x")?;
+    }
+    wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 120)?;
+    namespace.within(|| UdpSocket::bind("0.0.0.0:0"))?;
+    wait_for_metric(&lab, "chinthe_backend_up", 2)
 }
 
 fn reload(sandbox: Sandbox) -> Outcome {

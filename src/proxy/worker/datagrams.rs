@@ -38,7 +38,10 @@ impl Worker {
         let sessions = self.sessions.get_or_insert_with(|| Box::new(Sessions::new(context.now)));
         // The sender of a datagram can be forged. Half of the places therefore stay free for TCP.
         let places = context.config.max_connections;
-        let limit = places.div_ceil(2).min(places.saturating_sub(self.connections.len()));
+        let limit = places
+            .div_ceil(2)
+            .min(places.saturating_sub(self.connections.len()))
+            .min(context.config.max_sessions);
         for _ in 0..DATAGRAMS_PER_TURN {
             let (length, address, target) = match datagram::receive(&listener.socket, &mut sessions.buffer) {
                 Ok(received) => received,
