@@ -75,7 +75,7 @@ pub(super) enum Order {
 pub(super) struct View {
     /// The digest of this node's running configuration.
     pub(super) digest: String,
-    /// The other members that have not left, by name.
+    /// The other members that have not left, by name. Missing nodes of the configuration count as dead.
     pub(super) members: BTreeMap<String, Member>,
 }
 

@@ -12,7 +12,7 @@ pub(super) struct ExpectedNodes {
     /// The latest addresses of each seed that is a name.
     resolved: BTreeMap<String, Vec<IpAddr>>,
     /// The addresses of named nodes that have left in an orderly way. The core forgets them after a minute.
-    left: BTreeSet<IpAddr>,
+    pub(super) left: BTreeSet<IpAddr>,
 }
 
 impl ExpectedNodes {

@@ -7,9 +7,15 @@ use std::process::Command;
 use chinthe::lab::{LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
-use crate::scene::{self, PATIENCE, POST, Scene, backend};
+use crate::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
 
-pub(crate) const TESTS: &[Test] = &[Test::inside("cluster_reload::all_nodes_reload_or_none", all_or_none)];
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("cluster_reload::all_nodes_reload_or_none", all_or_none),
+    Test::inside(
+        "cluster_reload::a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not",
+        missing,
+    ),
+];
 
 fn reload(node: &Node) -> Command {
     let mut command = node.command();
@@ -71,4 +77,20 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
     ha3.power_off()?;
     assert_refused("it is dead")?;
     Ok(assert_weight(&nodes[..2], 3)?)
+}
+
+fn missing(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    ha1.start()?;
+    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    let output = reload(ha1).output()?;
+    assert!(!output.status.success() && output.stderr.starts_with(b"error: node `ha2`: "), "{output:?}");
+    ha2.start()?;
+    lab.wait_for("ha2 to be ready", PATIENCE, || is_ready(ha2))?;
+    ha2.terminate()?;
+    ha2.wait_exit(PATIENCE)?;
+    assert!(ha1.command().arg("upgrade").status()?.success());
+    assert!(reload(ha1).status()?.success());
+    Ok(())
 }

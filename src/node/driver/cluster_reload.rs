@@ -46,6 +46,9 @@ impl Driver {
             };
             (member.name().to_owned(), view)
         });
-        View { digest: self.digest.clone(), members: members.collect() }
+        let missing = self.expected_nodes.missing(&self.core, &self.config, &self.identity).into_iter();
+        let missing =
+            missing.map(|peer| (peer.name, Member { is_dead: true, has_same_config: true, answer: None }));
+        View { digest: self.digest.clone(), members: members.chain(missing).collect() }
     }
 }
