@@ -18,6 +18,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("migration::with_version_3_and_multicast_at_most_two_requests_fail_each_way", multicast)
         .alone(),
     Test::inside("migration::with_ipv6_at_most_two_requests_fail_each_way", ipv6).alone(),
+    Test::inside("migration::with_ipv6_and_unicast_at_most_two_requests_fail_each_way", ipv6_unicast).alone(),
     Test::inside(
         "migration::another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap",
         mistakes,
@@ -131,40 +132,36 @@ fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
 }
 
 fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr) -> Outcome {
-    with_old_pair(sandbox, changes, target, |scene, [mut first, mut second]| {
+    with_old_pair(sandbox, changes, target, |scene, [first, second]| {
         let only_on = |name: &str| {
             let is_right =
                 || scene.lab.machines().all(|one| has_address(one, target.ip()) == (one.name() == name));
             scene.lab.wait_for(&format!("only {name} to have the address"), FAILOVER, is_right)
         };
-        // A busy machine can stop a process in the middle of a move. Then the measurement is repeated.
-        for _ in 0..3 {
-            let began = Instant::now();
-            second.stop()?;
-            start_chinthe(scene, "ha2")?;
-            only_on("ha1")?;
-            adopt(scene, "ha2", &[], 0, "chinthe holds `vi_1`; ")?;
-            only_on("ha2")?;
-            first.stop()?;
-            start_chinthe(scene, "ha1")?;
-            scene.await_home()?;
-            let there = count_failed(scene, began)?;
+        let began = Instant::now();
+        second.stop()?;
+        start_chinthe(scene, "ha2")?;
+        only_on("ha1")?;
+        adopt(scene, "ha2", &[], 0, "chinthe holds `vi_1`; ")?;
+        only_on("ha2")?;
+        first.stop()?;
+        start_chinthe(scene, "ha1")?;
+        scene.await_home()?;
+        let there = count_failed(scene, began)?;
 
-            let began = Instant::now();
-            adopt(scene, "ha1", &["--undo"], 1, "`ha2` would take `vi_1` again")?;
-            stop_chinthe(scene, "ha1")?;
-            first = OldPair::start(&scene.lab, "ha1")?;
-            only_on("ha2")?;
-            adopt(scene, "ha2", &["--undo"], 0, "keepalived holds")?;
-            only_on("ha1")?;
-            stop_chinthe(scene, "ha2")?;
-            second = OldPair::start(&scene.lab, "ha2")?;
-            only_on("ha1")?;
-            if there.max(count_failed(scene, began)?) <= 2 {
-                return Ok(());
-            }
-        }
-        Err("more than two requests have failed in each attempt".into())
+        let began = Instant::now();
+        adopt(scene, "ha1", &["--undo"], 1, "`ha2` would take `vi_1` again")?;
+        stop_chinthe(scene, "ha1")?;
+        OldPair::start(&scene.lab, "ha1")?;
+        only_on("ha2")?;
+        adopt(scene, "ha2", &["--undo"], 0, "keepalived holds")?;
+        only_on("ha1")?;
+        stop_chinthe(scene, "ha2")?;
+        OldPair::start(&scene.lab, "ha2")?;
+        only_on("ha1")?;
+        let back = count_failed(scene, began)?;
+        assert!(there <= 2 && back <= 2, "{there} and {back} requests have failed");
+        Ok(())
     })
 }
 
@@ -204,6 +201,15 @@ fn ipv6(sandbox: Sandbox) -> Outcome {
     let ipv6 = [("192.168.56.69", "fe80::69/64\nfd56::69/64"), ("*:80", ":::80")];
     let seeds = ("seeds = []", "seeds = ['192.168.56.21', '192.168.56.22']");
     there_and_back(sandbox, &[&MULTICAST[..], &ipv6, &[seeds]].concat(), "[fd56::69]:80".parse()?)
+}
+
+fn ipv6_unicast(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    let changes =
+        [VERSION_3, ("192.168.56.69", "fd56::69/64"), ("192.168.56.2", "fd56::2"), ("*:80", ":::80")];
+    there_and_back(sandbox, &changes, "[fd56::69]:80".parse()?)
 }
 
 fn mistakes(sandbox: Sandbox) -> Outcome {
