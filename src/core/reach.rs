@@ -10,7 +10,7 @@
 //!
 //! * **Proof**: a holder that loses its backends advertises that at once. The other nodes then check theirs at once and
 //!   advertise the result, and the holder hands over after milliseconds.
-//! * **Time**: without a proof, the other node has to be better off for longer than the nodes' results can be apart.
+//! * **Time**: without a proof, the other node has to reach more for a while. The nodes notice the same failure at different times.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,8 +34,7 @@ const RECHECK_TIME: Duration = Duration::from_millis(25);
 /// A node that still reaches the backends proves it within this time. A later success can mean that the backends have
 /// recovered, which this node will notice soon.
 const PROOF_TIME: Duration = Duration::from_millis(250);
-/// A node can advertise a machine on a VIP's network for almost this long after the machine's last packet, which may have
-/// reached no other node.
+/// A node still reports a neighbour for almost this long after its last packet. A shorter difference between nodes means nothing.
 const NEIGHBOURS_DELAY: Duration = Duration::from_secs(1);
 
 /// What this node and the others reach for one VIP.
@@ -100,7 +99,7 @@ pub(super) struct BackendLoss {
     since: Option<Time>,
     /// When the last loss ended.
     ended_at: Option<Time>,
-    /// Another candidate has reached backends of all services since then.
+    /// Another candidate has reached backends of all services during the present loss.
     others: Comparison,
     /// Another candidate still has backends, as far as it has noticed.
     others_have_backends: bool,
@@ -150,8 +149,7 @@ impl BackendLoss {
         self.ended_at = Some(now);
     }
 
-    /// Whether it is still open if other nodes have the same loss, and how long it will last. Until then a holder keeps the
-    /// VIP.
+    /// True while this node can't tell yet whether the others have lost the backends, too. A holder keeps the VIP meanwhile.
     pub(super) fn is_undecided(&self, delay: Duration, now: Time) -> bool {
         let is_new = self.since.is_some_and(|since| now < since + delay);
         !self.others.yields() && (is_new || self.others_have_backends)
