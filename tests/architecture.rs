@@ -58,6 +58,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
             "admin",
             "telemetry",
             "status",
+            "wire",
             "config",
             "core",
         ],

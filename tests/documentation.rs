@@ -153,6 +153,7 @@ fn the_list_of_metrics_is_complete() {
             admin: None,
             last_seen: Some(jiff::Timestamp::now()),
             misses_this_node: false,
+            secret_ids: Vec::new(),
             clock_difference: Duration::ZERO,
             configured_address: None,
         }],

@@ -107,8 +107,11 @@ Examples:
     Reload(ReloadArguments),
     /// Switch to the installed program, without closing connections or moving VIPs
     Upgrade(UpgradeArguments),
-    /// Print a new secret for the nodes of a cluster
-    Secret,
+    /// Print a new secret for the nodes of a cluster, or change to it
+    Secret {
+        #[command(subcommand)]
+        command: Option<SecretCommand>,
+    },
     /// Print a scrape configuration for Prometheus that finds all nodes
     #[command(after_help = "\
 Add it to the configuration of Prometheus:
@@ -323,6 +326,24 @@ pub(super) struct ReloadArguments {
     /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
     #[arg(long, value_name = "FILE")]
     pub(super) token_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SecretCommand {
+    /// Change the cluster's secret without an interruption
+    #[command(after_help = "\
+Start it on all nodes with the same secret. Each waits for the others.
+After an interruption, start it again.")]
+    Rotate(RotateArguments),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RotateArguments {
+    /// File with the new secret, from `chinthe secret`; `-` for standard input
+    pub(super) file: PathBuf,
+    /// Configuration file
+    #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
+    pub(super) config: PathBuf,
 }
 
 #[derive(Debug, Args)]

@@ -13,6 +13,7 @@ mod overrides;
 mod prometheus_config;
 mod reference;
 mod reload;
+mod secret;
 mod status;
 mod terminal;
 
@@ -20,9 +21,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use self::arguments::{Arguments, Command, LabArguments, RunArguments};
-use self::output::{Failure, print, print_error};
-use crate::config;
+use self::arguments::{Arguments, Command, LabArguments, RunArguments, SecretCommand};
+use self::output::{Failure, print_error};
 use crate::core::AdminState;
 use crate::node::{self, RunError, RunOptions};
 use crate::{forwarding, guard, lab, launcher};
@@ -64,7 +64,8 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Move(arguments) => overrides::move_vip(&arguments),
         Command::Upgrade(arguments) => reload::upgrade(&arguments),
         Command::Reload(arguments) => reload::run(&arguments),
-        Command::Secret => print_secret(),
+        Command::Secret { command: None } => secret::print_new(),
+        Command::Secret { command: Some(SecretCommand::Rotate(arguments)) } => secret::rotate(&arguments),
         Command::PrometheusConfig(arguments) => prometheus_config::run(&arguments),
         Command::Completions { shell } => reference::print_completions(shell),
         Command::Man { folder } => reference::write_manual(&folder),
@@ -84,13 +85,6 @@ fn run_daemon(arguments: RunArguments) -> Result<ExitCode, Failure> {
         }
         Err(RunError::Refused { message, hint }) => Err(Failure::new(2, message).with_hint(hint)),
     }
-}
-
-fn print_secret() -> Result<ExitCode, Failure> {
-    let secret =
-        config::new_secret().map_err(|error| Failure::new(1, format!("no random numbers: {error}")))?;
-    print(&format!("{secret}\n"))?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn run_lab(arguments: LabArguments) -> ExitCode {

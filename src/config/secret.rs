@@ -63,7 +63,7 @@ pub enum SecretError {
     },
     /// The secret could be guessed.
     #[error(
-        "the secret {path} has {length} bytes, but needs at least {SHORTEST_SECRET}\nhint: create a new one with `head -c 32 /dev/urandom | base64` and copy it to every node"
+        "the secret {path} has {length} bytes, but needs at least {SHORTEST_SECRET}\nhint: create a new one with `chinthe secret` and copy it to every node"
     )]
     Short {
         /// The file.
@@ -134,8 +134,14 @@ fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, SecretErro
     if mode & 0o077 != 0 {
         return Err(SecretError::Open { path: path.to_owned(), mode });
     }
+    read_secret_from(path, file)
+}
+
+/// Reads a secret without a check of permissions. Errors name `path`.
+pub(crate) fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, SecretError> {
+    let unreadable = |source| SecretError::Unreadable { path: path.to_owned(), source };
     let mut bytes = Vec::new();
-    file.take(LONGEST_SECRET + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    content.take(LONGEST_SECRET + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 > LONGEST_SECRET {
         return Err(SecretError::Long { path: path.to_owned() });
     }
@@ -146,7 +152,7 @@ fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, SecretErro
 fn unreadable_hint(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::NotFound => {
-            "create it with `(umask 077; head -c 32 /dev/urandom | base64 > FILE)` and copy it to every node, or set cluster.secret_file or CHINTHE_SECRET_FILE"
+            "create it with `(umask 077; chinthe secret > FILE)` and copy it to every node, or set cluster.secret_file or CHINTHE_SECRET_FILE"
         }
         io::ErrorKind::PermissionDenied => "make it readable for the user that runs chinthe",
         _ => "set cluster.secret_file or CHINTHE_SECRET_FILE to the path of a file",

@@ -126,8 +126,7 @@ impl Builder {
         for path in [&machines, &folder.join("config"), &logs_folder(folder), Path::new(RUN)] {
             fs::create_dir(path).map_err(failed)?;
         }
-        let secret = folder.join("secret");
-        write_secret(&secret).map_err(failed)?;
+        let secret_text = config::new_secret().map_err(failed)?;
 
         let switch = Rc::new(Switch::create(address(HUB))?);
         let machine = |name: &str, host: u8| Machine::create(name, address(host), &machines, &switch);
@@ -141,10 +140,12 @@ impl Builder {
         for (index, (name, address)) in node_names(self.nodes).into_iter().enumerate() {
             let config = folder.join("config").join(format!("{name}.toml"));
             fs::write(&config, self.config_text(index)).map_err(failed)?;
+            let secret = config.with_extension("secret");
+            write_secret(&secret, &secret_text).map_err(failed)?;
             let launch = Launch {
                 program: self.program.clone(),
                 config,
-                secret: secret.clone(),
+                secret,
                 environment: self.environment.clone(),
             };
             let log = Log::new(&logs_folder(folder), &name);
@@ -309,8 +310,8 @@ fn backends(backends: usize) -> Vec<(String, Ipv4Addr)> {
         .collect()
 }
 
-/// Writes a new secret, readable by its owner only.
-fn write_secret(path: &Path) -> io::Result<()> {
+/// Writes a secret, readable by its owner only.
+fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(config::new_secret()?.as_bytes())
+    file.write_all(text.as_bytes())
 }

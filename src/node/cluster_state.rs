@@ -24,6 +24,7 @@ pub(super) struct ClusterState {
     directory: Directory,
     health_views: BTreeMap<(MemberId, ServiceId), Vec<Verdict>>,
     check_results: CheckResults,
+    secret_ids: SecretIds,
     /// The latest takeovers, by new holder.
     failovers: BTreeMap<(MemberId, VipId), Failover>,
     /// The problems that each member sees, by the member's name.
@@ -36,6 +37,9 @@ pub(super) struct ClusterState {
 
 /// Each other member's results of the checks, in the file's order. Members with another configuration are missing.
 pub(super) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
+
+/// The ids of the secrets that each other member accepts, by the member's name.
+pub(super) type SecretIds = BTreeMap<String, Vec<u32>>;
 
 /// What the driver has to do after new values have arrived.
 #[derive(Debug, Default)]
@@ -59,6 +63,7 @@ impl ClusterState {
             directory: Directory::default(),
             health_views: BTreeMap::new(),
             check_results: CheckResults::new(),
+            secret_ids: SecretIds::new(),
             failovers: BTreeMap::new(),
             problems: BTreeMap::new(),
             received: BTreeSet::new(),
@@ -97,7 +102,7 @@ impl ClusterState {
         let mut changes =
             Changes { status: self.scrape_targets.update(&directory, clocks.now), ..Changes::default() };
         let (mut failovers, mut problems) = (BTreeMap::new(), BTreeMap::new());
-        let mut check_results = CheckResults::new();
+        let (mut check_results, mut secret_ids) = (CheckResults::new(), SecretIds::new());
         for (name, entry) in &directory.members {
             let member = member_id(name);
             let takeovers = gossip_keys::failovers(&entry.values, config);
@@ -116,14 +121,15 @@ impl ClusterState {
                 changes.live.push(entry.address);
             }
             problems.insert(name.clone(), gossip_keys::problems(&entry.values));
+            secret_ids.insert(name.clone(), gossip_keys::secret_ids(&entry.values));
             let request = gossip_keys::parse_reload_request(&entry.values);
             changes.reload_requests.extend(request.map(|request| (name.clone(), request)));
             changes.inputs.extend(self.update_health_views(member, entry, config, digest));
         }
         changes.status |= self.failovers != failovers || self.problems != problems;
-        changes.status |= self.check_results != check_results;
+        changes.status |= self.check_results != check_results || self.secret_ids != secret_ids;
         (self.failovers, self.problems) = (failovers, problems);
-        self.check_results = check_results;
+        (self.check_results, self.secret_ids) = (check_results, secret_ids);
         let published = directory.members.iter().filter(|(_, entry)| entry.values.contains_key(STATE));
         self.received = published.map(|(name, _)| member_id(name)).collect();
         let present: BTreeSet<MemberId> = directory.members.keys().map(|name| member_id(name)).collect();
@@ -180,19 +186,17 @@ impl ClusterState {
     }
 
     /// The values of this node that differ from those of the last call. The value of a removed service stays published: the
-    /// others ignore it. `failovers` are its latest takeovers, by the VIP's name, and `problems` those that it sees.
-    pub(super) fn values_to_publish<'v>(
+    /// others ignore it. `further` are the values that don't come from the core.
+    pub(super) fn values_to_publish(
         &mut self,
         core: &Core,
         config: &Config,
         identity: &Identity,
         digest: &str,
-        failovers: impl Iterator<Item = (&'v str, Failover)>,
-        problems: &[Problem],
+        further: impl Iterator<Item = (String, String)>,
     ) -> Vec<(String, String)> {
         let mut values = gossip_keys::node_values(core, config, identity, digest, self.admin_address);
-        values.extend(failovers.map(|(vip, failover)| gossip_keys::failover(vip, failover)));
-        values.extend(gossip_keys::problem_values(problems));
+        values.extend(further);
         // An empty value only has to replace an earlier one.
         values.retain(|key, value| !value.is_empty() || self.published.contains_key(key));
         let before = std::mem::replace(&mut self.published, values.clone());
@@ -219,6 +223,10 @@ impl ClusterState {
 
     pub(super) fn check_results(&self) -> &CheckResults {
         &self.check_results
+    }
+
+    pub(super) fn secret_ids(&self) -> &SecretIds {
+        &self.secret_ids
     }
 
     /// The address of each node's admin server, by name.
@@ -258,7 +266,7 @@ mod tests {
         let (config, identity, core) = example::node();
         let mut state = ClusterState::new(&config, &identity);
         let publish = |state: &mut ClusterState| {
-            state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty(), &[])
+            state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty())
         };
         assert!(publish(&mut state).contains(&("cfg".to_owned(), DIGEST.to_owned())));
         assert_eq!(publish(&mut state), []);
@@ -270,7 +278,7 @@ mod tests {
     fn health_views_are_valid_only_for_the_same_configuration() {
         let (config, identity, core) = example::node();
         let mut state = ClusterState::new(&config, &identity);
-        let values = state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty(), &[]);
+        let values = state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty());
         let (key, letters) = values.into_iter().find(|(key, _)| key.starts_with("h/")).expect("a view");
         let (up, service) = ("U".repeat(letters.len()), service_id(&config.services[0].name));
         let view = |verdict| {

@@ -376,6 +376,7 @@ impl Situation {
                 digest: DIGEST,
                 vips: &[],
                 check_results: &check_results.collect(),
+                secret_ids: &[].into(),
                 incidents: &Incidents::default(),
                 expected_nodes: &ExpectedNodes::default(),
                 forwarding: None,

@@ -7,6 +7,7 @@
 //! | `cfg` | first 16 digits of the configuration's digest |
 //! | `chk` | results of the `[[check]]` commands: one letter for each check, `?`, `U` or `D` |
 //! | `num` | the numbers in the files of these checks, separated by commas; nothing for a check without one |
+//! | `sec` | the ids of the accepted secrets, separated by commas |
 //! | `h/ID` | health views of a service: one letter for each backend, `?`, `U` or `D` |
 //! | `vip/ID` | this node's latest takeover of a VIP: `TERM;TRACEPARENT` |
 //! | `pb/N` | a problem that only this node may see, as JSON; empty if there is none any more |
@@ -35,6 +36,7 @@ use crate::wire::{check_id, member_id, vip_id};
 const DIGEST: &str = "cfg";
 const CHECKS: &str = "chk";
 const NUMBERS: &str = "num";
+const SECRETS: &str = "sec";
 const RELOAD: &str = "rl";
 const OVERRIDE: &str = "adm/";
 const PROBLEM: &str = "pb/";
@@ -336,6 +338,15 @@ fn verdict(letter: char) -> Option<Verdict> {
 
 fn id(name: &str) -> String {
     format!("{:016x}", member_id(name).0)
+}
+
+pub(super) fn secret_value(ids: &[u32]) -> (String, String) {
+    (SECRETS.into(), ids.iter().map(u32::to_string).collect::<Vec<_>>().join(","))
+}
+
+/// The ids of the secrets that a member accepts.
+pub(super) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
+    values.get(SECRETS).into_iter().flat_map(|ids| ids.split(',')).map_while(|id| id.parse().ok()).collect()
 }
 
 #[cfg(test)]

@@ -196,7 +196,7 @@ impl GuardSupervisor {
     }
 
     /// The ids of the accepted secrets. The first one is that of the secret that seals.
-    pub(super) fn secret_ids(&self) -> Vec<u8> {
+    pub(super) fn secret_ids(&self) -> Vec<u32> {
         self.keyring.ids()
     }
 

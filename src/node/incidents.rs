@@ -27,6 +27,8 @@ pub(super) struct Incidents {
     lookups: BTreeMap<BackendId, String>,
     /// The latest failure of each `[[check]]`.
     checks: BTreeMap<CheckId, CommandFailure>,
+    /// The latest transition of each VIP whose `notify` still runs.
+    pub(super) running_notify: BTreeMap<VipId, Transition>,
     /// The VIPs whose `notify` has failed for their latest transition, with the reason.
     pub(super) notify_failures: BTreeMap<VipId, (Transition, String)>,
     refused: BTreeMap<IpAddr, Refused>,
@@ -44,7 +46,7 @@ pub(super) struct Incidents {
     /// Why the latest reload was refused.
     pub(super) reload_error: Option<String>,
     /// The ids of the secrets that this node accepts. The first one seals its own messages.
-    pub(super) secret_ids: Vec<u8>,
+    pub(super) secret_ids: Vec<u32>,
 }
 
 #[derive(Debug, Clone, Copy)]

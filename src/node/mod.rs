@@ -323,6 +323,7 @@ fn assemble(
         digest: &digest,
         vips: &vips,
         check_results: cluster.check_results(),
+        secret_ids: &[].into(),
         incidents: &incidents,
         expected_nodes: &expected_nodes,
         forwarding: None,

@@ -163,6 +163,7 @@ mod tests {
             digest: "",
             vips: &vips,
             check_results: &BTreeMap::new(),
+            secret_ids: &[].into(),
             incidents: &Incidents::default(),
             expected_nodes: &ExpectedNodes::default(),
             forwarding: None,

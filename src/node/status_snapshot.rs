@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::cluster_state::CheckResults;
+use super::cluster_state::{CheckResults, SecretIds};
 use super::draining::Draining;
 use super::expected_nodes::ExpectedNodes;
 use super::failover_report::FailoverReport;
@@ -95,6 +95,7 @@ pub(super) struct StatusSource<'a> {
     pub(super) vips: &'a [VipFacts],
     /// The other members' results of `[[check]]`.
     pub(super) check_results: &'a CheckResults,
+    pub(super) secret_ids: &'a SecretIds,
     pub(super) incidents: &'a Incidents,
     pub(super) expected_nodes: &'a ExpectedNodes,
     pub(super) forwarding: Option<status::Forwarding>,
@@ -148,7 +149,6 @@ impl StatusSource<'_> {
                 .collect(),
             reload_error: self.incidents.reload_error.clone(),
             is_out_of_resources: self.incidents.is_out_of_resources(now),
-            secret_ids: self.incidents.secret_ids.clone(),
             proxy: ProxyTraffic::default(),
             daemon: DaemonCounters::default(),
         }
@@ -185,6 +185,7 @@ impl StatusSource<'_> {
             own: true,
             witness: self.is_witness(&identity.name),
             admin: Some(core.overrides().node(&identity.name, now)),
+            secret_ids: self.incidents.secret_ids.clone(),
             last_seen: None,
             misses_this_node: false,
             clock_difference: Duration::ZERO,
@@ -200,6 +201,7 @@ impl StatusSource<'_> {
             own: false,
             witness: self.is_witness(member.name()),
             admin: Some(core.overrides().node(member.name(), now)),
+            secret_ids: self.secret_ids.get(member.name()).cloned().unwrap_or_default(),
             last_seen: wall_clock.checked_sub(now.since(member.last_seen_at())).ok(),
             misses_this_node: self.misses_this_node(member),
             clock_difference: Duration::from_millis(

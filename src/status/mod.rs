@@ -79,7 +79,7 @@ pub struct Status {
     #[serde(skip)]
     pub starting: bool,
     /// Nodes that the configuration names, and from which nothing arrives.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
     /// Nodes whose messages this node refuses.
     #[serde(skip)]
@@ -90,9 +90,6 @@ pub struct Status {
     /// This node had no file descriptor or memory left a moment ago.
     #[serde(skip)]
     pub is_out_of_resources: bool,
-    /// The ids of the secrets that this node accepts. It seals its own messages with the first one.
-    #[serde(skip)]
-    pub secret_ids: Vec<u8>,
     /// The proxy as a whole.
     #[serde(skip)]
     pub proxy: ProxyTraffic,
@@ -152,6 +149,9 @@ pub struct Member {
     /// The state that operators have set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<AdminState>,
+    /// The ids of the secrets that it accepts; empty while unknown. It seals its own messages with the first one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secret_ids: Vec<u32>,
     /// When this node last received a message from it; `None` for this node itself.
     #[serde(skip)]
     pub last_seen: Option<Timestamp>,
@@ -167,7 +167,7 @@ pub struct Member {
 }
 
 /// A node that is no member, as far as this node knows.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// Its name in the configuration, or its address.
     pub name: String,
@@ -446,6 +446,7 @@ pub(crate) mod tests {
             admin: None,
             last_seen: None,
             misses_this_node: false,
+            secret_ids: Vec::new(),
             clock_difference: Duration::ZERO,
             configured_address: None,
         });

@@ -101,11 +101,12 @@ impl Status {
                 "run the command of this `[[check]]` on that node by hand, or look at its interface or file";
             found.add(ProblemKind::CheckFails, &check.name, message, hint);
         }
-        if let [used, others @ ..] = &self.secret_ids[..]
-            && let Some(others) = list(others.iter().map(|id| format!("{id:02x}")), ", ")
+        if let Some(own) = self.members.iter().find(|member| member.own)
+            && let [used, others @ ..] = &own.secret_ids[..]
+            && let Some(others) = list(others.iter().map(|id| format!("{id:08x}")), ", ")
         {
-            let message = format!("`{node}` uses the secret {used:02x}, and also accepts {others}");
-            let hint = "while the secret is being changed; `config/README.md` has the steps";
+            let message = format!("`{node}` uses the secret {used:08x}, and also accepts {others}");
+            let hint = "this ends when `chinthe secret rotate` has finished on all nodes";
             found.add(ProblemKind::SecretChanges, node, message, hint);
         }
         if let Some(error) = &self.reload_error {

@@ -37,6 +37,12 @@ fn short_hash(parts: &[&str]) -> u64 {
     u64::from_be_bytes(start)
 }
 
+/// Names a secret without revealing it.
+pub(crate) fn secret_id(secret: &[u8]) -> u32 {
+    let [a, b, c, d, ..] = blake3::derive_key("chinthe 2026-11-22 key id", secret);
+    u32::from_be_bytes([a, b, c, d])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,7 +14,7 @@ pub(crate) mod vrrp;
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
-pub(crate) use ids::{backend_id, check_id, member_id, service_id, vip_id};
+pub(crate) use ids::{backend_id, check_id, member_id, secret_id, service_id, vip_id};
 
 /// What an ARP or ND packet shows about the machine that has sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

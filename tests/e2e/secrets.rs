@@ -1,17 +1,20 @@
 //! The change of the cluster's secret while clients are served.
 
 use std::fs;
-use std::process::Command;
-use std::time::Instant;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use chinthe::config::next_secret_path;
 use chinthe::lab::{Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::problems;
+use crate::reload::answers;
 use crate::scene::{self, PATIENCE, Scene, transitions};
 
-pub(crate) const TESTS: &[Test] = &[Test::inside("secrets::a_new_secret_causes_no_transition", change)];
+pub(crate) const TESTS: &[Test] =
+    &[Test::inside("secrets::a_rotation_waits_for_all_nodes_and_causes_no_transition", change)];
 
 fn run(command: &mut Command) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
     let output = command.output()?;
@@ -19,8 +22,22 @@ fn run(command: &mut Command) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
     Ok(output.stdout)
 }
 
-fn reload(node: &Node) -> Outcome {
-    run(node.command().args(["reload", "--config"]).arg(node.config())).map(drop)
+/// Starts `chinthe secret rotate`.
+fn rotate(node: &Node, secret: &[u8]) -> Result<Child, Box<dyn std::error::Error>> {
+    let mut command = node.command();
+    command.args(["secret", "rotate", "-", "--config"]).arg(node.config());
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+    child.stdin.take().ok_or("no input")?.write_all(secret)?;
+    Ok(child)
+}
+
+/// Ends the command when it reports that it waits for this node.
+fn interrupt(mut rotation: Child, late: &str) -> Outcome {
+    let mut line = String::new();
+    BufReader::new(rotation.stdout.as_mut().ok_or("no output")?).read_line(&mut line)?;
+    assert_eq!(line, format!("waiting for `{late}` to accept the new secret\n"));
+    rotation.kill()?;
+    Ok(rotation.wait().map(drop)?)
 }
 
 /// Waits until this many nodes report that they accept two secrets, and both are alive.
@@ -44,22 +61,32 @@ fn change(sandbox: Sandbox) -> Outcome {
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     await_change(&scene, 0)?;
     let (before, began) = (transitions(ha1)? + transitions(ha2)?, Instant::now());
-    let next = next_secret_path(ha1.secret());
-    let secret = run(ha1.command().arg("secret"))?;
-    assert!(secret.len() > 32);
-    fs::write(&next, secret)?;
-    fs::set_permissions(&next, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
-    // Both accept it, and then one after the other uses it.
-    reload(ha1)?;
-    reload(ha2)?;
+    let (old, new) = (fs::read(ha1.secret())?, run(ha1.command().arg("secret"))?);
+    assert_eq!(rotate(ha1, b"too short")?.wait()?.code(), Some(1));
+    assert!(!next_secret_path(ha1.secret()).exists());
+
+    // By mistake the nodes get different secrets.
+    interrupt(rotate(ha1, &new)?, "ha2")?;
+    await_change(&scene, 1)?;
+    interrupt(rotate(ha2, &run(ha2.command().arg("secret"))?)?, "ha1")?;
     await_change(&scene, 2)?;
-    fs::rename(next, ha1.secret())?;
-    reload(ha1)?;
+    assert!(fs::read(ha1.secret())? == old && fs::read(ha2.secret())? == old);
+
+    // ha2 uses the new secret first. After further reloads it still accepts the old one.
+    let mut first = rotate(ha2, &new)?;
+    scene.lab.wait_for("ha2 to use it", PATIENCE, || fs::read(ha2.secret()).is_ok_and(|used| used == new))?;
+    first.kill()?;
+    first.wait()?;
+    for _ in 0..2 {
+        run(ha2.command().arg("reload"))?;
+    }
+    answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
     await_change(&scene, 2)?;
-    reload(ha2)?;
-    await_change(&scene, 2)?;
-    reload(ha1)?;
-    reload(ha2)?;
+
+    for mut rotation in [rotate(ha1, &new)?, rotate(ha2, &new)?] {
+        assert!(rotation.wait()?.success());
+    }
+    assert_eq!(fs::read(ha1.secret())?, new);
     await_change(&scene, 0)?;
     assert!((transitions(ha1)? + transitions(ha2)? - before).abs() < f64::EPSILON);
     assert_eq!(scene.client.tally(began).failed(), 0);

@@ -37,6 +37,7 @@ use super::driver_inbox::DriverInbox;
 use super::expected_nodes::ExpectedNodes;
 use super::failover_report::FailoverReport;
 use super::forwarding::Forwarding;
+use super::gossip_keys;
 use super::guard_supervisor::GuardSupervisor;
 use super::incidents::Incidents;
 use super::node_port::NodePort;
@@ -337,6 +338,7 @@ impl Driver {
             digest: &self.digest,
             vips: &vips,
             check_results: self.cluster.check_results(),
+            secret_ids: self.cluster.secret_ids(),
             incidents: &self.incidents,
             expected_nodes: &self.expected_nodes,
             forwarding: self.forwarding.status(),
@@ -348,7 +350,11 @@ impl Driver {
         let problems = self.status.publish(&source, &counters, others, targets, &self.metrics);
         let takeovers = self.failovers.own_takeovers();
         let Self { core, config, identity, digest, .. } = self;
-        let values = self.cluster.values_to_publish(core, config, identity, digest, takeovers, &problems);
+        let further = takeovers
+            .map(|(vip, failover)| gossip_keys::failover(vip, failover))
+            .chain(gossip_keys::problem_values(&problems))
+            .chain([gossip_keys::secret_value(&self.incidents.secret_ids)]);
+        let values = self.cluster.values_to_publish(core, config, identity, digest, further);
         for (key, value) in values {
             self.gossip.publish(key, value);
         }

@@ -168,6 +168,7 @@ fn member(name: &str, state: MemberState) -> Member {
         admin: None,
         last_seen: None,
         misses_this_node: false,
+        secret_ids: Vec::new(),
         clock_difference: Duration::ZERO,
         configured_address: None,
     }

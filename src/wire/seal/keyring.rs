@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER, Channel, HEADER, INCARNATION, Kind, Route, SENDER, VERSION, nonce, sender_of};
 use crate::core::{Incarnation, MemberId};
+use crate::wire::secret_id;
 
 /// The cluster's secrets, from which all keys are derived. All clones have the same ones, also after
 /// [`replace`](Self::replace).
@@ -24,7 +25,9 @@ pub(super) type Secrets = Arc<[Secret]>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Secret {
     secret: [u8; 32],
-    /// Different secrets can have the same id.
+    /// Names the secret in the status.
+    id: u32,
+    /// The first byte of `id`, for datagrams. Different secrets can have the same one.
     pub(super) key_id: u8,
 }
 
@@ -55,14 +58,14 @@ impl Keyring {
         let mut secrets: Vec<Secret> = secrets.into_iter().map(Secret::new).collect();
         let before = self.secrets();
         let is_other = secrets.first() != before.first();
-        secrets.extend(before.first().filter(|_| is_other));
+        secrets.extend(before.first().filter(|used| !secrets.contains(used)));
         *self.secrets.write().unwrap_or_else(PoisonError::into_inner) = secrets.into();
         is_other
     }
 
     /// The ids of the accepted secrets. The first one is that of the secret that seals.
-    pub(crate) fn ids(&self) -> Vec<u8> {
-        self.secrets().iter().map(|secret| secret.key_id).collect()
+    pub(crate) fn ids(&self) -> Vec<u32> {
+        self.secrets().iter().map(|secret| secret.id).collect()
     }
 
     pub(super) fn secrets(&self) -> Secrets {
@@ -94,8 +97,9 @@ impl Keyring {
 
 impl Secret {
     fn new(secret: &[u8]) -> Self {
-        let [key_id, ..] = blake3::derive_key("chinthe 2026-11-22 key id", secret);
-        Self { secret: blake3::derive_key("chinthe 2026-11-22 cluster secret", secret), key_id }
+        let id = secret_id(secret);
+        let [key_id, ..] = id.to_be_bytes();
+        Self { secret: blake3::derive_key("chinthe 2026-11-22 cluster secret", secret), id, key_id }
     }
 }
 

@@ -1,0 +1,161 @@
+//! `chinthe secret`: prints a new secret. `chinthe secret rotate`: the local node changes to the secret in a file.
+//!
+//! A node uses the secret in its secret file, and also accepts the one in the second file, whose name ends in `.new`.
+//!
+//! | step | secret file | second file | then wait until all nodes |
+//! |---|---|---|---|
+//! | 1 | old | new | accept the new secret |
+//! | 2 | new | old | use the new secret |
+//! | 3 | new | none | |
+//!
+//! The files have the whole state, so the daemon or this command can restart at each step. The nodes don't send each other the new
+//! secret, because an attacker with the old one could read it.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+use super::admin_target;
+use super::arguments::{RotateArguments, TargetArguments};
+use super::output::{FAILED, Failure, print};
+use crate::admin::{self, ClientError, Target};
+use crate::config::{self, Secret, read_secret_from};
+use crate::core::MemberState;
+use crate::status::Status;
+use crate::wire::secret_id;
+
+/// How long the command waits for the other nodes at each step.
+const TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) fn print_new() -> Result<ExitCode, Failure> {
+    let secret =
+        config::new_secret().map_err(|error| Failure::new(1, format!("no random numbers: {error}")))?;
+    print(&format!("{secret}\n"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn read(path: &Path) -> Result<Secret, Failure> {
+    let secret =
+        if path == Path::new("-") { read_secret_from(path, io::stdin()) } else { config::read_secret(path) };
+    secret.map_err(|error| Failure::new(FAILED, error))
+}
+
+pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, Failure> {
+    let (config, _) = config::load(&arguments.config).map_err(|_| {
+        let path = arguments.config.display();
+        Failure::new(FAILED, format!("the configuration `{path}` is missing or has mistakes"))
+            .with_hint(format!("`chinthe check {path}` has the details"))
+    })?;
+    let path = config::secret_path(&config);
+    let second = config::next_secret_path(&path);
+    let (current, new) = (read(&path)?, read(&arguments.file)?);
+    let cannot_write = |error: io::Error| {
+        Failure::new(FAILED, format!("cannot change `{}`: {error}", second.display()))
+            .with_hint("run the command as root")
+    };
+    let local =
+        TargetArguments { config: arguments.config.clone(), socket: None, admin: None, ca_file: None };
+    let target = admin_target::target(&local)?;
+    let token = admin_target::token(None, &target, &local)?;
+    let reload = || {
+        admin::reload(&target, token.as_deref(), false).map_err(|error| match error {
+            ClientError::NotReloaded { report } => {
+                Failure::new(FAILED, report.trim_start_matches("error: ").trim_end())
+            }
+            other => other.into(),
+        })
+    };
+    let id = secret_id(new.as_bytes());
+
+    let (_, status) = admin::fetch_status(&target)?;
+    let digest = config::hex(&config::digest(&config));
+    if status.members.iter().any(|member| member.own && !digest.starts_with(&member.config)) {
+        return Err(Failure::new(FAILED, "the configuration has changes that this node has not applied")
+            .with_hint("first run `chinthe reload --cluster`"));
+    }
+    // No file changes if the node can't reload.
+    reload()?;
+    if current != new {
+        refuse_during_another_change(&status, [secret_id(current.as_bytes()), id])?;
+        write_like(&path, &second, &new).map_err(cannot_write)?;
+        reload()?;
+        wait_for_all(&target, "accept", |ids| ids.contains(&id))?;
+        exchange(&path, &second).map_err(cannot_write)?;
+        reload()?;
+    }
+    wait_for_all(&target, "use", |ids| ids.first() == Some(&id))?;
+    remove_if_present(&second).map_err(cannot_write)?;
+    reload()?;
+    print(&format!("all running nodes use the secret {id:08x}; this node accepts no other\n"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Step 1 replaces the second secret. That would cut off a node that still uses it.
+fn refuse_during_another_change(status: &Status, accepted: [u32; 2]) -> Result<(), Failure> {
+    let mut members = status.members.iter();
+    match members.find(|member| member.secret_ids.first().is_some_and(|used| !accepted.contains(used))) {
+        None => Ok(()),
+        Some(member) => {
+            Err(Failure::new(FAILED, format!("`{}` uses neither the old nor the new secret", member.name))
+                .with_hint("finish the earlier change of the secret first"))
+        }
+    }
+}
+
+/// Writes a secret to `path`, for the owner of the file `model`. The daemon never sees a half-written file.
+fn write_like(model: &Path, path: &Path, secret: &Secret) -> io::Result<()> {
+    let (model, unfinished) = (fs::metadata(model)?, path.with_extension("unfinished"));
+    remove_if_present(&unfinished)?;
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    fchown(&file, Some(model.uid()), Some(model.gid()))?;
+    file.write_all(&[secret.as_bytes(), b"\n"].concat())?;
+    file.sync_all()?;
+    fs::rename(unfinished, path)?;
+    sync_folder(path)
+}
+
+fn exchange(first: &Path, second: &Path) -> io::Result<()> {
+    renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE)?;
+    sync_folder(first)
+}
+
+/// The other nodes rely on each step, so it has to outlast a loss of power.
+fn sync_folder(file: &Path) -> io::Result<()> {
+    File::open(file.with_file_name("."))?.sync_all()
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Waits until the ids of each node's secrets pass the test. Nodes that were stopped don't count; dead and missing ones do.
+fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -> Result<(), Failure> {
+    let (began, mut reported) = (Instant::now(), String::new());
+    while began.elapsed() < TIMEOUT {
+        std::thread::sleep(POLL_INTERVAL);
+        let (_, status) = admin::fetch_status(target)?;
+        let members = status.members.iter().filter(|member| member.state != MemberState::Left);
+        let late =
+            members.filter(|member| !is_done(&member.secret_ids)).map(|member| format!("`{}`", member.name));
+        let late: Vec<String> = late.chain(status.missing_nodes.iter().map(ToString::to_string)).collect();
+        if late.is_empty() {
+            return Ok(());
+        }
+        if late.join(", ") != reported {
+            reported = late.join(", ");
+            print(&format!("waiting for {reported} to {verb} the new secret\n"))?;
+        }
+    }
+    Err(Failure::new(
+        FAILED,
+        format!("{reported} did not {verb} the new secret in time; this node still accepts both"),
+    )
+    .with_hint("start this command on all nodes, with the same secret"))
+}
