@@ -66,6 +66,8 @@ fn hanging(sandbox: Sandbox) -> Outcome {
     let options = "notify_timeout = '1h'";
     let scene = start(sandbox, options, "echo $3; [ $3 = MASTER ] || sleep 100", 0o755)?;
     await_last_call(&scene, "ha2", "BACKUP")?;
+    let upgrade = scene.node("ha2")?.command().arg("upgrade").output()?;
+    assert!(upgrade.stderr.starts_with(b"error: a command of `notify` still runs"), "{upgrade:?}");
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
     await_last_call(&scene, "ha2", "MASTER")?;
 
@@ -79,6 +81,8 @@ fn hanging(sandbox: Sandbox) -> Outcome {
 fn writable(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "", "echo $3", 0o757)?;
     for node in scene.lab.nodes() {
+        await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
+        assert!(node.command().arg("upgrade").output()?.status.success());
         await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
         assert_eq!(fs::read_to_string(file(node, "calls"))?, "");
         fs::set_permissions(file(node, "script"), Permissions::from_mode(0o755))?;

@@ -1,7 +1,7 @@
 //! Orders for the commands of `notify`, and their results.
 
 use super::Driver;
-use crate::core::Transition;
+use crate::core::{Cause, Time, Transition, VipId};
 use crate::health::StateChange;
 use crate::telemetry::Event;
 use crate::wire::vip_id;
@@ -12,6 +12,7 @@ impl Driver {
         self.incidents.notify_failures.remove(&transition.vip);
         let mut vips = self.config.vips.iter().filter(|vip| !vip.notify.is_empty());
         if let Some(vip) = vips.find(|vip| vip_id(&vip.name) == transition.vip) {
+            self.incidents.running_notify.insert(transition.vip, transition.clone());
             let node = self.identity.name.clone();
             self.health_checks.notify(StateChange { vip: vip.clone(), node, transition: transition.clone() });
         }
@@ -19,6 +20,7 @@ impl Driver {
 
     pub(super) fn handle_notified(&mut self, change: &StateChange, failure: Option<String>) {
         let (vip, state, transition) = (&change.vip.name, change.state(), &change.transition);
+        self.incidents.running_notify.retain(|_, latest| latest != transition);
         self.status.mark_changed();
         self.incidents.notify_failures.remove(&transition.vip);
         let Some(reason) = failure else { return };
@@ -26,6 +28,21 @@ impl Driver {
         if self.core.vip(transition.vip).is_some_and(|vip| vip.state() == transition.to) {
             self.incidents.notify_failures.insert(transition.vip, (transition.clone(), reason));
         }
+    }
+
+    /// Runs the commands for the present state of a VIP, after they have failed in the old daemon.
+    pub(super) fn repeat_inherited_notify(&mut self, vip: VipId, cause: &str, now: Time) {
+        let Some(instance) = self.core.vip(vip) else { return };
+        self.notify(&Transition {
+            vip,
+            from: instance.state(),
+            to: instance.state(),
+            cause: Cause::ALL.into_iter().find(|known| known.as_str() == cause).unwrap_or(Cause::Ready),
+            at: now,
+            priority: instance.candidacy().effective_priority,
+            term: instance.term(),
+            phases: None,
+        });
     }
 
     /// Runs the commands that have failed for the present state of their VIP again, as they are configured now.

@@ -90,6 +90,10 @@ struct State {
     /// By the id of the VIP.
     changed_at: BTreeMap<u64, Timestamp>,
     draining_since: BTreeMap<u64, u64>,
+    /// The cause of the transition whose `notify` has failed.
+    failed_notify: BTreeMap<u64, String>,
+    /// The addresses of the nodes that were stopped.
+    left: BTreeSet<IpAddr>,
     reload_again: bool,
 }
 
@@ -173,7 +177,8 @@ impl Driver {
             self.count_other_connections();
         }
         let attempt = self.upgrades.attempt.as_ref().filter(|attempt| attempt.thread.is_finished())?;
-        let is_at_rest = self.core.can_save(now) && self.guard.is_at_rest();
+        let is_notifying = !self.incidents.running_notify.is_empty();
+        let is_at_rest = !is_notifying && self.core.can_save(now) && self.guard.is_at_rest();
         if !is_at_rest && now < attempt.deadline {
             return None;
         }
@@ -182,6 +187,11 @@ impl Driver {
             thread.join().unwrap_or_else(|_| Err(failure(&io::Error::other("a thread has panicked")).into()));
         let outcome = started.and_then(|mut new| {
             self.check_can_change()?;
+            if is_notifying {
+                return Err(
+                    RunError::new("a command of `notify` still runs", "try again when it has ended").into()
+                );
+            }
             if !is_at_rest {
                 return Err(failure(&io::Error::other("a VIP is moving, or the guard does not work")).into());
             }
@@ -228,6 +238,7 @@ impl Driver {
             (gossip_keys::override_value(target, entry), entry.expires_at.map(Time::as_nanos))
         });
         let vips = || self.core.vips().iter().map(core::VipInstance::id);
+        let failed_notify = self.incidents.notify_failures.iter();
         State {
             version: VERSION.into(),
             started_at: self.started_at.as_nanos(),
@@ -241,6 +252,10 @@ impl Driver {
             draining_since: vips()
                 .filter_map(|vip| Some((vip.0, self.draining.since(vip)?.as_nanos())))
                 .collect(),
+            failed_notify: failed_notify
+                .map(|(vip, (transition, _))| (vip.0, transition.cause.as_str().into()))
+                .collect(),
+            left: self.expected_nodes.left.clone(),
             reload_again: false,
         }
     }
@@ -346,6 +361,10 @@ impl Driver {
         });
         self.core.restore(&state.core, members.chain(overrides).collect(), now);
         self.started_at = Time::from_nanos(state.started_at);
+        self.expected_nodes.left.clone_from(&state.left);
+        for (vip, cause) in &state.failed_notify {
+            self.repeat_inherited_notify(VipId(*vip), cause, now);
+        }
         for (vip, since) in &state.changed_at {
             self.failovers.restore(VipId(*vip), *since, self.core.holder(VipId(*vip), now));
         }
