@@ -34,6 +34,8 @@ const PROCESS_NAME: &std::ffi::CStr = c"chinthe";
 pub fn main() -> ExitCode {
     // Without the name, everything still works.
     let _ = rustix::thread::set_name(PROCESS_NAME);
+    #[cfg(target_env = "gnu")]
+    use_built_in_lookups_if_static();
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(message) => {
@@ -43,6 +45,30 @@ pub fn main() -> ExitCode {
         }
     };
     run(arguments.command).unwrap_or_else(|failure| failure.report())
+}
+
+/// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static program. Since glibc 2.34, files
+/// and DNS need no module.
+#[cfg(target_env = "gnu")]
+#[allow(unsafe_code)]
+fn use_built_in_lookups_if_static() {
+    unsafe extern "C" {
+        /// From `<nss.h>`.
+        fn __nss_configure_lookup(
+            database: *const libc::c_char,
+            services: *const libc::c_char,
+        ) -> libc::c_int;
+    }
+    // SAFETY: it only reads a number, the address of the dynamic loader.
+    if unsafe { libc::getauxval(libc::AT_BASE) } != 0 {
+        return;
+    }
+    for (database, services) in
+        [(c"passwd", c"files"), (c"group", c"files"), (c"initgroups", c"files"), (c"hosts", c"files dns")]
+    {
+        // SAFETY: both are constant C strings, and no other thread runs yet.
+        unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
+    }
 }
 
 fn run(command: Command) -> Result<ExitCode, Failure> {
