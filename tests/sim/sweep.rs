@@ -72,8 +72,18 @@ const RELOAD_FAILURES: [u64; 12] =
 /// * `0x1336ea7`: the test itself was wrong: a restarted node accepted messages that were sent before the sender's proof.
 /// * `0xbc1`: a node that had been stopped read an old resignation of its last peer, which had restarted and held the VIP again.
 /// * `0x1ca3537`: two vote requests had the same time, so a grant for an ended term counted for the next one.
-const ATTACKER_FAILURES: [u64; 8] =
-    [0xb5b61, 0x002d_e68d, 0x003d_7a89, 0x003d_3c6b, 0x0131_cb98, 0x0133_6ea7, 0xbc1, 0x01ca_3537];
+/// * `0x1ca55b5`: as `0xbc1`, but a third node reported the new hold, which had the same term as the old one.
+const ATTACKER_FAILURES: [u64; 9] = [
+    0xb5b61,
+    0x002d_e68d,
+    0x003d_7a89,
+    0x003d_3c6b,
+    0x0131_cb98,
+    0x0133_6ea7,
+    0xbc1,
+    0x01ca_3537,
+    0x01ca_55b5,
+];
 
 #[test]
 fn sweep() {

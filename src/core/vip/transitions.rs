@@ -147,10 +147,8 @@ impl VipInstance {
         mac: Option<Mac>,
         context: &ElectionContext<'_>,
     ) {
-        // After a stall the resignation can be old, and its sender can have restarted and hold the VIP again. Without a live
-        // member that would reject a claim, only a vacancy check shows that.
         let is_doubtful = self.stalled_at.is_some_and(|at| context.now.since(at) < TURN_TIME)
-            && context.members.alive(context.now).next().is_none();
+            && self.needs_check_after_stall(successor == Some(context.me), context);
         match &self.state {
             Following { .. } | Suspecting(_) | AwaitingTurn { .. } if was_holder && is_doubtful => {
                 self.state = self.follow_or_suspect(None, context);
@@ -175,10 +173,24 @@ impl VipInstance {
         }
     }
 
+    /// After a stall a resignation can be old. Its sender can have restarted and hold the VIP again, even with the same term, so that
+    /// the members' reports of it seem outdated. Only a vacancy check shows that. Without ARP it takes seconds: then a named
+    /// successor relies on the members.
+    fn needs_check_after_stall(&self, is_successor: bool, context: &ElectionContext<'_>) -> bool {
+        let relies_on_members =
+            context.grants.is_some() || is_successor && self.probe_method == ProbeMethod::Timeout;
+        !relies_on_members || context.members.alive(context.now).next().is_none()
+    }
+
     /// This node ran late. Another node may have acquired the VIP since, and its silence proves nothing.
     pub(in crate::core) fn stalled(&mut self, context: &ElectionContext<'_>) {
         let now = context.now;
         self.stalled_at = Some(now);
+        if let AwaitingTurn { turn, .. } = self.state
+            && self.needs_check_after_stall(turn == Turn::Successor, context)
+        {
+            self.state = self.follow_or_suspect(None, context);
+        }
         let turns = self.better_candidates(context).max(1);
         match &mut self.state {
             Following { suspect_at, .. } => *suspect_at = now + context.interval * 3 / 2,
