@@ -139,7 +139,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -> Result<(), Failure> {
     let (began, mut reported) = (Instant::now(), String::new());
     while began.elapsed() < TIMEOUT {
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::park_timeout(POLL_INTERVAL);
         let (_, status) = admin::fetch_status(target)?;
         let members = status.members.iter().filter(|member| member.state != MemberState::Left);
         let late =

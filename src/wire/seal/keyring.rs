@@ -24,7 +24,7 @@ pub(super) type Secrets = Arc<[Secret]>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Secret {
-    secret: [u8; 32],
+    hash: [u8; 32],
     /// Names the secret in the status.
     id: u32,
     /// The first byte of `id`, for datagrams. Different secrets can have the same one.
@@ -85,7 +85,7 @@ impl Keyring {
 
     fn key(&self, secret: Secret, channel: Channel, sender: MemberId) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("chinthe 2026-11-22 sender key");
-        hasher.update(&secret.secret).update(&[channel.code()]).update(&sender.0.to_be_bytes());
+        hasher.update(&secret.hash).update(&[channel.code()]).update(&sender.0.to_be_bytes());
         hasher.update(self.cluster_name.as_bytes());
         *hasher.finalize().as_bytes()
     }
@@ -99,7 +99,7 @@ impl Secret {
     fn new(secret: &[u8]) -> Self {
         let id = secret_id(secret);
         let [key_id, ..] = id.to_be_bytes();
-        Self { secret: blake3::derive_key("chinthe 2026-11-22 cluster secret", secret), id, key_id }
+        Self { hash: blake3::derive_key("chinthe 2026-11-22 cluster secret", secret), id, key_id }
     }
 }
 
