@@ -157,14 +157,21 @@ impl Core {
     /// Sends the resignations that are due, for the first time or again.
     pub(super) fn send_resignations(&mut self, now: Time) {
         for (to, mut resignation) in self.outbox.take_due(now) {
-            // This node takes the VIP itself because the successor has not. A named successor would still acquire it
-            // without asking the others.
-            let vip = self.vips.iter().find(|vip| vip.id() == resignation.vip);
-            if vip.is_some_and(|vip| vip.is_acquiring() || vip.state() == VipState::Active) {
+            // A named successor acquires the VIP without asking the others, even if all their messages were lost.
+            if self.has_passed_over_successor(resignation, now) {
                 resignation.successor = None;
             }
             self.outputs.push_back(Output::Send { to, message: Message::Resignation(resignation) });
         }
+    }
+
+    /// Whether this node or a third one takes the VIP, because the successor has not.
+    fn has_passed_over_successor(&self, resignation: Resignation, now: Time) -> bool {
+        let Resignation { vip, successor, .. } = resignation;
+        let others = self.members.alive_or_suspect(now).filter(|(id, _)| Some(*id) != successor);
+        let mut advertised = others.filter_map(|(_, member)| member.advertised(vip));
+        self.vip(vip).is_some_and(|vip| vip.is_acquiring() || vip.state() == VipState::Active)
+            || advertised.any(|vip| vip.acquiring || vip.state == VipState::Active)
     }
 
     fn receive_vote_request(
