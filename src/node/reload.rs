@@ -42,12 +42,14 @@ impl From<RunError> for ReloadRefused {
     }
 }
 
-/// Checks whether a running node can apply `config`, and opens the new listeners. Changes nothing else.
+/// Checks whether a running node can apply `config`, and opens the new listeners. Changes nothing else. The result of a trial is not
+/// for use.
 pub(super) fn check(
     current: &Config,
     mut config: Config,
     identity: &Identity,
     launcher: &Launcher,
+    is_trial: bool,
 ) -> Result<Checked, ReloadRefused> {
     let digest = config::digest(&config);
     if config.cluster.witness.contains(&identity.name) {
@@ -72,7 +74,7 @@ pub(super) fn check(
         let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
         return Ok(Checked::NewDaemon(options.chain(difference.changed).collect()));
     }
-    let opened = match start::open_new_listeners(current, &config, launcher) {
+    let opened = match start::open_new_listeners(current, &config, launcher, is_trial) {
         // Only sockets of one user can share a port. A new daemon opens them before it changes its user, as this one has.
         Err(_) if is_port_taken_over(current, &config) => return Ok(Checked::NewDaemon(difference.changed)),
         opened => opened?,
@@ -117,7 +119,7 @@ mod tests {
         let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
-        let Ok(Checked::InPlace(new)) = check(&before, after, &identity, &Launcher::missing()) else {
+        let Ok(Checked::InPlace(new)) = check(&before, after, &identity, &Launcher::missing(), false) else {
             panic!("it is not applied in place")
         };
         let service = service_id(&before.services[0].name);
@@ -130,7 +132,7 @@ mod tests {
         let (before, identity, _) = example::started(&config::example());
         let (after, ..) =
             example::started(&config::example().replacen("name = \"myweb\"", "name = \"other\"", 1));
-        let checked = check(&before, after, &identity, &Launcher::missing());
+        let checked = check(&before, after, &identity, &Launcher::missing(), false);
         assert!(matches!(checked, Ok(Checked::NewDaemon(changed)) if changed == ["cluster.name"]));
     }
 }

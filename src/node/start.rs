@@ -131,7 +131,7 @@ pub(super) fn prepare(
         GuardSupervisor::new(&config, interfaces, &identity, keyring, &core, Arc::clone(launcher), instance);
     let listeners = if inherited.node.is_none() {
         guard.start(&mut core).map_err(guard_error)?;
-        open(&config, |_, _| true, launcher)?
+        open(&config, |_, _| true, launcher, false)?
     } else if needs_privileges && !can_change_network() {
         return Err(RunError::new(
             "the new daemon can't change addresses",
@@ -245,22 +245,27 @@ fn check_new_ports(open: &BTreeSet<(Transport, u16)>, after: &[Service]) -> Resu
     Ok(())
 }
 
-/// Opens the listeners that `after` has and `before` does not have.
+/// Opens the listeners that `after` has and `before` does not have. Those of a trial take no client from the running ones.
 pub(super) fn open_new_listeners(
     before: &Config,
     after: &Config,
     launcher: &Launcher,
+    is_trial: bool,
 ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
     let ports = before
         .services
         .iter()
         .flat_map(|service| service.listeners().iter().map(|address| (service.transport, address.port())));
-    check_new_ports(&ports.collect(), &after.services)?;
+    let ports = ports.collect();
+    check_new_ports(&ports, &after.services)?;
     let is_new = |service: &config::Service, address: &SocketAddr| {
         let before = before.services.iter().find(|before| before.name == service.name);
-        before.is_none_or(|before| !before.has_listener(service.transport, address))
+        let takes_datagrams =
+            service.transport == Transport::Udp && ports.contains(&(Transport::Udp, address.port()));
+        !(is_trial && takes_datagrams)
+            && before.is_none_or(|before| !before.has_listener(service.transport, address))
     };
-    open(after, is_new, launcher)
+    open(after, is_new, launcher, is_trial)
 }
 
 /// Opens the `selected` listeners for each worker. The launcher binds those for which the daemon has no permission.
@@ -268,6 +273,7 @@ fn open(
     config: &Config,
     selected: impl Fn(&config::Service, &SocketAddr) -> bool,
     launcher: &Launcher,
+    is_trial: bool,
 ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
     let config::Proxy { backlog, congestion_control, .. } = &config.proxy;
     let bind = |socket: &Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
@@ -278,6 +284,9 @@ fn open(
         for service in &config.services {
             for address in service.listeners().iter().filter(|address| selected(service, address)) {
                 let listener = match service.transport {
+                    Transport::Tcp if is_trial => {
+                        proxy::prepare_listener(*address, congestion_control.as_deref(), bind)
+                    }
                     Transport::Tcp => proxy::listen(*address, *backlog, congestion_control.as_deref(), bind),
                     Transport::Udp => proxy::listen_udp(*address, bind),
                 };

@@ -20,6 +20,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("udp::a_closed_port_costs_no_datagram_and_idle_sessions_free_their_places", limits),
     Test::inside("udp::sessions_leave_local_ports_for_the_health_checks", few_ports),
+    Test::inside("udp::a_refused_reload_of_the_cluster_costs_no_datagram", refused_reload),
     Test::inside("udp::a_reload_changes_the_protocol_of_a_port", reload),
 ];
 
@@ -141,6 +142,30 @@ fn few_ports(sandbox: Sandbox) -> Outcome {
     wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 120)?;
     namespace.within(|| UdpSocket::bind("0.0.0.0:0"))?;
     wait_for_metric(&lab, "chinthe_backend_up", 2)
+}
+
+fn refused_reload(sandbox: Sandbox) -> Outcome {
+    let lab = lab(sandbox, "check = { type = \"none\" }")?;
+    let node = lab.node("ha1")?;
+    serve(node, 1)?;
+    serve(node, 2)?;
+    // This node's check succeeds, but the other node is missing.
+    let config = fs::read_to_string(node.config())?.replace("seeds = []", "seeds = ['192.168.56.22']");
+    fs::write(node.config(), &config)?;
+    start(&lab, node)?;
+    let clients = [client(node, ([127, 0, 0, 1], 53))?];
+    for workers in ["workers = 3", "workers = 2"] {
+        fs::write(
+            node.config(),
+            config.replace("0.0.0.0:53", "127.0.0.1:53").replace("workers = 3", workers),
+        )?;
+        let mut reload = node.command().args(["reload", "--cluster"]).spawn()?;
+        while reload.try_wait()?.is_none() {
+            exchange(&clients, "x")?;
+        }
+        assert_eq!(reload.wait()?.code(), Some(1));
+    }
+    Ok(())
 }
 
 fn reload(sandbox: Sandbox) -> Outcome {

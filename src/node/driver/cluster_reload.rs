@@ -26,7 +26,7 @@ impl Driver {
         let digest = config::hex(&config::digest(&config))[..16].to_owned();
         match self
             .check_can_change()
-            .and_then(|()| reload::check(&self.config, config, &self.identity, &self.launcher))
+            .and_then(|()| reload::check(&self.config, config, &self.identity, &self.launcher, true))
         {
             Ok(reload::Checked::NewDaemon(_)) => self.start_new_daemon(Reason::Trial(answer)),
             checked => drop(answer.send(checked.map(|_| digest))),

@@ -388,7 +388,7 @@ impl Driver {
             |Files { config, secrets, certificate }| {
                 self.check_can_change()?;
                 Ok((
-                    reload::check(&self.config, config, &self.identity, &self.launcher)?,
+                    reload::check(&self.config, config, &self.identity, &self.launcher, false)?,
                     secrets,
                     certificate,
                 ))

@@ -36,8 +36,16 @@ impl Inherited {
     ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
         let workers = start::count_workers(&config.proxy);
         let mut all: Vec<_> = (0..workers).map(|_| Vec::new()).collect();
+        let ports = self.service_ports();
         for service in &config.services {
             for address in service.listeners() {
+                // A UDP socket takes datagrams from the old daemon as soon as it is bound.
+                if self.is_trial
+                    && service.transport == Transport::Udp
+                    && ports.contains(&(Transport::Udp, address.port()))
+                {
+                    continue;
+                }
                 let listeners =
                     self.listeners_at(service.transport, *address, workers, &config.proxy, launcher);
                 let listeners = listeners.map_err(|error| start::listener_error(*address, &error))?;
