@@ -74,7 +74,8 @@ const RELOAD_FAILURES: [u64; 12] =
 /// * `0x1ca3537`: two vote requests had the same time, so a grant for an ended term counted for the next one.
 /// * `0x1ca55b5`: as `0xbc1`, but a third node reported the new hold, which had the same term as the old one.
 /// * `0x1e86f1a`: a resignation reached the named successor 0.6 s late, after a third node had taken the VIP.
-const ATTACKER_FAILURES: [u64; 10] = [
+/// * `0x1f7e52a`: candidates kept their votes during slow vacancy checks, and then yielded to a better one, again and again.
+const ATTACKER_FAILURES: [u64; 11] = [
     0xb5b61,
     0x002d_e68d,
     0x003d_7a89,
@@ -85,6 +86,7 @@ const ATTACKER_FAILURES: [u64; 10] = [
     0x01ca_3537,
     0x01ca_55b5,
     0x01e8_6f1a,
+    0x01f7_e52a,
 ];
 
 #[test]

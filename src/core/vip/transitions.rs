@@ -330,6 +330,10 @@ impl VipInstance {
     }
 
     fn check_vacancy(&mut self, mut check: VacancyCheck, context: &ElectionContext<'_>) -> State {
+        // A slow check takes seconds. A better candidate would give up before this node returned the votes.
+        if self.is_requesting_votes() && self.waits_for_claim(context) {
+            self.vote_attempt = None;
+        }
         match check.step(self.check_conditions(context), context.now) {
             Step::Wait => {}
             Step::Probe => self.probe(&check, context),
