@@ -1,0 +1,41 @@
+//! Nodes for the unit tests of `node`.
+
+use super::*;
+use crate::core::{LinkState, Mac, Output, Time};
+
+/// The node `ha1` of the example configuration, right after its start.
+pub(in crate::node) fn node() -> (Config, Identity, Core) {
+    started(&config::example())
+}
+
+/// The node `ha1`, right after its start.
+pub(in crate::node) fn started(config: &str) -> (Config, Identity, Core) {
+    let (config, _) = config::parse(config, "example").expect("the configuration is valid");
+    let identity = Identity { name: "ha1".into(), address: "192.168.56.21".parse().expect("an address") };
+    let core = Core::new(core_settings(&config, &identity, &[0; 32]), Time::ZERO);
+    (config, identity, core)
+}
+
+/// A node without peers that holds its only VIP, and the time.
+pub(in crate::node) fn holder() -> (Config, Identity, Core, Time) {
+    let vip = "[[vip]]\nname = 'vi_1'\naddress = '192.168.56.69'\ninterface = 'eth1'\n";
+    let (config, identity, mut core) = started(&format!("[cluster]\nname = 'myweb'\nseeds = []\n{vip}"));
+    let vip = core.vips()[0].id();
+    core.handle(Input::Link { vip, state: LinkState::Up, mac: Mac([2; 6]) }, Time::ZERO);
+    let mut now = Time::ZERO;
+    while core.vips()[0].hold_until().is_none() {
+        now = core.next_deadline(now).max(now + Duration::from_millis(1));
+        assert!(now < Time::ZERO + Duration::from_secs(10), "the node does not acquire its VIP");
+        core.handle(Input::Deadline, now);
+        while let Some(output) = core.poll_output() {
+            match output {
+                Output::ProbeAddress { vip, .. } => {
+                    core.handle(Input::AddressProbed { vip, competitors: Vec::new() }, now);
+                }
+                Output::Hold { vip, until, .. } => core.handle(Input::Held { vip, until }, now),
+                _ => {}
+            }
+        }
+    }
+    (config, identity, core, now)
+}
