@@ -140,7 +140,7 @@ impl Builder {
         for (index, (name, address)) in node_names(self.nodes).into_iter().enumerate() {
             let config = folder.join("config").join(format!("{name}.toml"));
             fs::write(&config, self.config_text(index)).map_err(failed)?;
-            let secret = config.with_extension("secret");
+            let secret = folder.join(format!("{name}.secret"));
             write_secret(&secret, &secret_text).map_err(failed)?;
             let launch = Launch {
                 program: self.program.clone(),
