@@ -212,8 +212,7 @@ impl Stage<'_> {
 
     /// Starts a backend that sends its name to each client.
     fn serve(&self, backend: u8) -> io::Result<()> {
-        let (listener, name) = (self.listen(backend)?, if backend == A { b"a" } else { b"b" });
-        thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.write(name))));
+        answer_with(self.listen(backend)?, if backend == A { b"a" } else { b"b" });
         Ok(())
     }
 
@@ -234,6 +233,10 @@ impl Stage<'_> {
         let is_down = |line: &str| line.starts_with(&row) && line.contains(",DOWN,");
         wait_until(|| Ok(!self.is_haproxy || ask_haproxy("show stat")?.lines().any(is_down)))
     }
+}
+
+fn answer_with(listener: TcpListener, name: &'static [u8]) {
+    thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.write(name))));
 }
 
 fn wait_until(condition: impl Fn() -> io::Result<bool>) -> io::Result<()> {
@@ -369,8 +372,10 @@ fn queue(stage: &Stage<'_>) -> Seen {
 }
 
 fn drain(stage: &Stage<'_>) -> Seen {
-    let (client, backend) = stage.pair()?;
-    stage.serve(A)?;
+    // The same listener continues. A closed one keeps its port while another thread starts a process.
+    let listener = stage.listen(A)?;
+    let (client, backend) = (stage.connect()?, listener.accept()?.0);
+    answer_with(listener, b"a");
     stage.serve(B)?;
     if stage.is_haproxy {
         ask_haproxy("set server drain/a state drain")?;
