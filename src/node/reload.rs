@@ -115,7 +115,7 @@ mod tests {
     use crate::node::start::example;
 
     #[test]
-    fn a_reload_finds_listeners_only_in() {
+    fn a_reload_finds_closed_listeners() {
         let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
