@@ -5,7 +5,7 @@ use std::fs;
 use chinthe::lab::{ConfigSource, LabError, Sandbox};
 
 use crate::harness::{Outcome, Test};
-use crate::problems::{await_none, await_problem};
+use crate::problems::{await_none, await_problem, problems};
 use crate::scene::{self, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -46,11 +46,14 @@ fn interface(sandbox: Sandbox) -> Outcome {
     for node in scene.lab.nodes() {
         node.machine().add_interface("eth2")?;
     }
-    let ha1 = scene.node("ha1")?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     for (weight, without_link) in [(-10, 91), (0, 0)] {
         fs::write(ha1.config(), text(weight))?;
         ha1.reload()?;
         expect(&scene, "ha1", [101, 100])?;
+        // Problems arrive later than priorities. The earlier one must not count as the next one.
+        let is_over = || problems(ha2).is_ok_and(|all| all.iter().all(|(kind, _)| kind != "check_fails"));
+        scene.lab.wait_for("the earlier problem to end", PATIENCE, is_over)?;
         ha1.machine().set_carrier("eth2", false)?;
         expect(&scene, "ha2", [without_link, 100])?;
         await_problem(&scene.lab, "ha2", "check_fails", &["on `ha1`: the interface `eth2`"])?;
