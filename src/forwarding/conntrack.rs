@@ -25,7 +25,9 @@ const CTA_PROTOINFO: u16 = 4;
 const CTA_NAT_SRC: u16 = 6;
 const CTA_TIMEOUT: u16 = 7;
 const CTA_MARK: u16 = 8;
+const CTA_ID: u16 = 12;
 const CTA_NAT_DST: u16 = 13;
+const CTA_MARK_MASK: u16 = 21;
 
 /// Bits of `CTA_STATUS`: an answer was seen, the handshake is complete, and the entry is in use.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
@@ -33,6 +35,8 @@ const IPS_ASSURED: u32 = 1 << 2;
 const IPS_CONFIRMED: u32 = 1 << 3;
 
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
+const TCP_CONNTRACK_CLOSE: u8 = 8;
 /// Accept any sequence number. This node has not seen all packets of a connection that another one has forwarded.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
@@ -66,12 +70,16 @@ pub enum EntryState {
     Removed,
 }
 
-/// Reads a report or a part of a list. `None` if it is about something else than a forwarded connection.
+/// Reads a report or a part of a list. `None` if it is about something else than a forwarded connection, or has no news.
 pub(super) fn read(report: &Message<'_>) -> Option<Entry> {
     let is_removal = report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE;
     let is_entry = is_removal || report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_NEW;
     let mut entry = read_entry(report.body).filter(|_| is_entry)?;
     if is_removal {
+        // The end was reported before. By now the same client port can have a new connection.
+        if entry.state == EntryState::Ended {
+            return None;
+        }
         entry.state = EntryState::Removed;
     }
     Some(entry)
@@ -123,6 +131,25 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(Transport, SocketAddr, SocketA
 /// A request for all entries.
 pub(super) fn list() -> Vec<u8> {
     message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
+}
+
+/// A request for the entries of connections that both sides have ended.
+pub(super) fn list_ended() -> Vec<u8> {
+    let ended = Attributes::new().number(CTA_MARK, ENDED).number(CTA_MARK_MASK, ENDED);
+    message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &ended)
+}
+
+/// A request that removes a listed entry, but no newer one of the same client port. `None` if a last acknowledgement is still due.
+pub(super) fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
+    let (header, entry) = body.split_first_chunk()?;
+    let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, 1).next()?;
+    if !matches!(attributes(tcp, 1).next()?, [TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE]) {
+        return None;
+    }
+    let (transport, client, entrance) = read_tuple(entry, CTA_TUPLE_ORIG)?;
+    let key =
+        tuple(CTA_TUPLE_ORIG, transport, client, entrance).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
+    Some(message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, *header, &key))
 }
 
 /// The changes as one request. The sequence number of a change is its index. The kernel acknowledges only the last one.
@@ -253,7 +280,7 @@ mod tests {
     proptest! {
         #[test]
         fn random_entries_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = read_entry(&bytes);
+            let _ = (read_entry(&bytes), remove_if_closed(&bytes));
         }
     }
 }

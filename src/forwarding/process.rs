@@ -81,6 +81,10 @@ struct Forwarder {
     has_flowtables: Option<bool>,
     /// The kernel may have connections that are not known yet.
     is_list_due: bool,
+    /// The kernel may have closed connections through a VIP that this node does not hold any more.
+    has_closed_connections: bool,
+    /// The requests that remove them, and that are not sent yet.
+    removals: Vec<Vec<u8>>,
     /// Why the kernel does not forward; `None` if it does.
     missing: Option<Missing>,
     dropping_chains: Vec<String>,
@@ -106,6 +110,8 @@ impl Forwarder {
             is_flowtable_due: false,
             has_flowtables: None,
             is_list_due: false,
+            has_closed_connections: false,
+            removals: Vec::new(),
             task: Task::default(),
             replica: Replica::default(),
             missing: Some(Missing::starting()),
@@ -128,6 +134,7 @@ impl Forwarder {
             self.maintain_rules();
             self.change_kernel()?;
             self.send();
+            self.remove_closed_connections()?;
             self.wait()?;
         }
     }
@@ -154,7 +161,11 @@ impl Forwarder {
     }
 
     fn wait(&self) -> io::Result<()> {
-        let sleep = if self.replica.unconfirmed() > 0 { SHORT_SLEEP } else { LONG_SLEEP };
+        let sleep = if self.replica.unconfirmed() > 0 || !self.removals.is_empty() {
+            SHORT_SLEEP
+        } else {
+            LONG_SLEEP
+        };
         let timeout = Timespec { tv_sec: 0, tv_nsec: sleep.subsec_nanos().into() };
         let sockets = [self.channel.as_fd(), self.reports.as_fd(), self.rule_changes.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
@@ -200,6 +211,7 @@ impl Forwarder {
                     self.install_rules();
                 }
                 self.end_unusable(&before);
+                self.has_closed_connections |= !before.held.is_subset(&self.task.held);
             }
             Order::Stop => self.is_stopped = true,
             Order::Deliver { from, message } => {
@@ -222,6 +234,8 @@ impl Forwarder {
                     let foreign = reports.filter(|report| report.port != self.port);
                     for entry in foreign.filter_map(|report| conntrack::read(&report)) {
                         self.replica.handle_entry(&entry);
+                        self.has_closed_connections |=
+                            entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
                     }
                 }
                 Err(Errno::INTR) => {}
@@ -342,6 +356,29 @@ impl Forwarder {
                 self.replica.end(entry.connection.key());
             }
         }
+    }
+
+    /// Removes closed connections through VIPs that have moved away. Their clients may use the same ports again on the new holder.
+    /// If the VIP returned before such a connection is replicated, the old entry would send its packets to the wrong backend.
+    fn remove_closed_connections(&mut self) -> io::Result<()> {
+        if self.removals.is_empty() && std::mem::take(&mut self.has_closed_connections) {
+            let mut entries = request(&self.requests, &conntrack::list_ended())?.accepted()?;
+            entries.retain(|entry| {
+                conntrack::read_entry(entry).is_some_and(|entry| self.is_held_elsewhere(&entry.connection))
+            });
+            self.removals = entries.iter().filter_map(|entry| conntrack::remove_if_closed(entry)).collect();
+        }
+        // Only some at a time, because the replication is more urgent.
+        for removal in self.removals.split_off(self.removals.len().saturating_sub(MAX_CHANGES)) {
+            request(&self.requests, &removal)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the connection is to one of the services, and this node does not hold its VIP.
+    fn is_held_elsewhere(&self, connection: &Connection) -> bool {
+        !self.task.held.contains(&connection.entrance.ip())
+            && self.task.entrances.iter().any(|entrance| entrance.address == connection.entrance)
     }
 
     /// Carries out what other nodes have reported.

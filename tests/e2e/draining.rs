@@ -44,6 +44,10 @@ pub(crate) const TESTS: &[Test] = &[
     .alone()
     .within(Duration::from_secs(180)),
     Test::inside("draining::a_forwarded_connection_that_is_half_open_at_a_move_continues", half_open),
+    Test::inside(
+        "draining::a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before",
+        a_reused_forwarded_port,
+    ),
 ];
 
 const CONNECTIONS: usize = 100;
@@ -235,10 +239,29 @@ fn many_forwarded_moves(sandbox: Sandbox) -> Outcome {
     move_under_load(Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?)
 }
 
-/// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't begin the connection again.
 fn half_open(sandbox: Sandbox) -> Outcome {
     let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
     scene.client.finish();
+    move_while_half_open(&scene)
+}
+
+fn a_reused_forwarded_port(sandbox: Sandbox) -> Outcome {
+    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    scene.client.finish();
+    let client = scene.lab.machine("client")?.namespace();
+    client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
+    // The two connections get different backends.
+    tell(&scene.lab, &["drain", "myweb/web2"])?;
+    move_without_client(&scene, "ha2")?;
+    assert_is_answered(client.within(|| TcpStream::connect(TARGET))?)?;
+    tell(&scene.lab, &["ready", "myweb/web2"])?;
+    tell(&scene.lab, &["drain", "myweb/web1"])?;
+    move_without_client(&scene, "ha1")?;
+    move_while_half_open(&scene)
+}
+
+/// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't begin the connection again.
+fn move_while_half_open(scene: &Scene) -> Outcome {
     let nft = |name: &str, rules: &str| -> Result<String, Box<dyn std::error::Error>> {
         let output = scene.lab.machine(name)?.command("nft").arg(rules).output()?;
         assert!(output.status.success(), "{output:?}");
@@ -259,7 +282,14 @@ fn half_open(sandbox: Sandbox) -> Outcome {
     let is_half_open = || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
     scene.lab.wait_for("the backend to answer", PATIENCE, is_half_open)?;
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
-    assert_is_answered(connecting.join().expect("it does not panic")?)
+    let open = connecting.join().expect("it does not panic")?;
+    let requests = "table ip test { chain output { type filter hook output priority 0; \
+                    tcp dport 80 tcp flags psh counter; }; }";
+    nft("client", requests)?;
+    assert_is_answered(open)?;
+    let counter = nft("client", "list table ip test")?;
+    assert!(counter.contains("packets 1 "), "the client had to repeat its request: {counter}");
+    Ok(())
 }
 
 fn move_under_load(mut scene: Scene) -> Outcome {
@@ -287,20 +317,19 @@ fn a_reused_port(sandbox: Sandbox) -> Outcome {
     let client = scene.lab.machine("client")?.namespace();
     client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
     let connect = || client.within(|| TcpStream::connect(TARGET));
-    let move_to = |name: &str| -> Outcome {
-        let before = scene.arp_monitor.announcements(name);
-        tell(&scene.lab, &["move", "vi_1", name])?;
-        let has_moved = || {
-            scene.arp_monitor.holder().as_deref() == Some(name)
-                && scene.arp_monitor.announcements(name) > before
-        };
-        Ok(scene.lab.wait_for("the move", PATIENCE, has_moved)?)
-    };
     assert_is_answered(connect()?)?;
-    move_to("ha2")?;
+    move_without_client(&scene, "ha2")?;
     let open = connect()?;
-    move_to("ha1")?;
+    move_without_client(&scene, "ha1")?;
     assert_is_answered(open)
+}
+
+fn move_without_client(scene: &Scene, to: &str) -> Outcome {
+    let before = scene.arp_monitor.announcements(to);
+    tell(&scene.lab, &["move", "vi_1", to])?;
+    let has_moved =
+        || scene.arp_monitor.holder().as_deref() == Some(to) && scene.arp_monitor.announcements(to) > before;
+    Ok(scene.lab.wait_for("the move", PATIENCE, has_moved)?)
 }
 
 /// Sends a request. The server closes the connection first.
