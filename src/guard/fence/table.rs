@@ -128,6 +128,7 @@ impl Table {
     pub(super) fn open(&self, vips: &[u32], time: Duration) -> Batch {
         // Adding an element that exists does not renew it, so it has to be removed.
         let mut batch = self.release(vips);
+        remove_from(&mut batch, "open", vips);
         add_open(&mut batch, vips, time);
         batch
     }
@@ -150,8 +151,8 @@ impl Table {
     /// Removes the fence around VIPs that this node does not hold any more.
     pub(super) fn release(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.0);
+        // They stay in `open`. Otherwise a packet could find its VIP in `held` before the change, and miss it in `open` after it.
         remove_from(&mut batch, "held", vips);
-        remove_from(&mut batch, "open", vips);
         batch
     }
 
@@ -269,6 +270,7 @@ fn renew_open(vip: u32, interface: u32, timeout: Duration) -> Rule {
     Rule::new()
         .meta_is(Meta::OutputInterface, &interface.to_ne_bytes())
         .load_number(vip)
+        .in_set("held")
         .in_set("open")
         .renew_in("open", timeout)
 }
