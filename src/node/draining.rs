@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::upgrade::OldDaemons;
 use crate::config::Service;
-use crate::core::{ServiceId, Time, VipId};
+use crate::core::{Input, ServiceId, Time, VipId};
 use crate::proxy::{ConnectionCount, Proxy};
 use crate::wire::service_id;
 
@@ -26,6 +26,8 @@ pub(super) struct Draining {
     vips: BTreeMap<VipId, DrainingVip>,
     /// When all connections are cut, because the node stops.
     cut_at: Option<Time>,
+    /// The beginnings and ends that the core has not received yet.
+    changes: Vec<Input>,
 }
 
 #[derive(Debug)]
@@ -43,8 +45,11 @@ struct DrainingVip {
 }
 
 impl Draining {
-    /// This node releases a VIP with these addresses. False if the VIP was draining before.
-    pub(super) fn begin(&mut self, vip: VipId, addresses: Vec<IpAddr>, now: Time) -> bool {
+    /// This node releases a VIP with these addresses.
+    pub(super) fn begin(&mut self, vip: VipId, addresses: Vec<IpAddr>, now: Time) {
+        if self.vips.contains_key(&vip) {
+            return;
+        }
         let draining = DrainingVip {
             addresses,
             since: now,
@@ -54,14 +59,20 @@ impl Draining {
             count: None,
             connections: 0,
         };
-        let is_new = !self.vips.contains_key(&vip);
-        self.vips.entry(vip).or_insert(draining);
-        is_new
+        self.vips.insert(vip, draining);
+        self.changes.push(Input::Draining { vip, draining: true });
     }
 
-    /// This node holds the VIP again. False if it was not draining.
-    pub(super) fn end(&mut self, vip: VipId) -> bool {
-        self.vips.remove(&vip).is_some()
+    /// This node holds the VIP again, or the kernel refuses to keep its connections.
+    pub(super) fn end(&mut self, vip: VipId) {
+        if self.vips.remove(&vip).is_some() {
+            self.changes.push(Input::Draining { vip, draining: false });
+        }
+    }
+
+    /// The inputs for the core since the last call.
+    pub(super) fn take_changes(&mut self) -> Vec<Input> {
+        std::mem::take(&mut self.changes)
     }
 
     /// The node stops: connections get less time.
@@ -109,6 +120,7 @@ impl Draining {
             }
             !has_ended
         });
+        self.changes.extend(ended.iter().map(|vip| Input::Draining { vip: *vip, draining: false }));
         ended
     }
 }

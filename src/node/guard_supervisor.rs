@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use self::replacement::{Replacement, guarded_vips};
 use crate::config::{Config, Identity, Secret};
-use crate::core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
+use crate::core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId};
 use crate::guard::{
     Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, VipReport, clock,
 };
@@ -340,7 +340,7 @@ impl GuardSupervisor {
             VipReport::Answered { mac, by_ip } => Input::AddressAnswered { vip, mac, by_ip },
             VipReport::NotDraining => {
                 guarded.is_draining = false;
-                Input::Draining { vip, draining: false }
+                return None;
             }
             VipReport::Link { state, mac, knows_subnet } => {
                 guarded.knows_subnet = knows_subnet;
@@ -428,9 +428,8 @@ impl GuardSupervisor {
     fn inherited_holds(&mut self, core: &mut Core, now: Time) -> BTreeMap<VipId, InheritedHold> {
         if let Some(until) = self.holds_end_at.take() {
             let held = core.vips().iter().filter(|vip| vip.hold_until().is_some());
-            for vip in held.map(VipInstance::id).collect::<Vec<_>>() {
-                core.handle(Input::Held { vip, until }, now);
-            }
+            let renewals: Vec<Input> = held.map(|vip| Input::Held { vip: vip.id(), until }).collect();
+            core.handle_all(renewals, now);
         }
         let holds = core.vips().iter().filter_map(|vip| {
             let until = vip.hold_until().filter(|until| now < *until)?;

@@ -12,6 +12,9 @@ use super::PeersError;
 use crate::wire::beacon;
 use crate::wire::seal::MAX_DATAGRAM;
 
+/// Bytes for datagrams that are not read yet. The kernel's default is too small for the resignations from 300 VIPs.
+const RECEIVE_BUFFER: usize = 512 << 10;
+
 /// Port 7780/udp on the node's own address.
 pub(super) struct UnicastSocket {
     socket: UdpSocket,
@@ -22,6 +25,7 @@ impl UnicastSocket {
     pub(super) fn open(address: SocketAddr, inherited: Option<UdpSocket>) -> Result<Self, PeersError> {
         let open = || -> io::Result<UdpSocket> {
             let socket = socket(address)?;
+            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
             socket.bind(&address.into())?;
             Ok(socket.into())
         };

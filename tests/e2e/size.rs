@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::{Child, Stdio};
 
-use chinthe::lab::{ConfigSource, Machine, Sandbox};
+use chinthe::lab::{ConfigSource, LabError, Machine, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ pub(crate) const TESTS: &[Test] = &[
         "size::a_vip_with_500_addresses_is_fenced_on_1000_interfaces",
         a_vip_with_500_addresses_is_fenced,
     ),
-    Test::inside("size::300_vips_are_held_and_taken_over", many_vips).alone(),
+    Test::inside("size::300_vips_are_taken_over_and_handed_back_with_one_move_each", many_vips).alone(),
     Test::inside("size::two_daemons_on_one_machine_have_a_fence_each", two_daemons_on_one_machine),
 ];
 
@@ -98,6 +98,20 @@ fn many_vips(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || held("ha2") == Some(MANY))?;
     assert_eq!(held("ha1"), Some(0));
+    let terms = || -> Result<Vec<u64>, LabError> {
+        let status = scene.lab.node("ha2")?.status()?;
+        Ok(status["vips"].as_array().into_iter().flatten().filter_map(|vip| vip["term"].as_u64()).collect())
+    };
+    let has_one_holder = |name: &str| {
+        let Ok(status) = scene.lab.node("ha2").and_then(Node::status) else { return false };
+        status["vips"].as_array().is_some_and(|vips| vips.iter().all(|vip| vip["holder"] == name))
+    };
+    scene.lab.wait_for("the status to show the takeover", PATIENCE, || has_one_holder("ha2"))?;
+    let after_one_move: Vec<u64> = terms()?.iter().map(|term| term + 1).collect();
+    assert_eq!(after_one_move.len(), MANY);
+    scene.moves_to("ha1", scene::FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.lab.wait_for("the hand-back", PATIENCE, || has_one_holder("ha1") && held("ha2") == Some(0))?;
+    assert_eq!(terms()?, after_one_move);
     let log = scene.node("ha2")?.log_text();
     assert!(!log.contains("hold_expired"), "a hold ended while others were set up: {log}");
     scene.assert_one_answerer();

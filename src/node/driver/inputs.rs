@@ -28,7 +28,7 @@ use crate::node::{name_taken, overrides, start};
 use crate::peers::{Received, gossip};
 use crate::proxy::Plan;
 use crate::telemetry::Event;
-use crate::wire::{check_id, seal, vip_id};
+use crate::wire::{check_id, seal};
 
 /// The number of datagrams or reports that are handled before the loop turns to its other inputs.
 const READ_LIMIT: usize = 256;
@@ -46,7 +46,7 @@ impl Driver {
                     Report::Vip(vip, VipReport::Announced { failed, first }) => {
                         announcements.push((vip, failed, first));
                     }
-                    Report::Vip(vip, VipReport::NotDraining) => drop(self.draining.end(vip)),
+                    Report::Vip(vip, VipReport::NotDraining) => self.draining.end(vip),
                     Report::NetworkChanged => self.handle_network_change(),
                     _ => {}
                 }
@@ -63,7 +63,7 @@ impl Driver {
 
     /// `failed` counts the IPv4 and the IPv6 addresses that could not be announced.
     fn handle_announcement(&mut self, vip: VipId, failed: [u32; 2], completes_takeover: bool) {
-        let Some(configured) = self.config.vips.iter().find(|known| vip_id(&known.name) == vip) else {
+        let Some(configured) = self.configured(vip) else {
             return;
         };
         let addresses = &configured.addresses;

@@ -285,8 +285,8 @@ impl Driver {
         {
             self.guard.release(vip, false);
             self.status.mark_changed();
-            self.handle(Input::Draining { vip, draining: false });
         }
+        self.carry_out_outputs();
     }
 
     fn update_adoption(&mut self) {

@@ -4,17 +4,15 @@ use super::Driver;
 use crate::core::{Cause, Time, Transition, VipId};
 use crate::health::StateChange;
 use crate::telemetry::Event;
-use crate::wire::vip_id;
 
 impl Driver {
     /// Starts the commands of a transition. Does not wait for them.
     pub(super) fn notify(&mut self, transition: &Transition) {
         self.incidents.notify_failures.remove(&transition.vip);
-        let mut vips = self.config.vips.iter().filter(|vip| !vip.notify.is_empty());
-        if let Some(vip) = vips.find(|vip| vip_id(&vip.name) == transition.vip) {
+        if let Some(vip) = self.configured(transition.vip).filter(|vip| !vip.notify.is_empty()).cloned() {
             self.incidents.running_notify.insert(transition.vip, transition.clone());
             let node = self.identity.name.clone();
-            self.health_checks.notify(StateChange { vip: vip.clone(), node, transition: transition.clone() });
+            self.health_checks.notify(StateChange { vip, node, transition: transition.clone() });
         }
     }
 

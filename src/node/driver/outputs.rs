@@ -4,22 +4,31 @@ use std::net::IpAddr;
 
 use super::Driver;
 use super::inputs::wall_clock;
+use crate::config::Vip;
 use crate::core::{
-    BackendId, Claimant, Input, Member, MemberId, Message, Output, Override, Verdict, VerdictChange, VipId,
+    BackendId, Claimant, Member, MemberId, Message, Output, Override, Verdict, VerdictChange, VipId,
     VipInstance,
 };
 use crate::guard::{OldHolders, clock};
 use crate::node::pools::pools;
 use crate::node::status_snapshot::mac_text;
 use crate::telemetry::Event;
-use crate::wire::{member_id, vip_id};
+use crate::wire::member_id;
 
 impl Driver {
     pub(super) fn carry_out_outputs(&mut self) {
-        while let Some(output) = self.core.poll_output() {
-            self.carry_out(output);
+        loop {
+            while let Some(output) = self.core.poll_output() {
+                self.carry_out(output);
+            }
+            self.guard.send_orders();
+            // All together: the core advertises all VIPs and renews all holds after each call.
+            let changes = self.draining.take_changes();
+            if changes.is_empty() {
+                return;
+            }
+            self.core.handle_all(changes, clock::now());
         }
-        self.guard.send_orders();
     }
 
     fn carry_out(&mut self, output: Output) {
@@ -39,9 +48,7 @@ impl Driver {
             Output::QueryPeer { to } => self.send(to, &Message::Query),
             Output::Send { to, message } => self.send(to, &message),
             Output::Hold { vip, until, term } => {
-                if self.draining.end(vip) {
-                    self.core.handle(Input::Draining { vip, draining: false }, clock::now());
-                }
+                self.draining.end(vip);
                 let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));
                 self.guard.hold(vip, until, term, old_holders);
             }
@@ -49,8 +56,8 @@ impl Driver {
                 let now = clock::now();
                 self.failovers.record_release_order(vip, now);
                 let planned = planned && !self.config.services.is_empty();
-                if planned && self.draining.begin(vip, self.addresses_of(vip), now) {
-                    self.core.handle(Input::Draining { vip, draining: true }, now);
+                if planned {
+                    self.draining.begin(vip, self.addresses_of(vip), now);
                 }
                 self.guard.release(vip, planned);
             }
@@ -84,9 +91,14 @@ impl Driver {
         }
     }
 
+    /// The configuration of a VIP.
+    pub(super) fn configured(&self, id: VipId) -> Option<&Vip> {
+        let name = self.core.vip(id)?.name();
+        self.config.vips.iter().find(|vip| vip.name == name)
+    }
+
     pub(super) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
-        let vip = self.config.vips.iter().find(|vip| vip_id(&vip.name) == id);
-        vip.into_iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
+        self.configured(id).into_iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
     }
 
     fn send(&mut self, to: MemberId, message: &Message) {
