@@ -53,6 +53,9 @@ pub struct Replica {
     held: BTreeSet<IpAddr>,
     /// When this node transfers its connections again, because it has taken a VIP.
     transfer_at: Option<Instant>,
+    /// A holder has begun its first transfer to this node, and no transfer has ended since. If this node has to take a VIP now,
+    /// the other nodes have more connections.
+    lacks_connections: bool,
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
@@ -138,12 +141,12 @@ impl Replica {
                 }
                 self.send_to_peers(&Change::Open(*connection));
             }
+            // The kernel has guessed a backend for a packet that came before the copy.
+            EntryState::Ended | EntryState::Removed if self.open.get(&key) != Some(connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // The kernel removes an entry that sees no packets for days. On the holder the connection has ended.
             EntryState::Removed if self.held.contains(&key.2.ip()) => self.close_everywhere(key),
-            EntryState::Removed => {
-                self.kernel_changes.extend(self.open.get(&key).map(|known| KernelChange::Add(*known)));
-            }
+            EntryState::Removed => self.kernel_changes.push(KernelChange::Add(*connection)),
         }
     }
 
@@ -181,7 +184,7 @@ impl Replica {
                 let changes = peer.incoming.receive(stream, number, changes);
                 self.progress += u64::from(!peer.is_complete && !changes.is_empty());
                 for change in changes {
-                    self.apply(from, change);
+                    self.apply(from, change, now);
                 }
             }
         }
@@ -197,15 +200,18 @@ impl Replica {
 
     /// Whether this node or a peer that has sent its connections holds the VIP with this address. It knows them best.
     fn is_known_by_holder(&self, vip: IpAddr) -> bool {
-        self.held.contains(&vip)
+        self.held.contains(&vip) && !self.lacks_connections
             || self.peers.values().any(|peer| peer.is_complete && peer.held.contains(&vip))
     }
 
-    fn apply(&mut self, from: IpAddr, change: Change) {
+    fn apply(&mut self, from: IpAddr, change: Change, now: Instant) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         match change {
             Change::Held(held) => peer.held = held,
-            Change::Begin => peer.transferred = Some(BTreeSet::new()),
+            Change::Begin => {
+                peer.transferred = Some(BTreeSet::new());
+                self.lacks_connections |= !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
+            }
             Change::Open(connection) => {
                 let key = connection.key();
                 if let Some(transferred) = &mut peer.transferred {
@@ -223,6 +229,10 @@ impl Replica {
             Change::Complete => {
                 let Some(transferred) = peer.transferred.take() else { return };
                 peer.is_complete = true;
+                if std::mem::take(&mut self.lacks_connections) && !self.held.is_empty() {
+                    // Its earlier transfers have removed the missing connections from the other nodes.
+                    self.transfer_at.get_or_insert(now);
+                }
                 let is_over = |key: &&Key| {
                     let ip = key.2.ip();
                     peer.held.contains(&ip) && !self.held.contains(&ip) && !transferred.contains(*key)
@@ -420,7 +430,11 @@ mod tests {
         }
 
         fn settle(&mut self) {
-            for _ in 0..500 {
+            self.exchange(500);
+        }
+
+        fn exchange(&mut self, rounds: usize) {
+            for _ in 0..rounds {
                 self.now += Duration::from_millis(5);
                 let mut messages = Vec::new();
                 for (from, node) in &mut self.nodes {
@@ -541,6 +555,34 @@ mod tests {
         assert_eq!(cluster.node(21).counts()[0].open, 1);
         cluster.node(21).end(one.key());
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+    }
+
+    #[test]
+    fn the_end_of_an_entry_with_a_guessed_backend_does_not_end_the_connection() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let (real, guessed) = (connection(1, 11), connection(1, 12));
+        cluster.node(22).handle_entry(&open(real));
+        assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
+        for state in [EntryState::Ended, EntryState::Removed] {
+            cluster.node(21).handle_entry(&Entry { connection: guessed, state });
+        }
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Loosen(real.key())]);
+    }
+
+    #[test]
+    fn a_node_that_takes_a_vip_during_its_first_transfer_gets_the_rest_when_the_old_holder_continues() {
+        let mut cluster = Cluster::new(&[21]);
+        (1..=5000).for_each(|port| cluster.node(21).handle_entry(&open(connection(port, 11))));
+        cluster.start(22);
+        cluster.exchange(2);
+        assert!((1..5000).contains(&cluster.node(22).copies()));
+        let now = cluster.now;
+        cluster.node(22).set_peers(&BTreeSet::new(), || 0);
+        cluster.node(22).set_held(&[VIP].into(), now);
+        cluster.node(21).set_held(&BTreeSet::new(), now);
+        cluster.node(22).set_peers(&[address(21, 0).ip()].into(), || rand_id(22));
+        cluster.settle();
+        assert_eq!((cluster.node(22).counts()[0].open, cluster.node(21).copies()), (5000, 5000));
     }
 
     #[test]
