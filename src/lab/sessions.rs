@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
@@ -135,7 +135,9 @@ async fn use_all(streams: Vec<BlockingStream>, shared: Arc<Shared>) -> Vec<io::R
 async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared>) -> io::Result<Duration> {
     let kind = KINDS[index % KINDS.len()];
     stream.set_nonblocking(true)?;
-    let mut stream = TcpStream::from_std(stream)?;
+    // With a system call for each number, thousands of downloads would need a whole core.
+    let mut stream =
+        BufReader::with_capacity(BLOCK as usize * size_of::<u32>(), TcpStream::from_std(stream)?);
     let pause = PAUSE * (shared.progress.len() as u32).div_ceil(FEW);
     stream.write_u8(kind as u8).await?;
     stream.write_u32(pause.as_millis() as u32).await?;
@@ -171,7 +173,7 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
     Ok(longest)
 }
 
-async fn answer(stream: &mut TcpStream) -> io::Result<u32> {
+async fn answer(stream: &mut BufReader<TcpStream>) -> io::Result<u32> {
     timeout(PATIENCE, stream.read_u32()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
