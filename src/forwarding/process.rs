@@ -32,11 +32,12 @@ use super::table::{FAMILY, Table};
 const CONNECTION_REPORTS: u32 = 0b111;
 /// Room for the reports of some 50,000 connections.
 const REPORT_BUFFER: usize = 32 << 20;
-/// After a report the process waits this long for others, which saves most of its work under load. A connection that is younger
-/// is not known to other nodes.
+/// After a report the process waits this long for more reports, which saves most of its work under load. So other nodes get a new
+/// connection this much later.
 const GATHERING_TIME: Duration = Duration::from_millis(2);
-/// The longest sleep while a peer has not confirmed a message, and otherwise.
+/// The longest sleep while a peer has not confirmed a message.
 const SHORT_SLEEP: Duration = Duration::from_millis(5);
+/// The longest sleep with nothing to do.
 const LONG_SLEEP: Duration = Duration::from_millis(100);
 /// The number of changes per request to the kernel.
 const MAX_CHANGES: usize = 200;
@@ -75,13 +76,13 @@ struct Forwarder {
     task: Task,
     replica: Replica,
     are_installed: bool,
-    /// The flowtable follows the rules with the next check, because the kernel may have to load modules for it.
+    /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
     is_flowtable_due: bool,
     /// `None` until the kernel was asked.
     has_flowtables: Option<bool>,
     /// The kernel may have connections that are not known yet.
     is_list_due: bool,
-    /// The kernel may have closed connections through a VIP that this node does not hold any more.
+    /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
     has_closed_connections: bool,
     /// The requests that remove them, and that are not sent yet.
     removals: Vec<Vec<u8>>,
@@ -384,7 +385,7 @@ impl Forwarder {
     /// Carries out what other nodes have reported.
     fn change_kernel(&mut self) -> io::Result<()> {
         for changes in self.replica.take_kernel_changes().chunks(MAX_CHANGES) {
-            // Other refusals do no harm: the connection has ended meanwhile.
+            // Only `EEXIST` matters. With any other refusal the connection has ended meanwhile.
             let mut refused = request(&self.requests, &conntrack::encode(changes))?.refused;
             refused.retain(|_, error| *error == libc::EEXIST);
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.

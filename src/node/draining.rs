@@ -13,7 +13,7 @@ use crate::core::{Input, ServiceId, Time, VipId};
 use crate::proxy::{ConnectionCount, Proxy};
 use crate::wire::service_id;
 
-/// As long as not all clients know the new holder, new connections can arrive here.
+/// The time after a move until all clients send to the new holder. Until then new connections can arrive here.
 pub(super) const NEWS_TIME: Duration = Duration::from_secs(1);
 /// The longest time that a node waits for connections to end when it stops.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ pub(super) struct Draining {
 struct DrainingVip {
     addresses: Vec<IpAddr>,
     since: Time,
-    /// The services whose time for it is over.
+    /// The services whose `drain_timeout` is over.
     expired: BTreeSet<ServiceId>,
     /// When all connections were cut.
     cut_at: Option<Time>,
@@ -63,7 +63,7 @@ impl Draining {
         self.changes.push(Input::Draining { vip, draining: true });
     }
 
-    /// This node holds the VIP again, or the kernel refuses to keep its connections.
+    /// This node holds the VIP again, or the kernel refuses the rules for draining.
     pub(super) fn end(&mut self, vip: VipId) {
         if self.vips.remove(&vip).is_some() {
             self.changes.push(Input::Draining { vip, draining: false });
@@ -99,7 +99,7 @@ impl Draining {
     }
 
     /// Counts the connections, and cuts those whose time is over. Returns the VIPs that have none left.
-    /// All connections of old daemons count for each VIP.
+    /// The connections of old daemons are not known by VIP, so they keep all VIPs draining.
     pub(super) fn update(
         &mut self,
         proxy: &Proxy,
@@ -164,7 +164,8 @@ impl DrainingVip {
         }
     }
 
-    /// Whether a count has found no connection, and none can begin any more. Workers that hang count nothing.
+    /// Whether a count has found no connection, and none can begin any more. If a worker hangs, no count arrives, and the wait ends
+    /// soon after the cut.
     fn has_ended(&self, of_old_daemons: u64, now: Time) -> bool {
         let is_counted = self.count.as_ref().is_some_and(|count| count.result() == Some(0));
         let is_given_up = self.cut_at.is_some_and(|at| now.since(at) > COUNT_INTERVAL * 2);
