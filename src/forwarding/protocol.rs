@@ -32,6 +32,8 @@ pub(crate) struct Entrance {
     pub(crate) address: SocketAddr,
     /// The backends in the order in which they get connections. One with twice the weight of another occurs twice as often.
     pub(crate) backends: Vec<SocketAddr>,
+    /// All backends, also those that get no new connections but may have open ones.
+    pub(crate) all_backends: BTreeSet<SocketAddr>,
     /// Backends that are down. UDP clients change to another one, because they notice nothing.
     pub(crate) down: BTreeSet<SocketAddr>,
 }

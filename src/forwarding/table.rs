@@ -238,7 +238,7 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) {
     let entrances = || entrances.iter().filter(|entrance| entrance.transport == traffic.transport);
     let places: BTreeSet<SocketAddr> = entrances().map(|entrance| entrance.address).collect();
     let backends: BTreeSet<SocketAddr> =
-        entrances().flat_map(|entrance| &entrance.backends).copied().collect();
+        entrances().flat_map(|entrance| &entrance.all_backends).copied().collect();
     let key = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     for (name, addresses) in [(traffic.entrances(), &places), (traffic.backends(), &backends)] {
         batch.add_set(&name, 0, key, None);

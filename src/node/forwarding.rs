@@ -77,6 +77,7 @@ impl Forwarding {
                     transport: service.transport,
                     address,
                     backends: pool.turns(),
+                    all_backends: core.service(id).map(all_backends).unwrap_or_default(),
                     down,
                 });
             }
@@ -205,6 +206,10 @@ impl Forwarding {
     }
 }
 
+fn all_backends(service: &core::Service) -> BTreeSet<SocketAddr> {
+    service.backends().iter().flat_map(Backend::endpoints).filter_map(Endpoint::address).collect()
+}
+
 /// The addresses of the backends that are down.
 fn down(service: &core::Service) -> BTreeSet<SocketAddr> {
     let endpoints = service.backends().iter().flat_map(Backend::endpoints);
@@ -255,6 +260,7 @@ mod tests {
                 transport: Transport::Tcp,
                 address: address.parse().unwrap(),
                 backends: backends.clone(),
+                all_backends: backends.iter().copied().collect(),
                 down: BTreeSet::new(),
             })
             .into();

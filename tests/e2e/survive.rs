@@ -3,13 +3,14 @@
 use std::env;
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chinthe::lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET};
+use socket2::{Domain, Socket, Type};
 
 use crate::harness::{Outcome, Test, is_installed};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, sum};
@@ -34,6 +35,7 @@ pub(crate) const TESTS: &[Test] = &[
         stop_and_start,
     ),
     Test::inside("survive::busy_connections_use_a_flowtable_and_continue_on_another_node", flowtable),
+    Test::inside("survive::a_drained_backend_gets_no_reset_for_a_connection_without_a_copy", without_a_copy),
     Test::inside("survive::new_connections_get_the_backends_in_turn", backends_in_turn),
     Test::inside(
         "survive::a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs",
@@ -209,6 +211,28 @@ fn three_nodes_with_loss(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
     scene.moves_to("ha3", FAILOVER, |lab| lab.node("ha2")?.kill9_daemon())?;
     assert_all_survive(sessions);
+    Ok(())
+}
+
+/// A new holder can get a copy late. Until then it has to drop the backend's packets.
+fn without_a_copy(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, 2)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    assert!(ha1.command().args(["drain", "myweb/web1"]).status()?.success());
+    let drained = Instant::now();
+    lab.wait_for("web2 to get all connections", PATIENCE, || {
+        let tally = scene.client.tally(drained);
+        tally.answers.get("web2").is_some_and(|answers| answers * 2 > tally.answered() + 20)
+    })?;
+    lab.web("web1")?.stop()?;
+    // A packet from the backend's port that belongs to no known connection.
+    let result = lab.machine("web1")?.namespace().within(|| {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 80)).into())?;
+        socket.connect_timeout(&SocketAddr::from((VIP, 20_000)).into(), Duration::from_millis(300))
+    });
+    assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
     Ok(())
 }
 
