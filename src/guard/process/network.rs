@@ -12,13 +12,14 @@ use super::interfaces::Interface;
 use super::vip::Vip;
 use crate::core::{Mac, Time};
 use crate::guard::clock::now;
-use crate::guard::protocol::VipReport;
+use crate::guard::protocol::{Report, VipReport};
 use crate::wire::AddressUse;
 
 /// The shortest time between two ICMP echo requests to a VIP.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an echo reply counts. It covers some lost requests.
 const PING_VALIDITY: Duration = Duration::from_millis(500);
+const ADDRESSES_PER_REPORT: usize = 100;
 
 impl GuardProcess {
     pub(super) fn send_due_announcements(&mut self) {
@@ -63,11 +64,11 @@ impl GuardProcess {
         if let Some(interface) = &self.interfaces[known.interface].open {
             if is_past(known.pinged_at, PING_INTERVAL, now) {
                 known.pinged_at = Some(now);
-                for address in &known.addresses {
+                for address in self.addresses_with_reports(vip) {
                     interface.echo.send_request(*address);
                 }
             }
-            for address in &known.addresses {
+            for address in self.addresses_with_reports(vip) {
                 let _ = interface.neighbours.probe(*address, None);
                 if mac.is_some() {
                     let _ = interface.neighbours.probe(*address, mac);
@@ -76,6 +77,17 @@ impl GuardProcess {
         }
         let competitors = self.vips[vip].take_competitors(now);
         self.report_vip(vip, VipReport::Probed { competitors });
+    }
+
+    /// The addresses of a VIP. Packets for hundreds of them take long, so the guard reports in between that it still works.
+    fn addresses_with_reports(&self, vip: usize) -> impl Iterator<Item = &IpAddr> {
+        self.vips[vip].addresses.chunks(ADDRESSES_PER_REPORT).enumerate().flat_map(|(number, addresses)| {
+            if number > 0 {
+                self.report(&Report::Waiting);
+                self.send_reports();
+            }
+            addresses
+        })
     }
 
     /// Reads what other machines have sent, and reports each machine that uses a VIP once. True if there may be more.
