@@ -108,14 +108,17 @@ impl GuardProcess {
         }
         let vips: Vec<usize> = new.iter().map(|new| new.vip).collect();
         let drained = self.stop_draining(&vips);
+        // The fence comes first. It silences the VIP if the guard stalls in one of the next steps.
+        self.open_fence(&vips).await;
+        let opened_at = now();
         // The first packets of the old holder's connections come with those of new clients.
         self.update_move_rules().await;
-        // The fence opens first. Otherwise it would drop the first packets of the clients.
-        self.open_fence(&vips).await;
         let leased_at = now();
         let refused = self.add_addresses(&vips).await;
-        if now().since(leased_at) > SLOW_KERNEL {
-            self.open_fence(&vips).await;
+        // If a hold has ended meanwhile, another node may have the VIP.
+        let valid: Vec<usize> = new.iter().filter(|new| now() < new.until).map(|new| new.vip).collect();
+        if now().since(opened_at) > SLOW_KERNEL && !valid.is_empty() {
+            self.open_fence(&valid).await;
         }
         for NewHold { vip, until, term } in new.into_iter().filter(|new| !refused.contains(&new.vip)) {
             let hold = Hold::new(until, term, leased_at, now());
