@@ -87,7 +87,7 @@ pub use self::vip::{Damping, VipInstance};
 use self::reach::Reach;
 use self::readiness::Readiness;
 use self::reliable::Outbox;
-use self::timing::{fence_time, guard_timeout};
+use self::timing::{acquisition_time, fence_time, guard_timeout};
 use self::vip::ElectionContext;
 
 /// The state of one node.
@@ -373,6 +373,7 @@ impl Core {
             members: &self.members,
             transfers: &self.readiness.transfers,
             interval: self.interval,
+            acquisition_time: acquisition_time(self.settings.vips.len()),
             sequence: self.sequence,
             caught_up: self.caught_up,
             small_cluster_peers: self.settings.small_cluster_peers,

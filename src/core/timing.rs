@@ -32,3 +32,8 @@ pub(super) fn guard_timeout(interval: Duration) -> Duration {
     let rest_of_hold = hold_time(interval).saturating_sub(HOLD_RENEWAL.min(interval));
     (rest_of_hold * 3 / 4).min(GUARD_TIMEOUT)
 }
+
+/// How long a busy node may need to acquire this many VIPs together. A worse candidate gives it at least that time.
+pub(super) fn acquisition_time(vips: usize) -> Duration {
+    Duration::from_micros(1500) * vips as u32
+}

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::{Child, Stdio};
 
-use chinthe::lab::{ConfigSource, LabError, Machine, Node, Sandbox};
+use chinthe::lab::{ConfigSource, Machine, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -98,21 +98,12 @@ fn many_vips(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || held("ha2") == Some(MANY))?;
     assert_eq!(held("ha1"), Some(0));
-    let terms = || -> Result<Vec<u64>, LabError> {
-        let status = scene.lab.node("ha2")?.status()?;
-        Ok(status["vips"].as_array().into_iter().flatten().filter_map(|vip| vip["term"].as_u64()).collect())
-    };
-    let has_one_holder = |name: &str| {
-        let Ok(status) = scene.lab.node("ha2").and_then(Node::status) else { return false };
-        status["vips"].as_array().is_some_and(|vips| vips.iter().all(|vip| vip["holder"] == name))
-    };
-    scene.lab.wait_for("the status to show the takeover", PATIENCE, || has_one_holder("ha2"))?;
-    let after_one_move: Vec<u64> = terms()?.iter().map(|term| term + 1).collect();
-    assert_eq!(after_one_move.len(), MANY);
+    let before = scene.node("ha2")?.log_text().len();
     scene.moves_to("ha1", scene::FAILOVER, |lab| lab.node("ha1")?.start())?;
-    scene.lab.wait_for("the hand-back", PATIENCE, || has_one_holder("ha1") && held("ha2") == Some(0))?;
-    assert_eq!(terms()?, after_one_move);
+    scene.lab.wait_for("the hand-back", PATIENCE, || held("ha1") == Some(MANY) && held("ha2") == Some(0))?;
     let log = scene.node("ha2")?.log_text();
+    let (_, later) = log[before..].split_once("vip.released").ok_or("ha2 has released no VIP")?;
+    assert!(!later.contains("vip.acquired"), "VIPs went back and forth: {later}");
     assert!(!log.contains("hold_expired"), "a hold ended while others were set up: {log}");
     scene.assert_one_answerer();
     Ok(())

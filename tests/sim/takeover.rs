@@ -217,3 +217,32 @@ fn a_guard_that_dies_just_after_its_start_is_replaced_after_a_delay() {
     assert_eq!(world.invariants.violations, []);
     assert_eq!(converged(&world), Ok(vec![Some(0)]));
 }
+
+#[test]
+fn an_old_holder_of_60_vips_waits_for_a_successor_that_needs_150_ms() {
+    // During the delay the nodes measure that no packets get lost, which makes a vacancy check short.
+    let common = Common {
+        vips: 60,
+        preempt_delay: Duration::from_secs(2),
+        ..Common::plain(Duration::from_millis(100))
+    };
+    let mut world = World::new(1, &[Node::plain(110), Node::plain(100)], &common, &[0, 0], Trace::silent());
+    let held = |world: &World, node: usize| (0..60).filter(|vip| world.machines[node].answers(*vip)).count();
+    let run_until = |world: &mut World, is_reached: &dyn Fn(&World) -> bool| {
+        let end = world.now + Duration::from_secs(5);
+        while !is_reached(world) {
+            assert!(world.now < end);
+            world.run_to(world.now + Duration::from_micros(20));
+        }
+    };
+    world.start(1);
+    run_until(&mut world, &|world| held(world, 1) == 60);
+    world.start(0);
+    run_until(&mut world, &|world| held(world, 1) < 60);
+    world.inject(&Fault::Stop { machine: 0, daemon: true, guard: true });
+    world.run_to(world.now + Duration::from_millis(150));
+    assert_eq!((held(&world, 0), held(&world, 1)), (0, 0));
+    world.inject(&Fault::Continue(0));
+    run_until(&mut world, &|world| held(world, 0) == 60 || held(world, 1) > 0);
+    assert_eq!(held(&world, 1), 0);
+}

@@ -199,6 +199,8 @@ pub(super) struct ElectionContext<'a> {
     pub(super) is_fenced: bool,
     /// Fewer nodes are alive than the configuration names.
     pub(super) members_missing: bool,
+    /// How long a node may need to acquire all VIPs.
+    pub(super) acquisition_time: Duration,
     /// This node started so recently that others may be starting as well.
     pub(super) just_started: bool,
 }
@@ -429,6 +431,7 @@ impl VipInstance {
             packet_loss: context.packet_loss(),
             members_missing: context.members_missing,
             better_candidates: self.better_candidates(context),
+            acquisition_time: context.acquisition_time,
         }
     }
 

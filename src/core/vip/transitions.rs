@@ -392,14 +392,14 @@ impl VipInstance {
         };
         // After a stall this resignation can be old, and the new holder's advertisement still unread.
         let has_stalled = self.stalled_at.is_some_and(|at| now.since(at) < TURN_TIME);
-        let (turn, turns) = match turn {
-            Turn::Other => (turn, better_candidates.max(1)),
+        let (turn, wait) = match turn {
+            Turn::Other => (turn, TURN_TIME.max(context.acquisition_time) * better_candidates.max(1)),
             Turn::Successor | Turn::BestCandidate if has_stalled => {
-                (Turn::BestCandidate, better_candidates.max(1))
+                (Turn::BestCandidate, TURN_TIME * better_candidates.max(1))
             }
-            Turn::Successor | Turn::BestCandidate => (turn, 0),
+            Turn::Successor | Turn::BestCandidate => (turn, Duration::ZERO),
         };
-        AwaitingTurn { resigned_at: now, turn_at: now + TURN_TIME * turns, turn }
+        AwaitingTurn { resigned_at: now, turn_at: now + wait, turn }
     }
 
     fn await_turn(

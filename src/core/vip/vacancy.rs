@@ -109,6 +109,8 @@ pub(super) struct Conditions {
     pub(super) members_missing: bool,
     /// Candidates that acquire the VIP before this node.
     pub(super) better_candidates: u32,
+    /// How long each of them may need to acquire all VIPs.
+    pub(super) acquisition_time: Duration,
 }
 
 /// The machines that have answered for the address.
@@ -324,7 +326,8 @@ impl VacancyCheck {
     /// check, and after competitors that go first have stopped.
     fn turn_at(&self, conditions: Conditions) -> Option<Time> {
         let free_since = self.free_since?;
-        let time_per_candidate = self.probe_interval * self.required_probes(conditions) + ADVERTISEMENT_TIME;
+        let time_per_candidate = self.probe_interval * self.required_probes(conditions)
+            + ADVERTISEMENT_TIME.max(conditions.acquisition_time);
         let turn_at = free_since + time_per_candidate * conditions.better_candidates;
         Some(self.competition.map_or(turn_at, |competition| turn_at.max(competition.ends_at())))
     }
@@ -337,7 +340,12 @@ mod tests {
     const INTERVAL: Duration = Duration::from_millis(100);
     const START: Time = Time::from_nanos(1_000_000_000);
     const HOLDER: Option<MemberId> = Some(MemberId(1));
-    const NO_LOSS: Conditions = Conditions { packet_loss: 0, members_missing: false, better_candidates: 0 };
+    const NO_LOSS: Conditions = Conditions {
+        packet_loss: 0,
+        members_missing: false,
+        better_candidates: 0,
+        acquisition_time: Duration::ZERO,
+    };
 
     fn check(holder: Option<MemberId>, method: ProbeMethod) -> VacancyCheck {
         VacancyCheck::new(holder, method, INTERVAL, START)
@@ -466,7 +474,7 @@ mod tests {
             // Without a known holder there is only one kind of probe.
             (None, 0, 55 * 2500),
         ] {
-            let conditions = Conditions { packet_loss: 300, members_missing: false, better_candidates };
+            let conditions = Conditions { packet_loss: 300, better_candidates, ..NO_LOSS };
             assert_eq!(duration(holder, conditions, |_| None), Some(Duration::from_micros(expected)));
         }
     }
