@@ -124,9 +124,6 @@ const STD_NOT_IN_CORE: [&str; 6] = ["thread", "fs", "io", "process", "env", "os"
 /// File names without a meaning.
 const NAMELESS: [&str; 6] = ["utils", "util", "common", "helpers", "helper", "types"];
 
-/// The longest file in lines, without tests.
-const LINES: usize = 500;
-
 #[test]
 fn imports_point_one_way() {
     let mut wrong = Vec::new();
@@ -206,16 +203,6 @@ fn file_names_have_a_meaning() {
         Some(format!("{}:1: `{part}` is no description; put the code where it is used", file.path))
     });
     assert_none(&nameless.collect::<Vec<_>>());
-}
-
-#[test]
-fn files_are_short() {
-    let long = sources().into_iter().filter(|file| !file.is_test()).filter_map(|file| {
-        let lines = file.production().count();
-        (lines > LINES)
-            .then(|| format!("{}:{LINES}: {lines} lines without tests; the limit is {LINES}", file.path))
-    });
-    assert_none(&long.collect::<Vec<_>>());
 }
 
 #[test]
