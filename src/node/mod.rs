@@ -195,9 +195,8 @@ fn run_daemon(
     });
     // Fails if the thread has kept its privileges. Then it has ended with that error.
     let _ = start_driver.send((driver, prepared));
-    let end = thread
-        .join()
-        .unwrap_or_else(|_| Err(RunError::new("the driver has panicked", "please report it, with the log")));
+    // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts another daemon.
+    let end = thread.join().unwrap_or_else(|_| std::process::abort());
     let end = end.unwrap_or_else(|error| End::Stopped(Some(error), OldDaemons::default()));
 
     let has_stopped = matches!(end, End::Stopped(..));

@@ -176,7 +176,8 @@ impl Driver {
                     }
                 }
                 Notification::SetOverride { request, operator, answer, span } => {
-                    let span = tracing::info_span!(parent: span, "driver.said");
+                    // By reference: this may be the last handle of the parent, if the client has closed its connection.
+                    let span = tracing::info_span!(parent: &span, "driver.said");
                     span.in_scope(|| self.set_override(&request, operator, answer));
                 }
                 Notification::Reload { read, by, answer } => self.reload(*read, by, answer),
