@@ -2,6 +2,10 @@
 //!
 //! `src/README.md` has the map of the modules.
 
+// These macros panic if the disk is full or the pipe is closed. Commands use `cli::output`, the daemon uses `tracing`, and the
+// other processes use `launcher::log`.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, clippy::dbg_macro))]
+
 pub mod admin;
 pub mod cli;
 pub mod config;
@@ -13,6 +17,11 @@ pub mod fuzzing;
 pub(crate) mod guard;
 pub(crate) mod health;
 pub mod import;
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the lab is a command, and no node runs its code"
+)]
 pub mod lab;
 pub(crate) mod launcher;
 pub(crate) mod netlink;

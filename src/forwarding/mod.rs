@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use crate::launcher::channel::{Channel, Received, decode};
-use crate::launcher::{Launcher, Role};
+use crate::launcher::{Launcher, Role, log};
 
 use self::protocol::Order;
 
@@ -44,7 +44,7 @@ pub(crate) fn main() -> ExitCode {
     match io::stdin().as_fd().try_clone_to_owned() {
         Ok(socket) => process::main(socket),
         Err(error) => {
-            eprintln!("error: the forwarder has no connection to a daemon: {error}");
+            log::error(format!("the forwarder has no connection to a daemon: {error}"));
             ExitCode::FAILURE
         }
     }

@@ -16,8 +16,8 @@ use rustix::thread::CapabilitySet;
 
 use crate::config::Transport;
 use crate::launcher::channel::{Channel, Received, decode, encode};
-use crate::launcher::ignore_signals;
 use crate::launcher::privileges::limit_capabilities;
+use crate::launcher::{ignore_signals, log};
 use crate::netlink::nf_tables::Changes;
 use crate::netlink::{MAX_PACKET, messages, open_socket, port, request};
 use crate::wire::random;
@@ -52,12 +52,12 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) fn main(socket: OwnedFd) -> ExitCode {
     ignore_signals();
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
-        eprintln!("the forwarder keeps more privileges than it needs: {error}");
+        log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
     match Forwarder::open(Channel::new(socket)).and_then(Forwarder::run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: the forwarder process failed: {error}");
+            log::error(format!("the forwarder process failed: {error}"));
             ExitCode::FAILURE
         }
     }

@@ -43,7 +43,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::core::{Mac, Time, VipId};
 use crate::launcher::channel::{Channel, Received};
-use crate::launcher::{Launcher, Role};
+use crate::launcher::{Launcher, Role, log};
 use crate::wire::seal::Sealer;
 
 use self::protocol::{Order, VipOrder};
@@ -59,7 +59,7 @@ pub(crate) fn main() -> ExitCode {
     match io::stdin().as_fd().try_clone_to_owned() {
         Ok(socket) => process::main(socket),
         Err(error) => {
-            eprintln!("error: the guard has no connection to a daemon: {error}");
+            log::error(format!("the guard has no connection to a daemon: {error}"));
             ExitCode::FAILURE
         }
     }

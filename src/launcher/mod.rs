@@ -14,6 +14,7 @@
 
 pub(crate) mod channel;
 mod children;
+pub(crate) mod log;
 pub(crate) mod privileges;
 mod process;
 mod program;
@@ -219,9 +220,13 @@ pub(crate) fn drop_privileges(user: &User) -> io::Result<()> {
 }
 
 /// Lets a process go on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
-#[allow(unsafe_code)]
 pub(crate) fn ignore_signals() {
-    for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE] {
+    ignore(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+}
+
+#[allow(unsafe_code)]
+fn ignore(signals: &[libc::c_int]) {
+    for &signal in signals {
         // SAFETY: no handler is installed.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
 use super::program::{CHILDREN, Program, block_signals, installed_path};
-use super::{Answer, Request, Role};
+use super::{Answer, Request, Role, ignore, log};
 use crate::config;
 
 /// A daemon that ends this soon after its start is not replaced at once.
@@ -29,12 +29,14 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the arguments of this process, which is
 /// `chinthe run …`. `config` is the configuration file in them.
 pub(crate) fn main(config: PathBuf) -> ExitCode {
+    // All child processes inherit this. Tools for logs send the first signal; a log that exceeds `ulimit -f` causes the second.
+    ignore(&[libc::SIGUSR1, libc::SIGXFSZ]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let run = |runtime: tokio::runtime::Runtime| {
         runtime.block_on(async { LauncherProcess::new(config)?.run().await })
     };
     runtime.and_then(run).unwrap_or_else(|error| {
-        eprintln!("error: can't start the daemon: {error}\nhint: see `ulimit -n` and `ulimit -u`");
+        log::error(format!("can't start the daemon: {error}\nhint: see `ulimit -n` and `ulimit -u`"));
         ExitCode::from(2)
     })
 }
@@ -144,10 +146,8 @@ impl LauncherProcess {
             if self.is_stopping {
                 return Ok(ExitCode::SUCCESS);
             }
-            eprintln!(
-                "the daemon was killed by signal {}; another one starts",
-                status.terminating_signal().unwrap_or(0)
-            );
+            let signal = status.terminating_signal().unwrap_or(0);
+            log::error(format!("the daemon was killed by signal {signal}; another one starts"));
             if was_short && self.is_stopped_within(RESTART_PAUSE).await {
                 return Ok(ExitCode::SUCCESS);
             }
@@ -177,7 +177,7 @@ impl LauncherProcess {
 
     fn pass_on(&mut self, signal: Number, daemon: Child) {
         if signal == Number::TERM && std::mem::replace(&mut self.is_stopping, true) {
-            eprintln!("second signal: stopping without a handover");
+            log::warn("second signal: stopping without a handover");
             daemon.signal(Number::KILL);
         } else {
             daemon.signal(signal);
@@ -225,7 +225,7 @@ impl LauncherProcess {
             && !self.is_stopping
             && let Err(error) = execute()
         {
-            eprintln!("the launcher stays the old program: {error}");
+            log::warn(format!("the launcher stays the old program: {error}"));
         }
         block_signals(false);
     }
@@ -245,14 +245,14 @@ impl LauncherProcess {
                 match attached.map(|socket| Child::start(&mut self.program.command(role.command(), socket))) {
                     Some(Ok(helper)) => self.helpers.add(role, helper),
                     // The daemon notices that the socket is closed.
-                    Some(Err(error)) => eprintln!("can't start a {}: {error}", role.command()),
+                    Some(Err(error)) => log::error(format!("can't start a {}: {error}", role.command())),
                     None => {}
                 }
                 return;
             }
             Request::StartNewDaemon { upgrade } => {
                 if let Err(error) = self.start_new_daemon(upgrade, attached) {
-                    eprintln!("can't start `{}`: {error}", self.installed.display());
+                    log::error(format!("can't start `{}`: {error}", self.installed.display()));
                 }
                 return;
             }

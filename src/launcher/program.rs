@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// The variable in which a launcher passes its child processes to the program that it becomes.
 pub(super) const CHILDREN: &str = "CHINTHE_LAUNCHER_CHILDREN";
@@ -44,7 +44,8 @@ impl Program {
     /// A command for a process whose standard input is `socket`.
     pub(super) fn command(&self, role: &str, socket: OwnedFd) -> Command {
         let mut command = Command::new(self.path());
-        command.arg0("chinthe").arg(role).stdin(socket).env_remove(CHILDREN);
+        // Libraries print some errors to standard output, and would block or panic with a log that can't be written.
+        command.arg0("chinthe").arg(role).stdin(socket).stdout(Stdio::null()).env_remove(CHILDREN);
         command
     }
 }

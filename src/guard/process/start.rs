@@ -20,8 +20,8 @@ use crate::guard::draining::MoveRules;
 use crate::guard::fence::Fence;
 use crate::guard::protocol::{GuardConfig, Order, Report};
 use crate::launcher::channel::{Channel, Received, async_socket};
-use crate::launcher::ignore_signals;
 use crate::launcher::privileges::limit_capabilities;
+use crate::launcher::{ignore_signals, log};
 
 /// Why the guard can't work on this machine.
 struct Refusal {
@@ -36,13 +36,13 @@ pub(in crate::guard) fn main(socket: OwnedFd) -> ExitCode {
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
     let _ = clock::lock_memory();
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW) {
-        eprintln!("the guard keeps more privileges than it needs: {error}");
+        log::warn(format!("the guard keeps more privileges than it needs: {error}"));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(run(Channel::new(socket)))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: the guard process failed: {error}");
+            log::error(format!("the guard process failed: {error}"));
             ExitCode::FAILURE
         }
     }
