@@ -4,6 +4,7 @@
 //! runs the tests whose names contain one of the words. `--list` lists all tests, `--nocapture` prints their output, and `--jobs N`
 //! runs N tests at the same time (default: 2).
 
+mod accidents;
 mod admin_access;
 mod administration;
 mod backends;
@@ -109,6 +110,7 @@ fn main() -> ExitCode {
             administration::TESTS,
             admin_access::TESTS,
             privileges::TESTS,
+            accidents::TESTS,
             restart::TESTS,
             reload_vips::TESTS,
             secrets::TESTS,

@@ -1,0 +1,84 @@
+//! Accidents on a node's machine that must not end or stall it: a broken log, a client that leaves, a stray signal.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+
+use chinthe::lab::Sandbox;
+use rustix::process::{Signal, kill_process};
+
+use crate::command_line::output;
+use crate::harness::{Outcome, Test};
+use crate::scene::{self, PATIENCE, Scene, has_vip, is_ready};
+
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside(
+        "accidents::a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written",
+        broken_log,
+    ),
+    Test::inside("accidents::requests_whose_clients_have_gone_and_stray_signals_change_nothing", abandoned),
+];
+
+fn broken_log(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    let (_stopped_reader, mut full_pipe) = io::pipe()?;
+    full_pipe.write_all(&vec![b'\n'; rustix::pipe::fcntl_getpipe_size(&full_pipe)?])?;
+    let logs: [(&str, OwnedFd); 3] = [
+        ("a full disk", File::create("/dev/full")?.into()),
+        ("a closed pipe", io::pipe()?.1.into()),
+        ("a full pipe", full_pipe.into()),
+    ];
+    for (name, log) in logs {
+        let copy = log.try_clone()?;
+        ha1.start_with(|command| {
+            command.args(["run", "--node", "ha1", "--config"]).arg(ha1.config()).stdout(copy).stderr(log);
+        })?;
+        lab.wait_for(&format!("the start with {name}"), PATIENCE, || is_ready(ha1))?;
+        let daemon = ha1.daemon()?;
+        ha1.crash()?;
+        lab.wait_for(&format!("another daemon with {name}"), PATIENCE, || {
+            ha1.daemon().is_ok_and(|other| other != daemon) && is_ready(ha1) && has_vip(ha1.machine())
+        })?;
+        ha1.terminate()?;
+        assert!(ha1.wait_exit(PATIENCE)?.success(), "{name}");
+    }
+    Ok(())
+}
+
+fn abandoned(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let ha1 = scene.node("ha1")?;
+    let processes = || Ok::<_, chinthe::lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);
+    let before = processes()?;
+    for process in before {
+        kill_process(process, Signal::USR1)?;
+    }
+    let ready = r#"{"target": {"backend": "myweb/web1"}, "state": "ready"}"#;
+    let requests = [
+        ("POST /api/v1/administration", ready, 1000),
+        ("POST /api/v1/reload", "", 10),
+        ("GET /api/v1/forecast?vip=vi_1&if=ha1+down", "", 10),
+        ("GET /api/v1/events", "", 10),
+    ];
+    for (line, body, times) in requests {
+        let head = "HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
+        let request = format!("{line} {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        for attempt in 0..times {
+            let mut client = UnixStream::connect(ha1.machine().run_folder().join("admin.sock"))?;
+            client.write_all(request.as_bytes())?;
+            // The clients leave at different moments of their requests.
+            for _ in 0..attempt % 50 {
+                std::thread::yield_now();
+            }
+        }
+    }
+    scene.lab.wait_for("a command to work", PATIENCE, || {
+        ha1.command().args(["ready", "myweb/web1"]).output().is_ok_and(|output| output.status.success())
+    })?;
+    assert!(output(ha1.command().arg("events"))?.matches("myweb/web1").count() > 1, "no request has arrived");
+    assert_eq!(processes()?, before);
+    assert!(!ha1.log_text().contains("panicked"));
+    Ok(scene.await_home()?)
+}
