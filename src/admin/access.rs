@@ -1,7 +1,6 @@
 //! Who may change something: every user of the Unix socket, and TCP clients with the token.
 
 use std::fmt;
-use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -79,7 +78,7 @@ pub fn read_token(path: &Path) -> Result<Token, TokenError> {
 /// Reads the token for a client, without the white space around it.
 pub fn read_token_text(path: &Path) -> Result<String, TokenError> {
     let unreadable = |source| TokenError::Unreadable { path: path.to_owned(), source };
-    let file = File::open(path).map_err(unreadable)?;
+    let file = crate::config::files::open(path).map_err(unreadable)?;
     // The mode of the open file: the path could lead to another file by now.
     let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
     if mode & FORBIDDEN_MODE != 0 {

@@ -1,19 +1,23 @@
 //! Creates the listeners of the admin server: a TCP address and a Unix socket.
+//!
+//! Root may create the socket, in a folder that belongs to the daemon's user. So all files are accessed through a [`Handle`].
 
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::FileType;
 use socket2::{Domain, SockAddr, Socket, Type};
+
+use crate::config::files::{Handle, Owner};
 
 /// Only the daemon's user and group may connect, because changes over the socket need no token.
 const SOCKET_MODE: u32 = 0o660;
-/// For a new folder of the socket. The socket has permissions of its own.
-const FOLDER_MODE: u32 = 0o755;
 /// The length of the kernel's queue of new connections.
 const BACKLOG: i32 = 64;
 
@@ -52,6 +56,16 @@ pub enum BindError {
 }
 
 impl BindError {
+    /// The error of [`bind_tcp`] for `admin.listen`.
+    pub fn of_tcp(address: SocketAddr, error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::AddrInUse => Self::AddressInUse(address),
+            io::ErrorKind::AddrNotAvailable => Self::NoSuchAddress(address),
+            io::ErrorKind::PermissionDenied => Self::PortForbidden(address),
+            _ => Self::Tcp(address, error),
+        }
+    }
+
     /// What the operator can do.
     pub fn hint(&self) -> &'static str {
         match self {
@@ -68,14 +82,9 @@ impl BindError {
 }
 
 /// Listens on a TCP address. The listener does not block.
-pub fn bind_tcp(address: SocketAddr) -> Result<TcpListener, BindError> {
-    let listener = TcpListener::bind(address).map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => BindError::AddressInUse(address),
-        io::ErrorKind::AddrNotAvailable => BindError::NoSuchAddress(address),
-        io::ErrorKind::PermissionDenied => BindError::PortForbidden(address),
-        _ => BindError::Tcp(address, error),
-    })?;
-    listener.set_nonblocking(true).map_err(|error| BindError::Tcp(address, error))?;
+pub fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    listener.set_nonblocking(true)?;
     Ok(listener)
 }
 
@@ -94,15 +103,11 @@ impl AsFd for SocketListener {
 
 impl SocketListener {
     /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file is gone.
-    pub fn inherit(listener: UnixListener, path: &Path, owner: Option<(u32, u32)>) -> io::Result<Self> {
-        let file = fs::symlink_metadata(path)?;
-        if let Some((user, group)) = owner.filter(|_| file.file_type().is_socket()) {
-            std::os::unix::fs::lchown(path, Some(user), Some(group))?;
-        }
-        Ok(Self {
-            listener,
-            removal: SocketRemoval { path: path.to_owned(), identity: (file.dev(), file.ino()) },
-        })
+    pub fn inherit(listener: UnixListener, path: &Path, owner: Option<Owner>) -> io::Result<Self> {
+        let (folder, name) = Handle::folder_of(path)?;
+        let file = folder.entry(name, FileType::Socket)?;
+        file.set_owner(owner)?;
+        Ok(Self { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
     }
 
     /// The listener, and the value that removes its file on drop.
@@ -114,78 +119,78 @@ impl SocketListener {
 /// Removes the file of a socket on drop, unless another daemon has inherited the listener.
 #[derive(Debug)]
 pub(super) struct SocketRemoval {
-    path: PathBuf,
-    /// Device and inode. By now, the path may belong to the socket of another daemon.
-    identity: (u64, u64),
+    folder: Handle,
+    name: OsString,
+    /// By now, the name may belong to the socket of another daemon.
+    file: Handle,
 }
 
 impl Drop for SocketRemoval {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|file| (file.dev(), file.ino()) == self.identity)
-            && !is_in_use(&self.path)
+        let path = self.folder.path().join(&self.name);
+        let inode = |file: io::Result<fs::Metadata>| file.ok().map(|file| file.ino());
+        if inode(fs::symlink_metadata(&path)) == inode(fs::metadata(self.file.path()))
+            && !is_in_use(&self.file)
         {
             // If this fails, the next start replaces the file.
-            let _ = fs::remove_file(&self.path);
+            let _ = fs::remove_file(path);
         }
     }
 }
 
 /// Listens on a Unix socket. Creates its folder, and replaces a socket on which no process listens. `owner` is the user and
 /// group of the server, if it changes them after this.
-pub fn bind_socket(path: &Path, owner: Option<(u32, u32)>) -> Result<SocketListener, BindError> {
+pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, BindError> {
     let failed = |error| BindError::Socket { path: path.to_owned(), source: error };
-    let folder = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    let own = |path: &Path| owner.map_or(Ok(()), |(user, group)| chown(path, Some(user), Some(group)));
-    if !folder.exists() {
-        let create = fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(folder);
-        // Otherwise the server could not remove the socket's file.
-        create.and_then(|()| own(folder)).map_err(failed)?;
-    }
     if SockAddr::unix(path).is_err() {
         return Err(BindError::PathTooLong(path.to_owned()));
     }
-    match fs::symlink_metadata(path) {
+    // The server needs a folder of its own to remove the socket's file.
+    let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
+    let destination = folder.path().join(name);
+    match fs::symlink_metadata(&destination) {
         Ok(file) if !file.file_type().is_socket() => return Err(BindError::NotASocket(path.to_owned())),
-        Ok(_) if is_in_use(path) => return Err(BindError::SocketInUse(path.to_owned())),
+        Ok(_) if folder.entry(name, FileType::Socket).is_ok_and(|file| is_in_use(&file)) => {
+            return Err(BindError::SocketInUse(path.to_owned()));
+        }
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed(error)),
     }
 
-    // Created under a temporary name and then renamed, so that clients always find a socket with the right
-    // permissions. The name is short, because the path may have the maximum length.
-    let temporary = folder.join(format!("~{}", std::process::id()));
-    let bound = listen(&temporary).and_then(|listener| {
-        own(&temporary)?;
-        let file = fs::symlink_metadata(&temporary)?;
-        fs::rename(&temporary, path)?;
-        let removal = SocketRemoval { path: path.to_owned(), identity: (file.dev(), file.ino()) };
-        Ok(SocketListener { listener, removal })
-    });
-    bound.map_err(|error| {
-        let _ = fs::remove_file(&temporary);
-        failed(error)
-    })
+    // Created under a temporary name and then renamed, so that clients always find a socket with the right permissions.
+    let temporary = format!("~{}", std::process::id());
+    let source = folder.path().join(&temporary);
+    // A killed daemon in a container may have had the same process id.
+    let _ = fs::remove_file(&source);
+    let bound = listen(&folder, temporary.as_ref(), owner);
+    match bound.and_then(|bound| fs::rename(&source, destination).map(|()| bound)) {
+        Ok((listener, file)) => {
+            Ok(SocketListener { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
+        }
+        Err(error) => {
+            let _ = fs::remove_file(source);
+            Err(failed(error))
+        }
+    }
 }
 
-/// Sets the permissions before `listen`, so that no other user can connect in between.
-fn listen(path: &Path) -> io::Result<UnixListener> {
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    socket.bind(&SockAddr::unix(path)?)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(SOCKET_MODE))?;
+/// Sets the permissions before `listen`, so that no other user can connect in between. Also returns the socket's file.
+fn listen(folder: &Handle, name: &OsStr, owner: Option<Owner>) -> io::Result<(UnixListener, Handle)> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    socket.bind(&SockAddr::unix(folder.path().join(name))?)?;
+    let file = folder.entry(name, FileType::Socket)?;
+    file.set_mode(SOCKET_MODE)?;
+    file.set_owner(owner)?;
     socket.listen(BACKLOG)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket.into())
+    Ok((socket.into(), file))
 }
 
 /// Whether a process listens on the socket. Does not block, even if that process hangs. A socket without permission
 /// to connect counts as in use.
-fn is_in_use(path: &Path) -> bool {
+fn is_in_use(file: &Handle) -> bool {
     let connected = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)
-        .and_then(|socket| socket.connect(&SockAddr::unix(path)?));
+        .and_then(|socket| socket.connect(&SockAddr::unix(file.path())?));
     match connected {
         Ok(()) => true,
         Err(error) => !matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound),
@@ -284,7 +289,7 @@ mod tests {
     fn a_port_in_use_is_an_error_with_a_hint() {
         let first = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let address = first.local_addr().expect("it is bound");
-        let error = bind_tcp(address).expect_err("the first listens there");
+        let error = BindError::of_tcp(address, bind_tcp(address).expect_err("the first listens there"));
         assert_eq!(
             error.to_string(),
             format!("`admin.listen`: port {} of 127.0.0.1 is in use", address.port())
@@ -295,7 +300,7 @@ mod tests {
     #[test]
     fn an_address_of_another_host_has_its_own_error() {
         let address = "192.0.2.1:7781".parse().expect("an address");
-        let error = bind_tcp(address).expect_err("this host does not have it");
+        let error = BindError::of_tcp(address, bind_tcp(address).expect_err("this host does not have it"));
         assert!(matches!(error, BindError::NoSuchAddress(_)), "{error}");
     }
 }

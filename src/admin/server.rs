@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixDatagram;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -27,7 +28,7 @@ use tokio::task::{AbortHandle, JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::access::Transport;
-use super::bind::SocketListener;
+use super::bind::{SocketListener, bind_tcp};
 use super::context::{Client, Context, RequestCounter};
 use super::daemon::Sources;
 use super::events::EventLog;
@@ -38,11 +39,11 @@ use crate::config::{Access, Admin};
 /// The listeners of the server. All are optional.
 #[derive(Debug, Default)]
 pub struct Listeners {
-    /// From [`bind_tcp`](super::bind_tcp).
+    /// From [`bind_tcp`].
     pub tcp: Option<std::net::TcpListener>,
     /// From [`bind_socket`](super::bind_socket). The server removes the socket's file at its end.
     pub socket: Option<SocketListener>,
-    /// The server opens this listener itself, and follows its changes.
+    /// The server follows the changes of this listener.
     pub node: Option<watch::Receiver<Option<NodeListener>>>,
 }
 
@@ -51,6 +52,9 @@ pub struct Listeners {
 pub struct NodeListener {
     /// The node's address with `admin.node_port`.
     pub address: SocketAddr,
+    /// The socket at `address`. The server opens it if it is missing. It stays open through reloads and upgrades, because another
+    /// user could take a free port and get the operators' token.
+    pub socket: Arc<OnceLock<std::net::TcpListener>>,
     access: Access,
     certificate: Option<Certificate>,
 }
@@ -59,7 +63,8 @@ impl NodeListener {
     /// The listener of the node with this address, if the configuration has one.
     pub fn new(admin: &Admin, node: IpAddr, certificate: Option<Certificate>) -> Option<Self> {
         let configured = admin.node_port.as_ref()?;
-        Some(Self { address: SocketAddr::new(node, configured.port), access: configured.access, certificate })
+        let address = SocketAddr::new(node, configured.port);
+        Some(Self { address, socket: Arc::default(), access: configured.access, certificate })
     }
 }
 
@@ -144,26 +149,17 @@ async fn serve_node(
 ) -> io::Result<Infallible> {
     let Some(settings) = settings else { return pending().await };
     let mut changes = settings.clone();
-    let summary = |node: &NodeListener| (node.address, node.access, node.certificate.is_some());
+    let summary = |node: &NodeListener| (Arc::as_ptr(&node.socket), node.access, node.certificate.is_some());
     loop {
         let current = settings.borrow().clone();
         let serve = async {
             let Some(node) = &current else { return pending().await };
-            let mut pause = context.daemon.pause();
-            let _ = pause.wait_for(|is_paused| !is_paused).await;
-            let tcp = bind_when_possible(node.address).await;
-            let free_port_for_new_daemon = async {
-                if pause.wait_for(|is_paused| *is_paused).await.is_ok() {
-                    let _ = SockRef::from(&tcp).shutdown(std::net::Shutdown::Read);
-                }
-            };
+            let tcp = bind_when_possible(node).await;
             let certificate = || {
                 let renewed = settings.borrow().as_ref().and_then(|latest| latest.certificate.clone());
                 renewed.or_else(|| node.certificate.clone())
             };
-            let serve =
-                accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits);
-            tokio::join!(serve, free_port_for_new_daemon).0
+            accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits).await
         };
         tokio::select! {
             never = serve => return never,
@@ -173,12 +169,19 @@ async fn serve_node(
 }
 
 /// The port was free when the configuration was checked. Since then the node's address can have changed.
-async fn bind_when_possible(address: SocketAddr) -> TcpListener {
+async fn bind_when_possible(NodeListener { address, socket, .. }: &NodeListener) -> TcpListener {
     const REPORTED_ATTEMPT: u64 = 20;
+    let open = || {
+        let listener = match socket.get() {
+            Some(listener) => listener,
+            None => bind_tcp(*address).map(|new| socket.get_or_init(|| new))?,
+        };
+        TcpListener::from_std(listener.try_clone()?)
+    };
     let mut attempt = 0;
     loop {
         attempt += 1;
-        match TcpListener::bind(address).await {
+        match open() {
             Ok(listener) => return listener,
             Err(error) if attempt == REPORTED_ATTEMPT => {
                 tracing::warn!(%address, %error, "cannot listen on `admin.node_port`; trying again");

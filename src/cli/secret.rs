@@ -24,7 +24,7 @@ use super::admin_target;
 use super::arguments::{RotateArguments, TargetArguments};
 use super::output::{FAILED, Failure, print};
 use crate::admin::{self, ClientError, Target};
-use crate::config::{self, Secret, read_secret_from};
+use crate::config::{self, Secret, files, read_secret_from};
 use crate::core::MemberState;
 use crate::status::Status;
 use crate::wire::secret_id;
@@ -86,11 +86,11 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, Failure> {
         write_like(&path, &second, &new).map_err(cannot_write)?;
         reload()?;
         wait_for_all(&target, "accept", |ids| ids.contains(&id))?;
-        exchange(&path, &second).map_err(cannot_write)?;
+        change_folder_of(&path, exchange_with_next).map_err(cannot_write)?;
         reload()?;
     }
     wait_for_all(&target, "use", |ids| ids.first() == Some(&id))?;
-    remove_if_present(&second).map_err(cannot_write)?;
+    change_folder_of(&second, remove_if_present).map_err(cannot_write)?;
     reload()?;
     print(&format!("all running nodes use the secret {id:08x}; this node accepts no other\n"))?;
     Ok(ExitCode::SUCCESS)
@@ -110,24 +110,28 @@ fn refuse_during_another_change(status: &Status, accepted: [u32; 2]) -> Result<(
 
 /// Writes a secret to `path`, for the owner of the file `model`. The daemon never sees a half-written file.
 fn write_like(model: &Path, path: &Path, secret: &Secret) -> io::Result<()> {
-    let (model, unfinished) = (fs::metadata(model)?, path.with_extension("unfinished"));
-    remove_if_present(&unfinished)?;
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
-    fchown(&file, Some(model.uid()), Some(model.gid()))?;
-    file.write_all(&[secret.as_bytes(), b"\n"].concat())?;
-    file.sync_all()?;
-    fs::rename(unfinished, path)?;
-    sync_folder(path)
+    let model = files::open(model)?.metadata()?;
+    change_folder_of(path, |path| {
+        let unfinished = path.with_extension("unfinished");
+        remove_if_present(&unfinished)?;
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+        fchown(&file, Some(model.uid()), Some(model.gid()))?;
+        file.write_all(&[secret.as_bytes(), b"\n"].concat())?;
+        file.sync_all()?;
+        fs::rename(unfinished, path)
+    })
 }
 
-fn exchange(first: &Path, second: &Path) -> io::Result<()> {
-    renameat_with(CWD, first, CWD, second, RenameFlags::EXCHANGE)?;
-    sync_folder(first)
+fn exchange_with_next(path: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, path, CWD, config::next_secret_path(path), RenameFlags::EXCHANGE)?)
 }
 
-/// The other nodes rely on each step, so it has to outlast a loss of power.
-fn sync_folder(file: &Path) -> io::Result<()> {
-    File::open(file.with_file_name("."))?.sync_all()
+/// Calls `change` with a path of `file` that no other user can redirect. The other nodes rely on each step, so the change is
+/// written to the disk.
+fn change_folder_of(file: &Path, change: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    let (folder, name) = files::Handle::folder_of(file)?;
+    change(&folder.path().join(name))?;
+    File::open(folder.path())?.sync_all()
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

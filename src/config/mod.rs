@@ -18,6 +18,7 @@ mod changes;
 mod checks;
 mod documentation;
 mod file;
+pub mod files;
 mod groups;
 mod health_check;
 pub mod identity;

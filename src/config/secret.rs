@@ -109,7 +109,7 @@ pub fn next_secret_path(path: &Path) -> PathBuf {
 
 /// Reads the secret without surrounding white space. Refuses a file that group or others can access.
 pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
-    read_opened(path, File::open(path))
+    read_opened(path, super::files::open(path))
 }
 
 /// Reads the secret that is in use, and the next one if there is one. `open` opens a file.

@@ -165,7 +165,7 @@ impl Launcher {
 
     /// Opens a file. Without the permission for the configuration file, or for a file that it names, the launcher does it.
     pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
-        match File::open(path) {
+        match crate::config::files::open(path) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             opened => return opened,
         }

@@ -1,8 +1,9 @@
 //! The end of privileges: user, capabilities and system calls of threads that talk to the network.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::thread;
 
 use nix::unistd::{User as SystemUser, getgrouplist};
@@ -13,6 +14,8 @@ use rustix::thread::{
     set_thread_res_gid, set_thread_res_uid,
 };
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+
+use crate::config::files::is_mapped;
 
 /// The users of a daemon that root has started, if the configuration names none. The first one that exists is used.
 const USERS: [&str; 2] = ["chinthe", "nobody"];
@@ -81,7 +84,7 @@ impl User {
                     group: Gid::from_raw(user.gid.as_raw()),
                     groups: groups.into_iter().map(|group| Gid::from_raw(group.as_raw())).collect(),
                 };
-                return Ok(Self(is_mapped(ids.user).then_some(ids)));
+                return Ok(Self(is_mapped(ids.user.as_raw()).then_some(ids)));
             }
         }
         Err(io::ErrorKind::NotFound.into())
@@ -90,6 +93,13 @@ impl User {
     /// The ids of user and group, if the daemon changes its user.
     pub(crate) fn ids(&self) -> Option<(u32, u32)> {
         self.0.as_ref().map(|ids| (ids.user.as_raw(), ids.group.as_raw()))
+    }
+
+    /// The file itself or a folder above it, if it belongs to this user and the user is not root.
+    pub(crate) fn owned_part_of(&self, file: &Path) -> Option<PathBuf> {
+        let (user, _) = self.ids().filter(|(user, _)| *user != 0)?;
+        let is_owned = |path: &&Path| path.metadata().is_ok_and(|file| file.uid() == user);
+        file.canonicalize().ok()?.ancestors().find(is_owned).map(Path::to_owned)
     }
 
     /// Takes all privileges from the calling thread and from those that it starts later.
@@ -121,15 +131,6 @@ impl User {
 pub(crate) fn can_change_network() -> bool {
     capabilities(None)
         .is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW))
-}
-
-/// Whether the user exists in this user namespace. In a rootless lab only root does.
-fn is_mapped(user: Uid) -> bool {
-    let Ok(map) = fs::read_to_string("/proc/self/uid_map") else { return true };
-    map.lines().any(|line| {
-        let numbers: Vec<u64> = line.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&user.as_raw().into()))
-    })
 }
 
 /// Takes all capabilities except `kept` from the calling thread and from those that it starts later. They can't get others
@@ -169,7 +170,8 @@ mod tests {
 
     #[test]
     fn threads_without_privileges_have_no_capabilities_and_get_none() {
-        let status = User::default().run(|| fs::read_to_string("/proc/thread-self/status")).unwrap().unwrap();
+        let status =
+            User::default().run(|| std::fs::read_to_string("/proc/thread-self/status")).unwrap().unwrap();
         let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         for set in ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"] {
             assert_eq!(value(set), Some("0000000000000000"), "{set}");

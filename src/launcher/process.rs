@@ -301,7 +301,7 @@ impl LauncherProcess {
         if path != self.config && !is_named() {
             return Err(denied());
         }
-        File::open(path)
+        config::files::open(path)
     }
 
     async fn is_stopped_within(&mut self, pause: Duration) -> bool {

@@ -163,6 +163,12 @@ fn run_daemon(
     let log = log.map_err(|error| start::privileges_error(&error))?;
     let mut log = log.map_err(|error| RunError::new(&error, error.hint()))?;
     start::log_warnings(&lints);
+    if let Some(path) = user.owned_part_of(&options.config) {
+        let path = path.display();
+        tracing::warn!(
+            "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
+        );
+    }
     let mut prepared = start::prepare(config, options.node.as_deref(), &launcher, &user, &mut inherited)?;
     // The workers of a new daemon get their listeners when it takes over.
     let listeners = old_daemon.is_some().then(|| prepared.listeners.iter_mut().map(std::mem::take).collect());

@@ -1,52 +1,83 @@
 //! `admin.node_port`: the admin server's listener on this node's own address. It follows reloads and changes of the address.
 
-use std::fs::File;
+use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use super::RunError;
+use super::upgrade::{Inherited, Purpose, Sockets};
 use crate::admin::{Certificate, NodeListener};
-use crate::config::Admin;
+use crate::config::{self, Admin};
 
-/// The settings of the listener. The admin server opens it.
+/// The listener and its settings, shared with the admin server.
 pub(super) struct NodePort(watch::Sender<Option<NodeListener>>);
 
 impl NodePort {
-    /// Reads the certificate.
-    pub(super) fn new(admin: &Admin, node: IpAddr) -> Result<Self, RunError> {
-        let certificate = Certificate::read(admin, |path| File::open(path));
+    /// Reads the certificate, and opens or inherits the socket.
+    pub(super) fn open(admin: &Admin, node: IpAddr, inherited: &mut Inherited) -> Result<Self, RunError> {
+        let certificate = Certificate::read(admin, config::files::open);
         let certificate = certificate.map_err(|error| RunError::new(&error, error.hint()))?;
-        Ok(Self(watch::Sender::new(NodeListener::new(admin, node, certificate))))
+        let mut listener = NodeListener::new(admin, node, certificate);
+        if let Some(NodeListener { address, socket, .. }) = &mut listener {
+            match inherited.admin_listener(*address) {
+                Ok(opened) => *socket = Arc::new(opened.into()),
+                // The old daemon has not passed this socket on. The admin server tries until the port is free.
+                Err(_) if inherited.node_port == Some(address.port()) => {}
+                Err(error) => return Err(listener_error(*address, &error)),
+            }
+        }
+        Ok(Self(watch::Sender::new(listener)))
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<NodeListener>> {
         self.0.subscribe()
     }
 
+    /// Keeps the socket if the address stays.
     pub(super) fn reload(&self, admin: &Admin, node: IpAddr, certificate: Option<Certificate>) {
-        self.0.send_replace(NodeListener::new(admin, node, certificate));
+        self.0.send_modify(|listener| {
+            let before = std::mem::replace(listener, NodeListener::new(admin, node, certificate));
+            if let Some((before, after)) = before.zip(listener.as_mut())
+                && before.address == after.address
+            {
+                after.socket = before.socket;
+            }
+        });
     }
 
     pub(super) fn set_address(&self, node: IpAddr) {
         self.0.send_modify(|listener| {
             if let Some(listener) = listener {
                 listener.address.set_ip(node);
+                listener.socket = Arc::default();
             }
         });
+    }
+
+    /// Adds a copy of the socket to those for a new daemon.
+    pub(super) fn copy_socket(&self, sockets: &mut Sockets) -> io::Result<()> {
+        let Some(listener) = &*self.0.borrow() else { return Ok(()) };
+        listener
+            .socket
+            .get()
+            .map_or(Ok(()), |socket| sockets.add_copy(Purpose::Admin(listener.address), socket))
     }
 }
 
 /// Checks that the port is free, unless the running configuration `before` uses it.
-pub(super) fn check_is_free(before: Option<&Admin>, admin: &Admin, node: IpAddr) -> Result<(), RunError> {
+pub(super) fn check_is_free(before: &Admin, admin: &Admin, node: IpAddr) -> Result<(), RunError> {
     let address_of = |admin: &Admin| admin.node_port.as_ref().map(|own| SocketAddr::new(node, own.port));
     let Some(address) = address_of(admin) else { return Ok(()) };
     let covers = |listen: SocketAddr| listen.port() == address.port() && !listen.ip().is_loopback();
-    if before.is_some_and(|before| address_of(before) == Some(address) || before.listen.is_some_and(covers)) {
+    if address_of(before) == Some(address) || before.listen.is_some_and(covers) {
         return Ok(());
     }
-    TcpListener::bind(address).map(drop).map_err(|error| {
-        let hint = format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port());
-        RunError::new(format!("`admin.node_port`: cannot listen on {address}: {error}"), hint)
-    })
+    TcpListener::bind(address).map(drop).map_err(|error| listener_error(address, &error))
+}
+
+fn listener_error(address: SocketAddr, error: &io::Error) -> RunError {
+    let hint = format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port());
+    RunError::new(format!("`admin.node_port`: cannot listen on {address}: {error}"), hint)
 }

@@ -68,7 +68,7 @@ pub(super) fn check(
         let report = format!("error: the kernel does not forward connections: {reason}\nhint: {hint}");
         return Err(ReloadRefused { report });
     }
-    node_port::check_is_free(Some(&current.admin), &config.admin, identity.address)?;
+    node_port::check_is_free(&current.admin, &config.admin, identity.address)?;
     let new_listeners = listeners_only_in(&config, current).len();
     if !difference.needs_restart.is_empty() || new_listeners > MAX_NEW_LISTENERS {
         let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));

@@ -4,7 +4,6 @@
 //! to change the network.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
@@ -16,7 +15,7 @@ use socket2::Socket;
 
 use super::RunError;
 use super::guard_supervisor::GuardSupervisor;
-use super::node_port::{self, NodePort};
+use super::node_port::NodePort;
 use super::upgrade::{Inherited, Purpose, Sockets, open_admin};
 use crate::admin;
 use crate::config::identity::{ThisHost, configured_address};
@@ -79,7 +78,7 @@ pub(super) fn prepare(
             "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
         ));
     }
-    let secrets = config::read_secrets(&config::secret_path(&config), |path| File::open(path));
+    let secrets = config::read_secrets(&config::secret_path(&config), config::files::open);
     let secrets = secrets.map_err(|error| RunError::with_hint(&error))?;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
     keyring.replace(secrets.iter().map(Secret::as_bytes));
@@ -114,10 +113,7 @@ pub(super) fn prepare(
         cookies,
     };
     let (mut admin, admin_sockets) = open_admin(&config, user, inherited)?;
-    if inherited.node_port != config.admin.node_port.as_ref().map(|listener| listener.port) {
-        node_port::check_is_free(None, &config.admin, identity.address)?;
-    }
-    let node_port = NodePort::new(&config.admin, identity.address)?;
+    let node_port = NodePort::open(&config.admin, identity.address, inherited)?;
     admin.node = Some(node_port.subscribe());
 
     let mut core = Core::new(core_settings(&config, &identity, &digest), clock::now());

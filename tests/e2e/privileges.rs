@@ -1,11 +1,14 @@
 //! What the node's processes may do, and what a killed daemon means for them.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::{DirBuilderExt, chown, symlink};
 use std::time::Instant;
 
 use chinthe::lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::command_line::output;
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, is_ready};
 
@@ -13,6 +16,8 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("privileges::only_launcher_and_guard_have_some_after_the_start", only_two_have_some),
     Test::inside("privileges::the_forwarder_can_only_administer_the_network", the_forwarder_has_one),
     Test::inside("privileges::a_reload_reads_files_and_opens_ports_that_only_root_may", reload_as_root_would),
+    Test::inside("privileges::root_follows_no_link_of_the_daemons_user", no_link_is_followed),
+    Test::inside("privileges::no_port_is_free_during_an_upgrade_or_a_reload", no_port_is_free),
     Test::inside("privileges::a_killed_daemon_is_replaced", a_killed_daemon_is_replaced),
     Test::inside("privileges::a_node_stops_and_continues_with_its_launcher", stop_and_continue),
 ];
@@ -88,6 +93,71 @@ fn reload_as_root_would(sandbox: Sandbox) -> Outcome {
     let client = scene.lab.machine("client")?.namespace();
     let connect = || client.within(|| std::net::TcpStream::connect(address)).is_ok();
     Ok(scene.lab.wait_for("port 81 to be open", PATIENCE, connect)?)
+}
+
+fn no_link_is_followed(sandbox: Sandbox) -> Outcome {
+    const NOBODY: u32 = 65534;
+    let (theirs, private) = (sandbox.folder().join("theirs"), sandbox.folder().join("private"));
+    fs::create_dir(&theirs)?;
+    fs::DirBuilder::new().mode(0o700).create(&private)?;
+    if chown(&theirs, Some(NOBODY), None).is_err() {
+        println!("skipped: only root can give a folder to another user");
+        return Ok(());
+    }
+    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    fs::copy(ha1.secret(), theirs.join("secret"))?;
+    fs::copy(ha1.secret(), private.join("file"))?;
+    symlink(&private, theirs.join("link"))?;
+    ha1.start_with(|command| {
+        command.env("CHINTHE_SECRET_FILE", theirs.join("secret"));
+        command.args(["run", "--node", "ha1", "--config"]).arg(ha1.config());
+    })?;
+    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    let assert_refused = |command: &str| -> Outcome {
+        let output = ha1.command().arg(command).output()?;
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(is_ready(ha1));
+        Ok(())
+    };
+
+    symlink(private.join("file"), theirs.join("secret.new"))?;
+    assert_refused("reload")?;
+    assert_refused("upgrade")?;
+    fs::remove_file(theirs.join("secret.new"))?;
+    for option in ["token_file = '{}/link/file'", "socket = '{}/link/new/admin.sock'"] {
+        let option = option.replace("{}", &theirs.to_string_lossy());
+        fs::write(ha1.config(), format!("{POST}\n[admin]\n{option}\n"))?;
+        assert_refused("upgrade")?;
+    }
+    assert_eq!(fs::read_dir(&private)?.count(), 1, "root has created a file behind the link");
+    Ok(())
+}
+
+fn no_port_is_free(sandbox: Sandbox) -> Outcome {
+    let file = |access: &str| format!("{POST}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n");
+    let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Text(file("read"))))?;
+    let ha1 = scene.node("ha1")?;
+    // A socket that keeps its inode was never closed. The beacons' port is open to all users anyway.
+    let sockets = || -> Result<BTreeSet<String>, Box<dyn std::error::Error>> {
+        let listing = output(ha1.machine().command("ss").arg("-Hltune"))?;
+        let own = listing.lines().filter(|line| {
+            [":80 ", ":7780 ", ":7782 ", "127.0.0.1:7781 "].iter().any(|port| line.contains(port))
+        });
+        Ok(own
+            .filter_map(|line| line.split(' ').find(|word| word.starts_with("ino:")))
+            .map(str::to_owned)
+            .collect())
+    };
+    let before = sockets()?;
+    assert!(before.len() >= 4, "{before:?}");
+    for (command, access) in [("upgrade", "read"), ("reload", "metrics"), ("upgrade", "read")] {
+        fs::write(ha1.config(), file(access))?;
+        output(ha1.command().arg(command))?;
+        assert_eq!(sockets()?, before, "{command}");
+    }
+    let address = format!("{}:7782", ha1.machine().address());
+    output(ha1.command().args(["events", "--admin", &address])).map(drop)
 }
 
 fn stop_and_continue(sandbox: Sandbox) -> Outcome {

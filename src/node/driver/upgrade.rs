@@ -152,6 +152,7 @@ impl Driver {
         for (purpose, socket) in self.upgrades.admin_sockets.iter() {
             sockets.add_copy(purpose.clone(), socket)?;
         }
+        self.node_port.copy_socket(&mut sockets)?;
         sockets.add_copy(Purpose::Peers(self.identity.address), self.peers.own_socket())?;
         if let Some(socket) = self.guard.instance_socket() {
             sockets.add_copy(Purpose::Instance, socket)?;

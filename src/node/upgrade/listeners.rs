@@ -91,7 +91,7 @@ impl Inherited {
     }
 
     /// A listener of the admin server, also if the old daemon has the same port at an address that includes this one.
-    fn admin_listener(&mut self, address: SocketAddr) -> Result<TcpListener, BindError> {
+    pub(in crate::node) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
         if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
             return Ok(listener);
         }
@@ -100,7 +100,7 @@ impl Inherited {
         let old: Vec<_> =
             self.sockets.iter().filter(|(purpose, _)| has_port(purpose)).map(|(_, socket)| socket).collect();
         match admin::bind_tcp(address) {
-            Err(error @ BindError::AddressInUse(_)) if !old.is_empty() => {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && !old.is_empty() => {
                 listen_beside(address, &old).map_err(|_| error)
             }
             bound => bound,
@@ -117,7 +117,8 @@ pub(in crate::node) fn open_admin(
     let (mut listeners, mut copies) = (admin::Listeners::default(), Sockets::default());
     let refused = |error: admin::BindError| RunError::new(&error, error.hint());
     if let Some(address) = config.admin.listen {
-        let listener = listeners.tcp.insert(inherited.admin_listener(address).map_err(refused)?);
+        let listener = inherited.admin_listener(address).map_err(|error| BindError::of_tcp(address, error));
+        let listener = listeners.tcp.insert(listener.map_err(refused)?);
         copies.add_copy(Purpose::Admin(address), listener).map_err(|error| thread_error(&error))?;
     }
     if let Some(path) = &config.admin.socket {

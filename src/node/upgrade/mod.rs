@@ -48,7 +48,7 @@ pub(super) struct Inherited {
     pub(super) sockets: Sockets,
     /// The name of the running node.
     pub(super) node: Option<String>,
-    /// Its `admin.node_port`. The old daemon closes it when the new one takes over.
+    /// Its `admin.node_port`. The socket is missing in `sockets` if the old daemon could not open it.
     pub(super) node_port: Option<u16>,
     /// The old daemon only checks whether a new one can start.
     pub(super) is_trial: bool,
