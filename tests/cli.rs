@@ -136,7 +136,7 @@ impl Daemon for TestDaemon {
 
     fn reload(&self, _operator: Operator, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
-            Ok(Reloaded { config: "5f2c00ab12345678".into(), changed: Vec::new(), others: BTreeMap::new() })
+            Ok(Reloaded { config: "5f2c00ab12345678".into(), ..Reloaded::default() })
         } else {
             Err(ReloadRefused { report: "error: a.toml:1:2: unknown key\nhint: remove it".into() })
         })

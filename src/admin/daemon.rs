@@ -77,7 +77,7 @@ pub enum OverrideRefused {
 }
 
 /// The result of a successful reload.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reloaded {
     /// The digest of the new configuration, as in the status.
     pub config: String,
@@ -86,6 +86,9 @@ pub struct Reloaded {
     /// The other nodes that have reloaded, each with the digest of its configuration.
     #[serde(default)]
     pub others: BTreeMap<String, String>,
+    /// The other nodes whose files have another `admin.listen` or `admin.socket`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_admin_listeners: Vec<String>,
 }
 
 /// Why the node keeps its old configuration.

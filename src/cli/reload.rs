@@ -34,10 +34,13 @@ fn report(outcome: Result<Reloaded, ClientError>) -> Result<ExitCode, Failure> {
     }
 }
 
-fn summary(Reloaded { config, changed, others }: &Reloaded) -> String {
+fn summary(Reloaded { config, changed, others, other_admin_listeners }: &Reloaded) -> String {
     let changes = if changed.is_empty() { "no changes".to_owned() } else { changed.join(", ") };
     let others = others.iter().map(|(node, config)| format!("also reloaded: {node} (config {config:.8})\n"));
-    format!("reloaded: {changes} (config {config:.8})\n{}", others.collect::<String>())
+    let notes = other_admin_listeners
+        .iter()
+        .map(|node| format!("note: the file of `{node}` differs in `admin.listen` or `admin.socket`\n"));
+    format!("reloaded: {changes} (config {config:.8})\n{}", others.chain(notes).collect::<String>())
 }
 
 #[cfg(test)]
@@ -47,7 +50,7 @@ mod tests {
     fn summary_of(changed: &[&str], others: &[&str]) -> String {
         let changed = changed.iter().map(ToString::to_string).collect();
         let others = others.iter().map(|node| ((*node).to_owned(), "5f2c00ab12345678".into())).collect();
-        summary(&Reloaded { config: "5f2c00ab12345678".into(), changed, others })
+        summary(&Reloaded { config: "5f2c00ab12345678".into(), changed, others, ..Reloaded::default() })
     }
 
     #[test]

@@ -11,8 +11,8 @@ use super::file::{Section, Value, default_scalar};
 use super::options::{Absent, Change, Kind, SETTINGS, Setting};
 use super::{Config, Identity};
 
-/// Options that may differ between nodes. They and the options below them are not part of the digest.
-const NODE_SPECIFIC: [&str; 3] = ["cluster.seeds", "cluster.secret_file", "admin"];
+/// Options that may differ between nodes, and are not part of the digest. Two nodes on one host need their own `listen` and `socket`.
+const NODE_SPECIFIC: [&str; 4] = ["cluster.seeds", "cluster.secret_file", "admin.listen", "admin.socket"];
 
 /// The options of a file that differ from their defaults, as text.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -100,18 +100,9 @@ impl Values {
     }
 
     fn without_node_specific(&self) -> Self {
-        let is_specific = |path: &str| {
-            NODE_SPECIFIC.iter().any(|top| {
-                path.strip_prefix(top).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-            })
-        };
-        Self(
-            self.0
-                .iter()
-                .filter(|(key, _)| !is_specific(key.path))
-                .map(|(k, v)| (k.clone(), v.clone()))
-                .collect(),
-        )
+        let mut values = self.clone();
+        values.0.retain(|key, _| !NODE_SPECIFIC.contains(&key.path));
+        values
     }
 
     /// The names of the tables `table`: of all VIPs, all services, …
@@ -148,9 +139,29 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// SHA-256 over all options except those that may differ between nodes: `seeds`, `secret_file` and `[admin]`.
+/// SHA-256 over all options except those that may differ between nodes: `seeds`, `secret_file`, `admin.listen` and `admin.socket`.
+///
+/// The order of checks and of backends counts, because nodes with the same digest exchange their results by position.
 pub fn digest(config: &Config) -> [u8; 32] {
-    Sha256::digest(config.values.without_node_specific().lines()).into()
+    let mut orders: BTreeMap<Option<&str>, Vec<&str>> = BTreeMap::new();
+    orders.insert(None, config.checks.iter().map(|check| &*check.name).collect());
+    for service in &config.services {
+        orders.insert(Some(&service.name), service.backends.iter().map(|backend| &*backend.name).collect());
+    }
+    let mut text = config.values.without_node_specific().lines();
+    // Like an option with its default, the order by name has no line.
+    for (service, names) in orders.iter().filter(|(_, names)| !names.is_sorted()) {
+        writeln!(text, "order {:?} {:?}", service.unwrap_or_default(), names.join(" "))
+            .expect("writing to a String can't fail");
+    }
+    Sha256::digest(text).into()
+}
+
+/// A short digest of `admin.listen` and `admin.socket`, which [`digest`] leaves out.
+pub fn admin_listeners_digest(config: &Config) -> String {
+    let mut values = config.values.clone();
+    values.0.retain(|key, _| key.path.starts_with("admin.") && NODE_SPECIFIC.contains(&key.path));
+    hex(&Sha256::digest(values.lines())[..8])
 }
 
 /// Bytes in hexadecimal.
@@ -280,7 +291,7 @@ listen = ["*:25"]
     }
 
     #[test]
-    fn seeds_secret_and_admin_are_not_part_of_the_digest() {
+    fn seeds_secret_and_admin_listeners_are_not_part_of_the_digest() {
         let text = example();
         let other = text
             .replace("seeds = [\"192.168.56.21\", \"192.168.56.22\"]", "seeds = [\"ha1\"]")
@@ -307,8 +318,23 @@ listen = ["*:25"]
             ("splice = true", "splice = false"),
             ("backlog = 4096", "backlog = 4095"),
             ("# max_connections", "max_connections"),
+            ("# node_port", "node_port"),
+            ("# token_file", "token_file"),
         ] {
             assert_ne!(digest_of(&text), digest_of(&text.replace(from, to)), "{from} -> {to}");
+        }
+    }
+
+    #[test]
+    fn the_order_of_backends_and_of_checks_is_part_of_the_digest() {
+        for (table, option) in
+            [("service.backend", "address = '192.0.2.1:80'"), ("check", "command = ['true']")]
+        {
+            let digest = |[first, second]: [&str; 2]| {
+                let entry = |name| format!("[[{table}]]\nname = '{name}'\n{option}\n");
+                digest_of(&format!("{FILE}{}{}", entry(first), entry(second)))
+            };
+            assert_ne!(digest(["x", "y"]), digest(["y", "x"]), "{table}");
         }
     }
 

@@ -37,7 +37,7 @@ mod values;
 mod vrrp;
 
 pub use admin::{Access, Admin, NodePort};
-pub use changes::{Difference, difference, digest, hex};
+pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use checks::{Check, CheckKind};
 pub use documentation::{example, reference};
 pub use file::accepts;

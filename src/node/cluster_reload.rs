@@ -25,7 +25,7 @@ use super::driver_inbox::{InboxSender, Notification};
 use super::gossip_keys;
 use super::start::{self, Files};
 use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
-use crate::config::Config;
+use crate::config::{Config, admin_listeners_digest};
 use crate::launcher::Launcher;
 use crate::telemetry::Event;
 use crate::wire::random;
@@ -58,6 +58,9 @@ type Outcome = Result<String, String>;
 pub(super) struct Answer {
     pub(super) request: Request,
     pub(super) outcome: Outcome,
+    /// The digest of `admin.listen` and `admin.socket` in the checked file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) admin_listeners: Option<String>,
 }
 
 /// What a reload of the cluster needs from the driver.
@@ -120,6 +123,7 @@ impl ClusterReload {
             self.publish(gossip_keys::reload_request(None));
             Event::ConfigReloadFailed { error: refused.first_line(), by: &by }.emit();
         })?;
+        let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.files.config).await?;
         // This request stays published, for nodes that receive it late.
         let mut applied = self.collect(Request { id, step: Step::Apply }, expected.keys()).await?;
         for (name, outcome) in &mut applied {
@@ -131,7 +135,16 @@ impl ClusterReload {
         let reloaded = self.apply(own, by).await.map_err(|ReloadRefused { report }| ReloadRefused {
             report: format!("{}\nhint: {hint}", report.trim_end()),
         })?;
-        Ok(Reloaded { others: digests(applied, hint)?, ..reloaded })
+        Ok(Reloaded { others: digests(applied, hint)?, other_admin_listeners, ..reloaded })
+    }
+
+    /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is allowed, but can be a mistake.
+    async fn nodes_with_other_admin_listeners(&self, config: &Config) -> Result<Vec<String>, ReloadRefused> {
+        let own = admin_listeners_digest(config);
+        let members = self.order(Order::View).await?.members.into_iter();
+        Ok(members
+            .filter_map(|(name, member)| (member.answer?.admin_listeners? != own).then_some(name))
+            .collect())
     }
 
     /// Returns this node's files, and the digests of the other nodes' files.
@@ -203,7 +216,12 @@ impl ClusterReload {
                     (Step::Apply, None) => self.order(Order::View).await.map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_line().to_owned());
-                self.publish(gossip_keys::reload_answer(name, Some(Answer { request, outcome })));
+                let admin_listeners =
+                    stored.get(&request.id).map(|checked| admin_listeners_digest(&checked.files.config));
+                self.publish(gossip_keys::reload_answer(
+                    name,
+                    Some(Answer { request, outcome, admin_listeners }),
+                ));
             }
             answered = current;
         }

@@ -444,7 +444,8 @@ mod tests {
     #[test]
     fn a_long_answer_to_a_reload_request_fits_into_a_value() {
         let request = Request { id: u64::MAX, step: crate::node::cluster_reload::Step::Check };
-        let answer = Answer { request, outcome: Err(format!("é\n{}", "\"".repeat(900))) };
+        let answer =
+            Answer { request, outcome: Err(format!("é\n{}", "\"".repeat(900))), admin_listeners: None };
         let values = BTreeMap::from([reload_request(Some(request)), reload_answer("ha1", Some(answer))]);
         assert!(values.values().all(|value| value.len() <= MAX_VALUE_LENGTH && value.is_ascii()));
         assert_eq!(parse_reload_request(&values), Some(request));

@@ -58,6 +58,8 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
     assert_refused("unknown key `mistake`")?;
     fs::write(ha3.config(), POST)?;
     assert_refused("its file differs")?;
+    fs::write(ha3.config(), file(2) + "[admin]\nnode_port = 7782\n")?;
+    assert_refused("its file differs")?;
     assert_weight(nodes, 1)?;
 
     // All nodes have reloaded when the command ends.
@@ -72,6 +74,12 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
         assert!(command?.wait()?.success());
     }
     assert_weight(nodes, 3)?;
+
+    // A node may have its own listeners.
+    fs::write(ha3.config(), file(3) + "[admin]\nlisten = '127.0.0.1:7799'\n")?;
+    let printed = crate::command_line::output(&mut reload(ha1))?;
+    let notes: Vec<&str> = printed.lines().filter(|line| line.starts_with("note: ")).collect();
+    assert_eq!(notes, ["note: the file of `ha3` differs in `admin.listen` or `admin.socket`"]);
 
     write_all(4)?;
     ha3.power_off()?;

@@ -439,7 +439,7 @@ impl Driver {
     fn apply_config(&mut self, new: NewConfig) -> Reloaded {
         let NewConfig { config, digest, changed, listeners, interfaces } = new;
         let hex = config::hex(&digest);
-        let reloaded = Reloaded { config: hex[..16].to_owned(), changed, others: BTreeMap::new() };
+        let reloaded = Reloaded { config: hex[..16].to_owned(), changed, ..Reloaded::default() };
         if config == self.config && reloaded.config == self.digest {
             return reloaded;
         }

@@ -277,7 +277,7 @@ impl Driver {
             let outcome = match running {
                 Ok(_) => {
                     Event::ConfigReloaded { config: &config, changed: &changed.join(", "), by: &by }.emit();
-                    Ok(Reloaded { config, changed, others: BTreeMap::new() })
+                    Ok(Reloaded { config, changed, ..Reloaded::default() })
                 }
                 Err(error) => Err(RunError::new(
                     format!("the new daemon has failed after it took over: {error}"),
