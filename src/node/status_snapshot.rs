@@ -13,11 +13,11 @@ use super::expected_nodes::ExpectedNodes;
 use super::failover_report::FailoverReport;
 use super::guard_supervisor::GuardSupervisor;
 use super::incidents::Incidents;
-use crate::admin::{OverrideEntry, OverrideList, OverrideSetting};
+use crate::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
 use crate::config::{self, Config, Identity};
 use crate::core::{
-    Backend, Cause, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideValue, Service, Time,
-    Verdict, VipId, VipState, Weight,
+    AdminState, Backend, Cause, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
+    OverrideValue, Service, Time, Verdict, VipId, VipState, Weight,
 };
 use crate::health::CommandFailure;
 use crate::proxy::{
@@ -105,16 +105,12 @@ pub(super) struct StatusSource<'a> {
 
 impl StatusSource<'_> {
     pub(super) fn snapshot(&self, targets: BTreeMap<String, String>, metrics: &Arc<Metrics>) -> Snapshot {
-        Snapshot {
-            status: self.status(),
-            overrides: overrides(self.core, self.identity, self.now),
-            targets,
-            metrics: Arc::clone(metrics),
-        }
+        let overrides = overrides(self.core, self.identity, self.now);
+        Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
     }
 
     /// The status without traffic.
-    fn status(&self) -> Status {
+    fn status(&self, overrides: &OverrideList) -> Status {
         let Self { core, config, identity, now, .. } = *self;
         let cluster = &config.cluster;
         let named_members = cluster.nodes.len().max(cluster.seeds.len());
@@ -131,6 +127,12 @@ impl StatusSource<'_> {
             vips,
             services: self.services(),
             checks: (0..config.checks.len()).filter_map(|check| self.check(check)).collect(),
+            overrides: overrides
+                .entries
+                .iter()
+                .filter(|entry| self.has_effect(entry))
+                .map(shown_override)
+                .collect(),
             problems: None,
             forwarding: self.forwarding.clone(),
             // Known only when a request arrives.
@@ -151,6 +153,33 @@ impl StatusSource<'_> {
             is_out_of_resources: self.incidents.is_out_of_resources(now),
             proxy: ProxyTraffic::default(),
             daemon: DaemonCounters::default(),
+        }
+    }
+
+    /// Whether an override differs from the default, and applies to something in the configuration. A later one for one
+    /// service can replace one for all services, and the other way round.
+    fn has_effect(&self, entry: &OverrideEntry) -> bool {
+        let applies_in = |service: &config::Service, backend: &str| {
+            let (state, weight) = self.core.overrides().backend(&service.name, backend, self.now);
+            service.backends.iter().any(|known| known.name == backend)
+                && [OverrideSetting::State(state), OverrideSetting::Weight(weight)].contains(&entry.setting)
+        };
+        let mut services = self.config.services.iter();
+        match (&entry.setting, &entry.target) {
+            (
+                OverrideSetting::State(AdminState::Ready)
+                | OverrideSetting::Weight(None)
+                | OverrideSetting::Holder(None),
+                _,
+            ) => false,
+            (_, OverrideTarget::Backend { service, backend }) => {
+                services.any(|known| known.name == *service && applies_in(known, backend))
+            }
+            (_, OverrideTarget::Everywhere { backend }) => services.any(|known| applies_in(known, backend)),
+            (_, OverrideTarget::Vip { vip }) => {
+                self.config.vips.iter().any(|known| known.elected_as() == vip)
+            }
+            (_, OverrideTarget::Node { .. }) => true,
         }
     }
 
@@ -276,6 +305,7 @@ impl StatusSource<'_> {
             name: vip.name.clone(),
             addresses: vip.addresses.iter().map(address).collect(),
             interface: vip.interface.on(&identity.name).cloned().unwrap_or_default(),
+            leader: vip.leader.clone(),
             state: election.state(),
             holder: holder.map(|id| self.member_name(id)),
             base_priority: vip.priority.on(&identity.name).copied().unwrap_or(100),
@@ -472,6 +502,19 @@ pub(super) fn overrides(core: &Core, identity: &Identity, now: Time) -> Override
         by: member_name(core, identity, entry.stamp.writer),
     });
     OverrideList { entries: entries.collect() }
+}
+
+fn shown_override(entry: &OverrideEntry) -> status::Override {
+    let setting = match &entry.setting {
+        OverrideSetting::Holder(Some(node)) => format!("moved to {node}"),
+        other => other.to_string(),
+    };
+    status::Override {
+        target: target_text(&entry.target),
+        setting,
+        until: entry.expires,
+        by: entry.by.clone(),
+    }
 }
 
 /// How many milliseconds a member's wall clock is ahead of this node's, which is `wall_clock` at the time `now`.

@@ -57,6 +57,9 @@ pub struct Status {
     /// The commands of `[[check]]` on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<Check>,
+    /// What operators have changed, as long as it has an effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<Override>,
     /// What is wrong; absent from older versions, see [`Status::problems`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<Problem>>,
@@ -96,6 +99,19 @@ pub struct Status {
     /// What the daemon counts of itself.
     #[serde(skip)]
     pub daemon: DaemonCounters,
+}
+
+/// An operator's change of a backend, a node or a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Override {
+    /// Such as `myweb/web1`, `node ha1` or `vi_1`.
+    pub target: String,
+    /// Such as `drain`, `weight 5` or `moved to ha2`.
+    pub setting: String,
+    /// When it ends by itself.
+    pub until: Option<Timestamp>,
+    /// The node on which the operator has set it.
+    pub by: String,
 }
 
 /// Connections that the kernel forwards.
@@ -212,6 +228,9 @@ pub struct Vip {
     pub addresses: Vec<String>,
     /// The interface that carries it on this node.
     pub interface: String,
+    /// The first VIP of its group, whose holder it follows; absent without a group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<String>,
     /// Its state on this node.
     pub state: VipState,
     /// The node that holds it, as far as this node knows.

@@ -13,7 +13,7 @@ pub fn render(status: &Status, width: usize) -> String {
         clean(&status.node),
         clean(&status.quorum),
     );
-    for table in [members(status), vips(status), services(status), checks(status)] {
+    for table in [members(status), vips(status), services(status), checks(status), overrides(status)] {
         if table.rows.len() > 1 {
             text.push('\n');
             table.write(&mut text, width);
@@ -152,6 +152,15 @@ fn checks(status: &Status) -> Table {
     let mut table = Table::new(["CHECK", "HEALTH"]);
     for check in &status.checks {
         table.row([check.name.clone(), health(check.health, check.reason.as_deref())]);
+    }
+    table
+}
+
+fn overrides(status: &Status) -> Table {
+    let mut table = Table::new(["OVERRIDE", "SETTING", "UNTIL", "SET ON"]);
+    for entry in &status.overrides {
+        let until = entry.until.map_or_else(|| "no end".to_owned(), |until| format!("{until:.0}"));
+        table.row([entry.target.clone(), entry.setting.clone(), until, entry.by.clone()]);
     }
     table
 }

@@ -18,9 +18,10 @@ pub(super) fn state_buttons(kind: &str, name: &str) -> Markup {
 
 /// The node to which an operator has moved the VIP, and the button to move it.
 pub(super) fn move_button(vip: &Vip, overrides: &OverrideList) -> Markup {
+    let elected_as = vip.leader.as_ref().unwrap_or(&vip.name);
     let preferred = overrides.entries.iter().find_map(|entry| match (&entry.target, &entry.setting) {
-        (OverrideTarget::Vip { vip: name }, OverrideSetting::Holder(Some(node))) if *name == vip.name => {
-            Some(node)
+        (OverrideTarget::Vip { vip: name }, OverrideSetting::Holder(Some(node))) if name == elected_as => {
+            Some((node, entry.expires))
         }
         _ => None,
     });
@@ -32,7 +33,12 @@ pub(super) fn move_button(vip: &Vip, overrides: &OverrideList) -> Markup {
         .collect();
     let disabled = others.is_empty() && preferred.is_none();
     html! {
-        @if let Some(node) = preferred { p.more { "moved to " strong { (node) } " by an operator" } }
+        @if let Some((node, expires)) = preferred {
+            p.more {
+                "moved to " strong { (node) } " by an operator"
+                @if let Some(expires) = expires { ", until " time { (format!("{expires:.0}")) } }
+            }
+        }
         p.action {
             // Names contain no spaces.
             button type="button" data-kind="vip" data-name=(vip.name) data-state="move"

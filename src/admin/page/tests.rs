@@ -111,11 +111,14 @@ fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
         target: OverrideTarget::Vip { vip: "vi_1".into() },
         setting: OverrideSetting::Holder(Some("ha2".into())),
         since: status.vips[0].since,
-        expires: None,
+        expires: "2026-11-22T11:00:00Z".parse().ok(),
         by: "ha1".into(),
     };
     let page = render_with(&status, &OverrideList { entries: vec![moved] }, &[]);
-    assert!(page.contains("moved to <strong>ha2</strong> by an operator"), "{page}");
+    assert!(
+        page.contains("moved to <strong>ha2</strong> by an operator, until <time>2026-11-22T11:00:00Z"),
+        "{page}"
+    );
     assert!(page.contains("data-nodes=\"ha2 ha4\" data-moved"), "{page}");
 }
 
