@@ -212,6 +212,8 @@ fn an_override_that_is_invalid_or_refused_is_an_error_with_a_hint() {
     for (arguments, reason) in [
         (&["drain", "myweb/web9"][..], "did you mean `web1`?"),
         (&["drain", "web1"], "`SERVICE/BACKEND`"),
+        (&["drain", "ha1"], "`chinthe drain --node ha1`"),
+        (&["ready", "ha1"], "`chinthe ready --node ha1`"),
         (&["drain", "--node", "a b"], "`a b` is not a valid node name"),
         (&["maint", "myweb/web1", "--for", "soon"], "`soon` is not a duration"),
         (

@@ -40,7 +40,7 @@ Exit status: 0 everything was converted, 1 parts were left out, 2 nothing was wr
     Adopt(super::adopt::AdoptArguments),
     /// Run a test cluster on this machine, without root
     Lab(LabArguments),
-    /// Show nodes, VIPs, backends and problems
+    /// Show nodes, VIPs, backends, overrides and problems
     #[command(after_help = "Exit status: 0 no problems, 1 no answer, 3 there are problems.")]
     Status(StatusArguments),
     /// Show for each node why it holds a VIP or doesn't
@@ -60,10 +60,11 @@ Examples:
     /// Send no new connections to a backend, or move all VIPs away from a node
     #[command(after_help = "\
 A backend: open connections and health checks continue.
-A node: other nodes take over its VIPs at once, which ends the connections through these VIPs. The node holds no VIP, \
-but continues to check the backends and to vote.
+A node: other nodes take over its VIPs, and the command returns when they have. Open connections continue on the drained \
+node until they end, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
 
 `chinthe ready` ends it.
+Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drained.
 
 Examples:
   chinthe drain myweb/web1 --for 30m
@@ -82,6 +83,8 @@ Examples:
     Maint(StateArguments),
     /// End drain or maint
     #[command(after_help = "\
+For a node, the command returns when the node can hold VIPs again and has those that return to it.
+
 Examples:
   chinthe ready myweb/web1
   chinthe ready --node ha1")]
@@ -96,14 +99,17 @@ Examples:
     #[command(
         override_usage = "chinthe move [OPTIONS] <VIP> <NODE>\n       chinthe move [OPTIONS] <VIP> --home",
         after_help = "\
-The node holds the VIP whenever it can, for 10 minutes unless `--for` is given.
+The node holds the VIP whenever it can, for 10 minutes unless `--for` is given. The other VIPs of its group move with it. \
+The command returns when the VIP has moved. Open connections continue on the old holder until they end, for `drain_timeout` at most.
+
+Exit status: 0 done, 1 refused, or the VIP has not moved; then it moves as soon as it can.
 
 Examples:
   chinthe move vi_1 ha2 --for 2h
   chinthe move vi_1 --home"
     )]
     Move(MoveArguments),
-    /// Apply the configuration file again, without closing connections or moving VIPs
+    /// Apply the configuration file again, without closing connections
     Reload(ReloadArguments),
     /// Switch to the installed program, without closing connections or moving VIPs
     Upgrade(UpgradeArguments),
@@ -114,7 +120,7 @@ Examples:
     },
     /// Print a scrape configuration for Prometheus that finds all nodes
     #[command(after_help = "\
-Add it to the configuration of Prometheus:
+The nodes need `admin.node_port` in their configuration. Add the output to the configuration of Prometheus:
   chinthe prometheus-config >> prometheus.yml")]
     PrometheusConfig(PrometheusArguments),
     /// Print the completions for a shell
@@ -309,7 +315,7 @@ pub(super) struct MoveArguments {
     /// The node that takes over the VIP
     #[arg(value_name = "NODE")]
     pub(super) node: Option<String>,
-    /// End a move: the node with the highest priority takes over the VIP
+    /// End a move: priorities and `preempt` decide again
     #[arg(long)]
     pub(super) home: bool,
     #[command(flatten)]
@@ -375,7 +381,7 @@ fn parse_weight(text: &str) -> Result<Weight, &'static str> {
 /// The options of all commands that set an override.
 #[derive(Debug, Args)]
 pub(super) struct OverrideArguments {
-    /// End the change after this time, such as `30m` or `2h`; without it the change stays
+    /// End the change after this time, such as `30m` or `2h`; without it a move lasts 10 minutes, and other changes stay
     #[arg(long = "for", value_name = "DURATION")]
     pub(super) duration: Option<String>,
     #[command(flatten)]

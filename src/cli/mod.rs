@@ -16,6 +16,7 @@ mod reload;
 mod secret;
 mod status;
 mod terminal;
+mod vip_move;
 
 use std::process::ExitCode;
 

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use super::admin_target;
 use super::arguments::{MoveArguments, OverrideArguments, StateArguments, WeightArguments};
 use super::output::{FAILED, Failure, print};
+use super::vip_move::Goal;
 use crate::admin::{
     self, InvalidOverride, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
     parse_override_duration, parse_vip, target_text,
@@ -17,6 +18,12 @@ const MOVE_DURATION: &str = "10m";
 pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<ExitCode, Failure> {
     let target = match (&arguments.backend, &arguments.node) {
         (_, Some(node)) => parse_node(node),
+        (Some(name), None) if parse_node(name).is_ok() => {
+            let command = state.as_str();
+            return Err(Failure::new(FAILED, format!("`{name}` is not `SERVICE/BACKEND`")).with_hint(format!(
+                "for a node use `chinthe {command} --node {name}`, for a backend `chinthe {command} SERVICE/{name}`"
+            )));
+        }
         (backend, None) => parse_backend(backend.as_deref().unwrap_or_default()),
     };
     set(target, OverrideSetting::State(state), None, &arguments.common)
@@ -46,12 +53,17 @@ fn set(
     let duration = duration.map(parse_override_duration).transpose().map_err(|error| {
         Failure::new(FAILED, format!("`--for`: {error}")).with_hint("use a duration such as `30m` or `2h`")
     })?;
+    let goal = Goal::of(&target, &setting);
     let request = OverrideRequest { target, settings: vec![setting], duration };
 
     let node = admin_target::target(&arguments.target)?;
     let token = admin_target::token(arguments.token_file.as_deref(), &node, &arguments.target)?;
+    let before = goal.is_some().then(|| admin::fetch_status(&node)).transpose()?;
     let overrides = admin::set_override(&node, token.as_deref(), &request)?;
     print(&summary(&request.target, &overrides.entries))?;
+    if let Some((goal, (_, before))) = goal.zip(before) {
+        goal.wait(&node, &before)?;
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -244,7 +244,7 @@ impl StatusSource<'_> {
                 );
             }
         }
-        "it takes over in a moment".to_owned()
+        Explanation::TAKES_OVER.to_owned()
     }
 
     fn delay_of_hand_back(&self, vip: &config::Vip, holder: MemberId, to: MemberId) -> Option<Duration> {

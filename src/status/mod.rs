@@ -339,6 +339,11 @@ pub struct Explanation {
     pub reason: String,
 }
 
+impl Explanation {
+    /// The reason of a candidate to which the holder is about to hand the VIP.
+    pub const TAKES_OVER: &str = "it takes over in a moment";
+}
+
 /// What a tracked service or check adds to a node's priority.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contribution {

@@ -11,6 +11,10 @@ use crate::harness::{Outcome, Test};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
+    Test::inside(
+        "handover::a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot",
+        commands_wait,
+    ),
     Test::inside("handover::a_move_only_loses_requests_in_flight_and_can_be_ended", a_moved_vip),
     Test::inside("handover::a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip", a_pin_yields),
     Test::inside("handover::repeated_hand_backs_are_delayed_but_not_after_a_clean_restart", repeats_wait),
@@ -52,6 +56,44 @@ fn a_moved_vip(sandbox: Sandbox) -> Outcome {
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
     scene.assert_one_answerer();
+    Ok(())
+}
+
+fn commands_wait(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
+    // The commands run on a node that is neither the old nor the new holder.
+    let ha3 = scene.node("ha3")?;
+    assert_eq!(say(ha3, &["drain", "--node", "ha3"])?, (Some(0), "node ha3: drain\n".into()));
+    for (words, holder) in [
+        (&["move", "vi_1", "ha2", "--for", "1h"][..], "ha2"),
+        (&["drain", "--node", "ha2"], "ha1"),
+        (&["ready", "--node", "ha2"], "ha2"),
+        (&["move", "vi_1", "--home"], "ha1"),
+        (&["maint", "--node", "ha1"], "ha2"),
+    ] {
+        let (status, printed) = say(ha3, words)?;
+        assert!(
+            status == Some(0) && printed.ends_with(&format!("\n{holder} now holds vi_1\n")),
+            "{words:?}: {printed}"
+        );
+        assert!(scene::has_address(scene.lab.machine(holder)?, (*TARGET.ip()).into()), "{words:?}");
+    }
+
+    let (status, printed) = say(ha3, &["move", "vi_1", "ha1", "--for", "1h"])?;
+    assert!(
+        status == Some(1) && printed.contains("error: `vi_1` has not moved to `ha1`: an operator drains it"),
+        "{printed}"
+    );
+    let until =
+        ha3.status()?["overrides"][2]["until"].as_str().ok_or("no end")?.parse::<jiff::Timestamp>()?;
+    let (_, table) = say(ha3, &["status"])?;
+    let rows = table.lines().skip_while(|line| !line.starts_with("OVERRIDE")).skip(1).take(3);
+    let rows: Vec<String> = rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    let moved = format!("vi_1 moved to ha1 {until:.0} ha3");
+    assert_eq!(rows, ["node ha1 maint no end ha3", "node ha3 drain no end ha3", &moved]);
+
+    let (status, printed) = say(ha3, &["drain", "--node", "ha2"])?;
+    assert!(status == Some(1) && printed.contains("error: no node holds `vi_1`"), "{printed}");
     Ok(())
 }
 

@@ -294,8 +294,8 @@ fn previous_release(sandbox: Sandbox) -> Outcome {
     // Each version hands over because of an override from the other one.
     run(ha2, &["drain", "--node", "ha1"])?;
     scene.await_holder("ha2", PATIENCE)?;
-    run(ha1, &["move", "vi_1", "ha1"])?;
     run(ha1, &["ready", "--node", "ha1"])?;
+    run(ha1, &["move", "vi_1", "ha1"])?;
     scene.await_home()?;
     if can_upgrade {
         answers(&scene, Instant::now() + FAILOVER * 2, 1)?;

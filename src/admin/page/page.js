@@ -117,7 +117,7 @@ const EFFECTS = {
     node: 'It gives up its VIPs, and another node takes them over at once.',
   },
   move: {
-    vip: 'The selected node takes the VIP over now, and holds it whenever it can. Connections through the old holder end.',
+    vip: 'The selected node takes the VIP over now, and holds it whenever it can. Open connections continue on the old holder.',
   },
   ready: {
     backend: 'It gets new connections as soon as it is up.',

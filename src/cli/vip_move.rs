@@ -1,0 +1,251 @@
+//! The wait for VIPs that move because of an override.
+//!
+//! The command only reads the status, again and again. So Ctrl-C ends the wait and nothing else.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::output::{FAILED, Failure, print, print_report};
+use crate::admin::{self, OverrideSetting, Target};
+use crate::core::{AdminState, OverrideTarget};
+use crate::status::{Candidate, Explanation, Status, Vip};
+
+/// The limit of the wait. A move takes milliseconds after the override has reached the nodes.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// An obstacle can end within this time, because an earlier command is still on its way to the nodes.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between two requests grows from the first value to the second one.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
+
+/// What an override of a node or a VIP has to achieve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// Other nodes hold the VIPs of this node.
+    Drained(String),
+    /// This node is a candidate again, and holds the VIPs that return to it.
+    Ready(String),
+    /// The node holds the VIP and its group.
+    Moved { vip: String, node: String },
+    /// The best node holds the VIP and its group.
+    Home(String),
+}
+
+/// Why a goal isn't reached yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Delay {
+    /// Waiting is unlikely to help.
+    is_obstacle: bool,
+    text: String,
+}
+
+impl Goal {
+    /// `None` for an override that moves no VIP.
+    pub(super) fn of(target: &OverrideTarget, setting: &OverrideSetting) -> Option<Self> {
+        match (target.clone(), setting.clone()) {
+            (OverrideTarget::Node { node }, OverrideSetting::State(AdminState::Ready)) => {
+                Some(Self::Ready(node))
+            }
+            (OverrideTarget::Node { node }, _) => Some(Self::Drained(node)),
+            (OverrideTarget::Vip { vip }, OverrideSetting::Holder(Some(node))) => {
+                Some(Self::Moved { vip, node })
+            }
+            (OverrideTarget::Vip { vip }, _) => Some(Self::Home(vip)),
+            (OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. }, _) => None,
+        }
+    }
+
+    /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is from before the override.
+    pub(super) fn wait(&self, target: &Target, before: &Status) -> Result<(), Failure> {
+        let began = Instant::now();
+        loop {
+            // A node can be without an answer for a moment, for example during an upgrade.
+            let status = admin::fetch_status(target).map(|(_, status)| status);
+            let delay = match &status {
+                Ok(status) => self.delay(before, status),
+                Err(error) => Some(Delay { is_obstacle: false, text: error.to_string() }),
+            };
+            let waited = began.elapsed();
+            let timeout = |delay: &Delay| if delay.is_obstacle { OBSTACLE_TIMEOUT } else { TIMEOUT };
+            if delay.as_ref().is_none_or(|delay| waited >= timeout(delay)) {
+                print(&status.map(|status| new_holders(before, &status)).unwrap_or_default())?;
+                return delay.map_or(Ok(()), |delay| self.report(&delay));
+            }
+            std::thread::park_timeout((waited / 10).clamp(PAUSES.0, PAUSES.1));
+        }
+    }
+
+    /// After the end of an override the normal rules apply, so an obstacle is no error.
+    fn report(&self, Delay { is_obstacle, text }: &Delay) -> Result<(), Failure> {
+        let hint = match self {
+            Self::Ready(_) | Self::Home(_) if *is_obstacle => {
+                return print_report(&format!("note: {text}\n")).map(drop);
+            }
+            Self::Ready(_) | Self::Home(_) => "the override has ended; see `chinthe status`".to_owned(),
+            Self::Drained(node) => format!("the node stays drained; `chinthe ready --node {node}` ends that"),
+            Self::Moved { vip, node } => {
+                format!("`{node}` takes the VIP as soon as it can; `chinthe move {vip} --home` prevents that")
+            }
+        };
+        Err(Failure::new(FAILED, text).with_hint(hint))
+    }
+
+    /// `None` if the goal is reached. An obstacle counts only when all other VIPs have moved.
+    fn delay(&self, before: &Status, status: &Status) -> Option<Delay> {
+        let leader = |name: &str| status.vips.iter().find(|vip| vip.name == name)?.leader.as_ref();
+        let is_in_group = |vip: &Vip, name: &str| {
+            vip.name == name || vip.leader.is_some() && vip.leader.as_ref() == leader(name)
+        };
+        let is_witness =
+            |node: &str| status.members.iter().any(|member| member.name == node && member.witness);
+        let delays = status.vips.iter().filter_map(|vip| match self {
+            Self::Drained(node) => delay_of_drain(vip, node, holder(before, &vip.name) == Some(node)),
+            Self::Ready(node) if !is_witness(node) => delay_of_return(vip, candidate(vip, node)?),
+            Self::Moved { vip: name, node } if is_in_group(vip, name) => delay_of_move(vip, node),
+            Self::Home(name) if is_in_group(vip, name) => delay_of_home(vip),
+            Self::Ready(_) | Self::Moved { .. } | Self::Home(_) => None,
+        });
+        delays.min_by_key(|delay| delay.is_obstacle)
+    }
+}
+
+fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
+    let name = &vip.name;
+    // While the node is a candidate, it has not received the override.
+    if vip.holder.as_deref() == Some(node) || candidate(vip, node).is_some_and(|own| own.eligible) {
+        return Some(Delay { is_obstacle: false, text: format!("`{node}` has not given up `{name}`") });
+    }
+    (was_holder && vip.holder.is_none()).then(|| without_holder(vip))
+}
+
+fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
+    let target = candidate(vip, node);
+    (vip.holder.as_deref() != Some(node)).then(|| Delay {
+        is_obstacle: target.is_none_or(|target| !target.eligible),
+        text: format!(
+            "`{}` has not moved to `{node}`: {}",
+            vip.name,
+            target.map_or("it does not run, or its configuration has no such VIP", reason)
+        ),
+    })
+}
+
+fn delay_of_home(vip: &Vip) -> Option<Delay> {
+    let Some(holder) = vip.holder.as_ref().and_then(|holder| candidate(vip, holder)) else {
+        return Some(without_holder(vip));
+    };
+    let best = vip
+        .candidates
+        .iter()
+        .find(|best| best.eligible && best.effective_priority > holder.effective_priority)?;
+    Some(not_returned(vip, best))
+}
+
+fn delay_of_return(vip: &Vip, node: &Candidate) -> Option<Delay> {
+    if !node.eligible || reason(node) == Explanation::TAKES_OVER {
+        return Some(not_returned(vip, node));
+    }
+    let is_best = vip.candidates.iter().find(|best| best.eligible) == Some(node);
+    if is_best || vip.holder.is_none() { delay_of_home(vip) } else { None }
+}
+
+fn not_returned(vip: &Vip, node: &Candidate) -> Delay {
+    let text = format!("`{}` does not hold `{}`: {}", node.node, vip.name, reason(node));
+    Delay { is_obstacle: reason(node) != Explanation::TAKES_OVER, text }
+}
+
+fn without_holder(vip: &Vip) -> Delay {
+    let reasons: Vec<String> =
+        vip.candidates.iter().map(|node| format!("`{}`: {}", node.node, reason(node))).collect();
+    Delay {
+        is_obstacle: !vip.candidates.iter().any(|node| node.eligible),
+        text: format!("no node holds `{}`\n  {}", vip.name, reasons.join("\n  ")),
+    }
+}
+
+fn candidate<'a>(vip: &'a Vip, node: &str) -> Option<&'a Candidate> {
+    vip.candidates.iter().find(|candidate| candidate.node == node)
+}
+
+fn reason(node: &Candidate) -> &str {
+    node.explanation.as_ref().map_or("the reason is unknown", |explanation| &explanation.reason)
+}
+
+fn holder<'a>(status: &'a Status, vip: &str) -> Option<&'a String> {
+    status.vips.iter().find(|known| known.name == vip)?.holder.as_ref()
+}
+
+/// One line for each node that has received VIPs.
+fn new_holders(before: &Status, status: &Status) -> String {
+    let mut received: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for vip in &status.vips {
+        if let Some(node) = vip.holder.as_ref().filter(|node| holder(before, &vip.name) != Some(node)) {
+            received.entry(node).or_default().push(&vip.name);
+        }
+    }
+    let lines: Vec<String> =
+        received.iter().map(|(node, vips)| format!("{node} now holds {}\n", vips.join(", "))).collect();
+    lines.concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One word for each VIP, with one letter for `ha1` and one for `ha2`, which has the lower priority: `H` holds, `c` is a
+    /// candidate, `t` takes over in a moment, `-` can't hold the VIP. The VIPs `v1` and `v2` are a group.
+    fn status(vips: &str) -> Status {
+        let vip = |(number, roles): (u8, &str)| {
+            let candidates = (1..).zip(roles.chars()).map(|(node, role)| Candidate {
+                node: format!("ha{node}"),
+                effective_priority: 100 - node,
+                eligible: role != '-',
+                explanation: (role == 't').then(|| Explanation {
+                    reason: Explanation::TAKES_OVER.into(),
+                    ..Explanation::default()
+                }),
+            });
+            Vip {
+                name: format!("v{number}"),
+                leader: (number <= 2).then(|| "v1".to_owned()),
+                holder: roles.find('H').map(|index| format!("ha{}", index + 1)),
+                candidates: candidates.collect(),
+                ..Vip::default()
+            }
+        };
+        Status { vips: (1..).zip(vips.split(' ')).map(vip).collect(), ..Status::default() }
+    }
+
+    #[test]
+    fn a_command_waits_until_all_its_vips_have_moved_or_cannot_move() {
+        let (drained, ready) = (Goal::Drained("ha1".into()), Goal::Ready("ha1".into()));
+        let (moved, home) = (Goal::Moved { vip: "v2".into(), node: "ha2".into() }, Goal::Home("v2".into()));
+        for (goal, before, now, expected) in [
+            (&drained, "Hc", "Hc", "waits"),
+            (&drained, "Hc", "-c", "waits"),
+            (&drained, "Hc", "-H", "done"),
+            (&drained, "Hc Hc Hc", "-H -H -c", "waits"),
+            (&drained, "H- H- Hc", "-- -- -c", "waits"),
+            (&drained, "H- H- Hc", "-- -- -H", "obstacle"),
+            (&drained, "cH", "cH", "waits"),
+            (&drained, "cH -- --", "-H -- --", "done"),
+            (&moved, "Hc Hc Hc", "Hc cH Hc", "waits"),
+            (&moved, "Hc Hc Hc", "cH cc Hc", "waits"),
+            (&moved, "Hc Hc Hc", "cH cH Hc", "done"),
+            (&moved, "H- H-", "H- H-", "obstacle"),
+            (&moved, "H H", "H H", "obstacle"),
+            (&home, "cH cH", "Hc tH", "waits"),
+            (&home, "cH cH", "Hc cc", "waits"),
+            (&home, "cH cH cH", "Hc Hc cH", "done"),
+            (&home, "-H -H", "-H -H", "done"),
+            (&home, "cH cH", "cH cH", "obstacle"),
+            (&ready, "-H", "-H", "obstacle"),
+            (&ready, "-H", "tH", "waits"),
+            (&ready, "-H", "Hc", "done"),
+            (&Goal::Ready("ha2".into()), "H-", "Hc", "done"),
+        ] {
+            let delay = goal.delay(&status(before), &status(now));
+            let found = delay.map_or("done", |delay| if delay.is_obstacle { "obstacle" } else { "waits" });
+            assert_eq!(found, expected, "{goal:?}: {before} -> {now}");
+        }
+    }
+}
