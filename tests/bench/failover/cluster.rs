@@ -15,7 +15,9 @@ use crate::{settings, switch, unfenced};
 pub(crate) const HOLDER: &str = "ha1";
 
 /// The path of chinthe.
-pub(crate) const CHINTHE: &str = env!("CARGO_BIN_EXE_chinthe");
+pub(crate) fn program() -> String {
+    std::env::var("CHINTHE_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_chinthe").into())
+}
 
 /// A cluster.
 pub(crate) struct Cluster {
@@ -32,7 +34,7 @@ impl Cluster {
     pub(crate) fn start(sandbox: Sandbox, contender: &Contender) -> Result<Self, LabError> {
         let lab = Lab::builder(sandbox)
             .nodes(contender.nodes)
-            .program(CHINTHE)
+            .program(program())
             .config(ConfigSource::Text(settings::chinthe(contender)))
             .without_daemons()
             .start()?;

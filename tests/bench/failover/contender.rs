@@ -21,7 +21,7 @@ pub(crate) enum Kind {
     },
     /// keepalived and haproxy as in a tutorial.
     Post,
-    /// keepalived and haproxy in the fastest configuration that we found.
+    /// keepalived and haproxy, tuned for fast failovers, at the interval of the contender.
     Expert,
 }
 

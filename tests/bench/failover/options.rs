@@ -49,6 +49,8 @@ Usage: cargo bench --bench failover -- [OPTIONS]
   --picture FILE    write a chart of the medians as SVG
   --smoke           only check that the benchmark works
   --list            list faults and contenders
+
+The variable CHINTHE_PROGRAM names another build of chinthe to measure, by its absolute path.
 ";
 
 impl Request {
@@ -94,8 +96,9 @@ impl Request {
                 "--smoke" => {
                     options.smoke = true;
                     (options.runs, options.jobs) = (1, 1);
-                    options.faults = vec![Fault::Terminate];
-                    options.contenders.retain(|contender| ["expert", "none-2"].contains(&contender.name));
+                    options.faults = vec![Fault::PowerOff];
+                    let names = ["expert-10ms", "none-2-10ms"];
+                    options.contenders.retain(|contender| names.contains(&contender.name));
                 }
                 "--list" => return Ok(Self::List),
                 "--help" | "-h" => return Ok(Self::Help),

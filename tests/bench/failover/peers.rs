@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::cluster::CHINTHE;
+use crate::cluster::program;
 use crate::contender::{Contender, Kind};
 use crate::fault::Fault;
 use crate::record::Host;
@@ -79,7 +79,7 @@ fn refused(contender: &Contender) -> Option<String> {
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("failover-{}.toml", contender.name));
     let checked = || -> io::Result<_> {
         fs::write(&file, settings::chinthe(contender))?;
-        Command::new(CHINTHE).arg("check").arg(&file).stdin(Stdio::null()).output()
+        Command::new(program()).arg("check").arg(&file).stdin(Stdio::null()).output()
     };
     let outcome = match checked() {
         Ok(output) if output.status.success() => None,
@@ -87,7 +87,7 @@ fn refused(contender: &Contender) -> Option<String> {
             let said = String::from_utf8_lossy(&output.stderr);
             Some(said.lines().next().unwrap_or("its configuration is refused").to_owned())
         }
-        Err(e) => Some(format!("{CHINTHE} check: {e}")),
+        Err(e) => Some(format!("{} check: {e}", program())),
     };
     // The next call overwrites the file.
     let _ = fs::remove_file(&file);

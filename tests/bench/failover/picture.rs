@@ -16,9 +16,9 @@ const FAULTS: [(&str, &str); 6] = [
 
 /// The charted contenders with their titles and colours.
 const CONTENDERS: [(&str, &str, &str); 3] = [
-    ("post", "keepalived + haproxy, from a tutorial", "#c3cad2"),
-    ("expert", "keepalived + haproxy, tuned", "#7b8794"),
-    ("none-2", "chinthe", "#b3261e"),
+    ("post", "keepalived + haproxy, tutorial, interval 2 s", "#c3cad2"),
+    ("expert", "the same, tuned, interval 100 ms", "#7b8794"),
+    ("none-2", "chinthe, interval 100 ms", "#b3261e"),
 ];
 
 const WIDTH: f64 = 820.0;

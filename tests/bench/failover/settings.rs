@@ -32,7 +32,7 @@ pub(crate) fn files(contender: &Contender, node: usize) -> Option<Files> {
     }
 }
 
-/// The fastest keepalived: VRRP 3, real-time priority, no swapping, and an immediate reaction to a dead haproxy.
+/// A tuned keepalived: VRRP 3, real-time priority, no swapping, and an immediate reaction to a dead haproxy.
 fn expert(node: usize, interval: Duration) -> String {
     let state = if node == 0 { "MASTER" } else { "BACKUP" };
     let (name, priority, seconds) = (node + 1, 254 - node, interval.as_secs_f64());
