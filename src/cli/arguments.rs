@@ -210,10 +210,10 @@ pub(super) struct LabArguments {
     /// Use these configuration files instead of the built-in one
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub(super) config: Vec<PathBuf>,
-    /// Make the VIP reachable at `http://127.0.0.1:PORT`
-    #[arg(long, value_name = "PORT", default_value_t = 8080)]
-    pub(super) port: u16,
-    /// Run a script: `demo`, `survive`, or a file with one step on each line
+    /// Make the VIP reachable at `http://127.0.0.1:PORT`; the default is 8080
+    #[arg(long, value_name = "PORT")]
+    pub(super) port: Option<u16>,
+    /// Run a script: `demo` (with at least 3 nodes), `survive`, or a file with one step on each line
     #[arg(long, value_name = "NAME-or-FILE")]
     pub(super) script: Option<String>,
 }

@@ -120,7 +120,7 @@ fn run_lab(arguments: LabArguments) -> ExitCode {
         nodes: nodes.into(),
         backends: backends.into(),
         configs: config,
-        port: Some(port),
+        port,
         script,
         ..lab::Options::default()
     })

@@ -44,6 +44,8 @@ pub enum ConfigSource {
     Kernel,
     /// The same, but the proxy relays the connections.
     Proxied,
+    /// The cluster of `--script demo`.
+    Demo,
     /// The same text for every node.
     Text(String),
     /// One text per node, in order. Further nodes use the last one.
@@ -173,6 +175,7 @@ impl Builder {
             ConfigSource::Proxied => {
                 settings::with_sessions(&node_names(self.nodes), &backends(self.backends), "proxy")
             }
+            ConfigSource::Demo => settings::demo(&node_names(self.nodes), &backends(self.backends)),
             ConfigSource::Text(text) => text.clone(),
             ConfigSource::Texts(texts) => texts.get(node).or(texts.last()).cloned().unwrap_or_default(),
         }

@@ -15,6 +15,7 @@ use crate::config;
 use super::LabError;
 use super::arp_monitor::ArpMonitor;
 use super::cluster::{ConfigSource, Lab, show_logs};
+use super::demo;
 use super::port_forward;
 use super::runner::{Runner, RunnerError};
 use super::sandbox::{Sandbox, enter};
@@ -132,19 +133,21 @@ fn prepare(options: &Options) -> Result<Prepared, StartError> {
     };
     let config = match options.script.as_deref() {
         _ if !texts.is_empty() => ConfigSource::Texts(texts),
+        Some("demo") => ConfigSource::Demo,
         Some("survive") => ConfigSource::Kernel,
         Some(_) | None => ConfigSource::Post,
     };
     let script = match options.script.as_deref() {
         None => None,
-        Some("demo") => Some(script::DEMO.to_owned()),
+        Some("demo") if config == ConfigSource::Demo => None,
+        Some("demo") => Some(script::FAILOVERS.to_owned()),
         Some("survive") => Some(script::SURVIVE.to_owned()),
         Some(file) => Some(read(&file.into(), no_script)?),
     };
     let script = script.map(|text| script::parse(&text)).transpose().map_err(|errors| {
         StartError::Script { script: options.script.clone().unwrap_or_default(), errors }
     })?;
-    let listener = open_listener(options.port, script.is_some())?;
+    let listener = open_listener(options.port, options.script.is_some())?;
     let page = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         .map_err(|source| StartError::Listen { port: 0, source })?;
     Ok(Prepared { config, target, script, listener, page })
@@ -209,15 +212,21 @@ fn run_inside(
         .and_then(|listener| listener.local_addr().ok())
         .map(|address| format!("http://{address}"));
     // An interrupted script has failed. Nothing needs cleaning up, because the sandbox ends with this process.
-    let status = i32::from(script.is_some());
+    let status = i32::from(options.script.is_some());
     port_forward::start(listener, target, move || std::process::exit(status))
         .map_err(SandboxError::Forward)?;
 
-    let mut builder = Lab::builder(sandbox).nodes(options.nodes).backends(options.backends).config(config);
+    let is_demo = config == ConfigSource::Demo;
+    let (least_nodes, least_backends) = if is_demo { (demo::NODES, demo::BACKENDS) } else { (0, 0) };
+    let (nodes, backends) = (options.nodes.max(least_nodes), options.backends.max(least_backends));
+    let mut builder = Lab::builder(sandbox).nodes(nodes).backends(backends).config(config);
     if let Some(program) = &options.program {
         builder = builder.program(program);
     }
     let lab = builder.start()?;
+    if is_demo {
+        return Ok(demo::run(&lab, backends)?);
+    }
     let mut runner = Runner::new(lab, target, began)?;
     if let Some(script) = script {
         let summary = runner.play(script)?;
@@ -245,9 +254,10 @@ fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> 
 
 /// Runs `chinthe status` on the named node, by default on the VIP's holder, else on a node that runs.
 fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
-    let (lab, holder) = (runner.lab(), runner.monitor().holder());
-    let running = lab.nodes().iter().find(|node| node.daemon().is_ok()).map_or("ha1", |node| node.name());
-    let node = lab.node(name.filter(|name| *name != "holder").or(holder.as_deref()).unwrap_or(running))?;
+    let node = match name.filter(|name| *name != "holder") {
+        Some(name) => runner.lab().node(name)?,
+        None => runner.node_for_commands()?,
+    };
     let status = node.command().args(["status", "--config"]).arg(node.config()).status();
     status.map(drop).map_err(|source| LabError::System { doing: "run `chinthe status`".into(), source })
 }

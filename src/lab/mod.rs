@@ -17,6 +17,7 @@ mod arp_monitor;
 mod client;
 mod cluster;
 mod command;
+mod demo;
 mod discovery;
 mod http;
 mod logs;

@@ -8,7 +8,8 @@ use super::LabError;
 use super::arp_monitor::ArpMonitor;
 use super::client::{Client, ClientPlan};
 use super::cluster::Lab;
-use super::script::{Act, Action, Expectation, Line, Name};
+use super::node::Node;
+use super::script::{self, Act, Action, Expectation, Line, Name};
 use super::sessions::{Sessions, Survivors};
 use super::wait::{holds_within, pause};
 
@@ -87,6 +88,7 @@ impl Runner {
             Action::Do(..)
             | Action::Say(_)
             | Action::Wait(_)
+            | Action::Command(..)
             | Action::Connect(_)
             | Action::Cut { .. }
             | Action::Heal { .. }
@@ -104,6 +106,59 @@ impl Runner {
     /// The lab.
     pub(super) fn lab(&self) -> &Lab {
         &self.lab
+    }
+
+    /// The VIP's holder, else a node that runs.
+    pub(super) fn node_for_commands(&self) -> Result<&Node, LabError> {
+        let running = self.lab.nodes().iter().find(|node| node.daemon().is_ok()).map_or("ha1", Node::name);
+        self.lab.node(self.monitor.holder().as_deref().unwrap_or(running))
+    }
+
+    /// Runs a command of chinthe, and prints its output and the effect on the client.
+    fn run_command(&mut self, verb: &str, arguments: &[String]) -> Result<(), LabError> {
+        let mut words =
+            arguments.iter().map(|word| self.resolve(&script::name(word))).collect::<Result<Vec<_>, _>>()?;
+        let first = words.first().cloned().unwrap_or_default();
+        let is_node = self.lab.node(&first).is_ok();
+        if verb == "move" && (is_node || first == "--home") {
+            words.insert(0, self.vip_status(self.node_for_commands()?, "name")?.unwrap_or_default());
+        } else if is_node {
+            words.insert(0, "--node".into());
+        } else if self.lab.web(&first).is_ok() {
+            words[0] = format!("*/{first}");
+        }
+        self.mark(&first);
+        let node = self.node_for_commands()?;
+        self.print(&format!("on {}: chinthe {verb} {}", node.name(), words.join(" ")));
+        let output = node.command().arg(verb).args(&words).arg("--config").arg(node.config()).output();
+        let output =
+            output.map_err(|source| LabError::System { doing: format!("run `chinthe {verb}`"), source })?;
+        for line in String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).lines() {
+            self.print(&format!("  {line}"));
+        }
+        if !output.status.success() {
+            return Err(LabError::Answer {
+                node: node.name().into(),
+                problem: format!("`chinthe {verb}` has failed"),
+            });
+        }
+        if let Some(new) =
+            self.vip_status(node, "holder")?.filter(|new| self.holder_before.as_ref() != Some(new))
+        {
+            self.await_holder(&format!("{new} to hold the VIP"), TAKEOVER, |holder| holder == new)?;
+        }
+        Ok(())
+    }
+
+    /// A text field of the client's VIP in the status of a node.
+    fn vip_status(&self, node: &Node, field: &str) -> Result<Option<String>, LabError> {
+        let (status, ip) = (node.status()?, self.vip.ip().to_string());
+        let is_target = |address: &serde_json::Value| {
+            address.as_str().and_then(|text| text.split('/').next()) == Some(&ip)
+        };
+        let mut vips = status["vips"].as_array().into_iter().flatten();
+        let vip = vips.find(|vip| vip["addresses"].as_array().is_some_and(|all| all.iter().any(is_target)));
+        Ok(vip.and_then(|vip| vip[field].as_str()).map(str::to_owned))
     }
 
     fn perform(&mut self, action: &Action) -> Result<(), LabError> {
@@ -128,6 +183,7 @@ impl Runner {
                 self.lab.heal(&from, &to)?;
                 self.print(&format!("healed: {from} reaches {to} again"));
             }
+            Action::Command(verb, arguments) => self.run_command(verb, arguments)?,
             Action::Connect(count) => {
                 self.sessions = Some(self.lab.sessions(*count)?);
                 self.print(&format!("{count} connections are open"));
@@ -237,12 +293,12 @@ impl Runner {
             format!("{survived} of {all} open connections continued, with a pause of {stall} ms at most; ")
         });
         format!(
-            "{}{} takeovers, the longest in {} ms; {} requests answered, {} failed; two machines never answered {} for {} at the same time",
+            "{}{} takeovers, the longest in {} ms; {} of {} requests answered; two machines never answered {} for {} at the same time",
             survivors.unwrap_or_default(),
             self.takeovers.len(),
             self.takeovers.iter().max().copied().unwrap_or_default().as_millis(),
             requests.answered(),
-            requests.failed(),
+            requests.answered() + requests.failed(),
             if self.vip.is_ipv4() { "ARP" } else { "neighbour discovery" },
             self.vip.ip()
         )

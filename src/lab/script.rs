@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-/// The script of `--script demo`.
-pub(super) const DEMO: &str = "\
+/// The script of `--script demo` with `--config`. Unlike the demo, it works with any configuration.
+pub(super) const FAILOVERS: &str = "\
 say Two daemons share one virtual IP; a client opens a new connection to it every 4 ms.
 expect answer within 10s
 expect holder ha1 within 5s
@@ -49,12 +49,15 @@ pub(super) const HELP: &str = "\
   unplug MACHINE  pull its network cable      plug MACHINE  plug it in
   stop WEB        stop a web server           start WEB     start it again
   cut FROM TO     drop packets in between     heal FROM TO  end this
+  drain MACHINE   take a node or server out   ready MACHINE put it back
+  move NODE       move the VIP there          move --home   end the move
   wait 2s         wait                        say TEXT      print a text
   connect 50      open long connections (in the cluster of `--script survive`)
   expect holder NODE within 1s                expect takeover within 1s
   expect answer [from WEB] within 1s          expect progress within 1s
 NODE can also be `holder`, the node that holds the VIP, or `victim`, the machine
-of the last action. Not in scripts:
+of the last action. `drain`, `maint`, `ready` and `move` also take the arguments
+of chinthe's own commands, such as `--for 1m`. Not in scripts:
   status [NODE]   run `chinthe status`
   quit, exit      end the lab and leave nothing behind, as Ctrl-C does
 ";
@@ -65,6 +68,8 @@ pub(super) enum Action {
     Say(String),
     Wait(Duration),
     Do(Act, Name),
+    /// Run this command of chinthe with these arguments. The first one can be a machine.
+    Command(String, Vec<String>),
     /// Open this many connections that stay open.
     Connect(usize),
     Cut {
@@ -157,6 +162,12 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
         // The whole text: a `#` in it doesn't start a comment.
         ("say", _) => Action::Say(text.trim_start().trim_start_matches("say").trim().into()),
         ("wait", [time]) => Action::Wait(duration(time)?),
+        ("drain" | "maint" | "ready" | "move", []) => {
+            return Err(format!("`{verb}` needs the name of a machine"));
+        }
+        ("drain" | "maint" | "ready" | "move", _) => {
+            Action::Command(verb.into(), rest.iter().map(ToString::to_string).collect())
+        }
         ("connect", [count]) => Action::Connect(connections(count)?),
         ("connect", _) => return Err("`connect` needs a number".into()),
         ("cut", [from, to]) => Action::Cut { from: name(from), to: name(to) },
@@ -248,7 +259,7 @@ fn act(verb: &str) -> Option<Act> {
     Act::ALL.into_iter().find(|act| act.verb() == verb)
 }
 
-fn name(word: &str) -> Name {
+pub(super) fn name(word: &str) -> Name {
     match word {
         "holder" => Name::Holder,
         "victim" => Name::Victim,
@@ -311,6 +322,7 @@ mod tests {
             ("cut ha1 web1", Action::Cut { from: given("ha1"), to: given("web1") }),
             ("heal ha1 web1", Action::Heal { from: given("ha1"), to: given("web1") }),
             ("expect holder ha2 within 1s", Action::Expect(Expectation::Holder(given("ha2")), second)),
+            ("move ha2", Action::Command("move".into(), vec!["ha2".into()])),
             ("connect 50", Action::Connect(50)),
             ("expect progress within 1s", Action::Expect(Expectation::Progress, second)),
             ("expect takeover within 1s", Action::Expect(Expectation::Takeover, second)),
@@ -340,7 +352,7 @@ mod tests {
 
     #[test]
     fn the_scripts_are_valid_and_take_less_than_40_seconds() {
-        for script in [DEMO, SURVIVE] {
+        for script in [FAILOVERS, SURVIVE] {
             let lines = parse(script).unwrap();
             let waits = lines.iter().map(|line| match &line.action {
                 Action::Wait(time) | Action::Expect(_, time) => *time,

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use super::machine::{INTERFACE, PREFIX, PREFIX_IPV6, ipv6};
+use super::namespace::RUN;
 use super::sessions::SESSIONS_PORT;
 
 /// The VIP of the default configuration with the port of its service.
@@ -40,6 +41,25 @@ pub(super) fn post(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]
         add(format_args!("\n[[service.backend]]\nname = \"{name}\"\naddress = \"{address}:80\"\n"));
     }
     text
+}
+
+/// The file of the demo's check, in the run folder of a node. The check fails when the file has the number 1.
+pub(super) const DEMO_CHECK_FILE: &str = "check";
+/// The weight of that check.
+pub(super) const DEMO_WEIGHT: i8 = -10;
+
+/// The same cluster with only the address of its first node, a `[[check]]`, and frequent health checks.
+pub(super) fn demo(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]) -> String {
+    let text = post(nodes, backends);
+    let vip_and_service = text.find("\n[[vip]]").map_or("", |start| &text[start..]);
+    // On a busy machine the VIP can move more often than the demo intends, and has to return at once.
+    let track = format!("{{ check = \"demo\", weight = {DEMO_WEIGHT} }}]\npreempt_damping = false");
+    let check = "check = { interval = \"250ms\", timeout = \"2s\" }\nlisten = ";
+    let seed = nodes.first().map(|(_, address)| format!("\"{address}\"")).unwrap_or_default();
+    format!(
+        "[cluster]\nname = \"myweb\"\nseeds = [{seed}]\n\n[[check]]\nname = \"demo\"\nfile = \"{RUN}/{DEMO_CHECK_FILE}\"\n{}",
+        vip_and_service.replace("{ service = \"myweb\", weight = 2 }]", &track).replace("listen = ", check)
+    )
 }
 
 /// The same cluster with an IPv4 and an IPv6 address. A second service is for [`Sessions`](super::Sessions). `forward` is `kernel` or

@@ -20,7 +20,11 @@ pub(crate) const TESTS: &[Test] = &[
         reference,
     ),
     Test::inside("command_line::the_schema_accepts_the_examples_and_finds_mistakes", schema),
-    Test::outside("command_line::the_lab_shows_page_and_status_also_after_a_failover_and_quits", lab),
+    Test::outside(
+        "command_line::the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits",
+        lab,
+    ),
+    Test::outside("command_line::the_demo_observes_six_steps_and_counts_the_requests", demo),
 ];
 
 /// The standard output of a command that has to succeed.
@@ -160,7 +164,14 @@ fn lab() -> Outcome {
         .ok_or("no page")?;
     let get =
         |path: &str| output(Command::new("curl").args(["-sf", "--noproxy", "*", &format!("{url}{path}")]));
-    for (action, holder) in [("", "ha1"), ("unplug ha1", "ha2")] {
+    for (action, holder) in [
+        ("", "ha1"),
+        ("drain holder", "ha2"),
+        ("ready victim", "ha1"),
+        ("move ha2 --for 1h", "ha2"),
+        ("move --home", "ha1"),
+        ("unplug ha1", "ha2"),
+    ] {
         writeln!(input, "{action}\nexpect holder {holder} within 20s\nstatus")?;
         assert!(lines.any(|line| line.starts_with(&format!("cluster myweb, seen from {holder}"))));
         assert!(get("")?.contains("<html"));
@@ -168,5 +179,16 @@ fn lab() -> Outcome {
     }
     writeln!(input, "quit")?;
     assert!(lab.wait()?.success());
+    Ok(())
+}
+
+fn demo() -> Outcome {
+    let printed = output(Command::new(CHINTHE).args(["lab", "--script", "demo"]))?;
+    let steps = printed.lines().filter_map(|line| line.split_once(". ")?.0.parse::<u8>().ok());
+    assert!(steps.eq(1..=6) && fits(&printed) && printed.contains("web1 web2 web1 web2"), "{printed}");
+    let last = printed.lines().last().unwrap_or_default();
+    let numbers: Vec<u64> = last.split(' ').filter_map(|word| word.parse().ok()).collect();
+    let [answered, all, _interruption] = numbers[..] else { return Err(printed.into()) };
+    assert!(answered <= all && answered * 100 >= all * 95, "{printed}");
     Ok(())
 }
