@@ -10,8 +10,10 @@ use crate::admin::{self, OverrideSetting, Target};
 use crate::core::{AdminState, OverrideTarget};
 use crate::status::{Candidate, Explanation, Status, Vip};
 
-/// The limit of the wait. A move takes milliseconds after the override has reached the nodes.
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// The limit of the wait. A move can wait for the successor's next advertisement, and the longest interval is 40 s.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit if the node does not answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// An obstacle can end within this time, because an earlier command is still on its way to the nodes.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two requests grows from the first value to the second one.
@@ -65,7 +67,11 @@ impl Goal {
                 Err(error) => Some(Delay { is_obstacle: false, text: error.to_string() }),
             };
             let waited = began.elapsed();
-            let timeout = |delay: &Delay| if delay.is_obstacle { OBSTACLE_TIMEOUT } else { TIMEOUT };
+            let timeout = |delay: &Delay| match &status {
+                Ok(_) if delay.is_obstacle => OBSTACLE_TIMEOUT,
+                Ok(_) => TIMEOUT,
+                Err(_) => ANSWER_TIMEOUT,
+            };
             if delay.as_ref().is_none_or(|delay| waited >= timeout(delay)) {
                 print(&status.map(|status| new_holders(before, &status)).unwrap_or_default())?;
                 return delay.map_or(Ok(()), |delay| self.report(&delay));
