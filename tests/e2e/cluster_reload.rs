@@ -78,8 +78,8 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
     // A node may have its own listeners.
     fs::write(ha3.config(), file(3) + "[admin]\nlisten = '127.0.0.1:7799'\n")?;
     let printed = crate::command_line::output(&mut reload(ha1))?;
-    let notes: Vec<&str> = printed.lines().filter(|line| line.starts_with("note: ")).collect();
-    assert_eq!(notes, ["note: the file of `ha3` differs in `admin.listen` or `admin.socket`"]);
+    let found: Vec<&str> = printed.lines().filter(|line| line.starts_with("note: ")).collect();
+    assert_eq!(found, ["note: the file of `ha3` differs in `admin.listen` or `admin.socket`"]);
 
     write_all(4)?;
     ha3.power_off()?;
