@@ -57,7 +57,7 @@ impl Core {
 
     /// Sends an advertisement and renews the holds, if they are due.
     pub(super) fn advertise_if_due(&mut self, now: Time) {
-        self.advertise_now |= now >= self.advertise_at;
+        self.advertise_now |= now >= self.advertise_at || (self.is_beacon_due && self.may_beacon(now));
         // Holds are also renewed with every beacon, because a hold has to end before the fence that the beacon opens.
         if self.advertise_now || now >= self.renew_holds_at {
             self.renew_holds(now);
@@ -65,7 +65,8 @@ impl Core {
         if !std::mem::take(&mut self.advertise_now) {
             return;
         }
-        if self.may_beacon(now) {
+        self.is_beacon_due = !self.may_beacon(now);
+        if !self.is_beacon_due {
             self.fence_opened_at = now;
         }
         self.advertised_interval = self.interval_to_advertise(now);

@@ -171,6 +171,8 @@ pub enum Input {
         /// A machine that isn't a member, and from which a packet has just arrived. `None` if no machine answers.
         address: Option<IpAddr>,
     },
+    /// The guard has installed the fence, which is open only until the holds end. A beacon has to follow before.
+    FenceInstalled,
     /// The control loop ran late by more than half an advertisement interval.
     Stalled,
     /// The node is stopping: hand over every VIP and acquire none.

@@ -133,6 +133,8 @@ pub struct Core {
     advertise_at: Time,
     /// An advertisement is due at once.
     advertise_now: bool,
+    /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular one would be too late.
+    is_beacon_due: bool,
     /// When another node last advertised that it holds a VIP.
     holder_seen_at: Option<Time>,
     /// When the guard's holds have to be renewed.
@@ -177,6 +179,7 @@ impl Core {
             revision: 0,
             advertise_at: now,
             advertise_now: false,
+            is_beacon_due: false,
             holder_seen_at: None,
             renew_holds_at: now,
             fence_opened_at: now,
@@ -235,6 +238,7 @@ impl Core {
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| vip.address_answered(mac, by_ip, context));
             }
+            Input::FenceInstalled => self.is_beacon_due = true,
             Input::Stalled => {
                 (0..self.vips.len()).for_each(|index| self.with_vip_at(index, now, VipInstance::stalled));
             }

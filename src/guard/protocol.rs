@@ -129,6 +129,8 @@ pub(crate) enum Report {
         /// Why there is no fence; `None` while there is one.
         missing: Option<String>,
     },
+    /// The guard has replaced the whole fence.
+    FenceInstalled,
     /// Interfaces or addresses of this machine have changed, VIPs excepted.
     NetworkChanged,
     /// Another program has added an address of a VIP to this machine, or has left it there.

@@ -281,6 +281,7 @@ impl GuardSupervisor {
                 return self.handle_vip_report(vip, report, core, metrics).into_iter().collect();
             }
             Report::Started => return self.handle_start(),
+            Report::FenceInstalled => return vec![Input::FenceInstalled],
             Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),
             Report::Fence { missing } => {
                 match &missing {

@@ -286,6 +286,7 @@ impl Guard {
             actions.extend([Action::RemoveAddress(vip), report]);
         }
         actions.extend(fences);
+        actions.push(Action::Report(Input::FenceInstalled));
     }
 
     fn carry_out(&mut self, order: Order, now: Time, actions: &mut Vec<Action>) {

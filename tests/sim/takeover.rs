@@ -206,6 +206,28 @@ fn a_guard_that_hangs_or_dies_is_replaced_and_the_vip_stays() {
 }
 
 #[test]
+fn a_new_guard_keeps_the_vip_at_every_interval() {
+    for interval in [10, 400, 1000, 2000, 40_000].map(Duration::from_millis) {
+        for majority in [false, true] {
+            println!("{interval:?}, majority: {majority}");
+            let common = Common { majority, fenced: true, ..Common::plain(interval) };
+            let mut world =
+                World::new(1, &[Node::plain(110), Node::plain(100)], &common, &[0, 0], Trace::silent());
+            world.start(0);
+            world.start(1);
+            world.run_to(world.now + Duration::from_secs(10) + interval * 10);
+            let begin = world.now;
+            for _ in 0..3 {
+                world.inject(&Fault::Kill { machine: 0, daemon: false, guard: true });
+                assert_answers_for(&mut world, Duration::from_secs(3) + interval);
+            }
+            assert_eq!(world.invariants.transitions_since(begin), 0);
+            assert_eq!(world.invariants.violations, []);
+        }
+    }
+}
+
+#[test]
 fn a_guard_that_dies_just_after_its_start_is_replaced_after_a_delay() {
     let mut world = pair(true);
     let kill = Fault::Kill { machine: 0, daemon: false, guard: true };

@@ -66,6 +66,7 @@ impl Trace {
             | Input::HoldLost { .. }
             | Input::Link { .. }
             | Input::Neighbour { .. }
+            | Input::FenceInstalled
             | Input::Stalled
             | Input::Advised { .. }
             | Input::Shutdown => self.note(at, || format!("n{} <- {input:?}", machine + 1)),

@@ -151,6 +151,10 @@ impl Quorum {
     pub(super) fn reload(&mut self, vips: impl IntoIterator<Item = VipId>, interval: Duration, now: Time) {
         let Self { grant_time, fence_time, request_interval, vips, .. } =
             Self::new(self.me, self.expected_nodes, vips, interval, now);
+        if grant_time != self.grant_time {
+            // The grants that this node has can expire before its next regular request.
+            (self.requested_at, self.attempts, self.urgent_until) = (None, 0, now + grant_time * 2);
+        }
         (self.grant_time, self.fence_time, self.request_interval) =
             (grant_time, fence_time, request_interval);
         for (vip, mut votes) in std::mem::replace(&mut self.vips, vips) {

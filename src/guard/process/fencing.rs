@@ -28,6 +28,7 @@ impl GuardProcess {
             let is_installed = fence.is_installed();
             self.fence = Some(fence);
             if is_installed {
+                self.report(&Report::FenceInstalled);
                 break;
             }
         }
