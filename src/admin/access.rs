@@ -1,6 +1,7 @@
 //! Who may change something: every user of the Unix socket, and TCP clients with the token.
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -71,14 +72,23 @@ impl Token {
 
 /// Reads the token for a server.
 pub fn read_token(path: &Path) -> Result<Token, TokenError> {
-    let text = read_token_text(path)?;
+    read_opened_token(path, crate::config::files::open(path))
+}
+
+/// Reads the token from `file`. Errors name `path`.
+pub(crate) fn read_opened_token(path: &Path, file: io::Result<File>) -> Result<Token, TokenError> {
+    let text = read_opened_text(path, file)?;
     Ok(Token(blake3::hash(text.as_bytes())))
 }
 
 /// Reads the token for a client, without the white space around it.
 pub fn read_token_text(path: &Path) -> Result<String, TokenError> {
+    read_opened_text(path, crate::config::files::open(path))
+}
+
+fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, TokenError> {
     let unreadable = |source| TokenError::Unreadable { path: path.to_owned(), source };
-    let file = crate::config::files::open(path).map_err(unreadable)?;
+    let file = file.map_err(unreadable)?;
     // The mode of the open file: the path could lead to another file by now.
     let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
     if mode & FORBIDDEN_MODE != 0 {

@@ -28,6 +28,7 @@ mod routes;
 mod server;
 mod tls;
 
+pub(crate) use access::read_opened_token;
 pub use access::{Operator, Token, TokenError, read_token, read_token_text};
 pub use adopt_api::{AdoptRequest, AdoptResult};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp};

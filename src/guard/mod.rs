@@ -189,7 +189,8 @@ impl Guard {
         let _ = self.launcher.kill(Role::Guard);
         // A guard that is not dead yet would remove its addresses when the channel closes. It can be stuck in the kernel for a
         // while, so another thread waits for its end.
-        let _ = std::thread::Builder::new().name("reaper".into()).spawn(move || self.channel.wait_for_end());
+        let _ =
+            std::thread::Builder::new().name("reaper".into()).spawn(move || self.channel.wait_for_end(None));
     }
 
     /// Closes the channel, and waits until the guard has released all VIPs and has ended.

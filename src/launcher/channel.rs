@@ -8,7 +8,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -24,6 +24,9 @@ use tokio::io::unix::AsyncFd;
 const MAX_PACKET: usize = 128 * 1024;
 /// How many packets can wait until the other process has read earlier ones.
 const MAX_WAITING: usize = 16;
+
+/// A process that sends nothing for this long hangs, and the wait for its end is over.
+const END_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
 /// One end of the connection. No call blocks.
 pub(crate) struct Channel {
@@ -76,7 +79,7 @@ impl Channel {
     pub(crate) fn flush(&self) -> io::Result<()> {
         let mut waiting = self.waiting.borrow_mut();
         while let Some(packet) = waiting.front() {
-            match self.send_packet(packet, None) {
+            match send_packet(self.as_fd(), packet, None) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 sent => sent?,
             }
@@ -88,32 +91,22 @@ impl Channel {
     /// Sends a message in a packet of its own, with `attached` as a copy of one of this process's sockets.
     pub(crate) fn send(&self, message: &impl Serialize, attached: Option<BorrowedFd<'_>>) -> io::Result<()> {
         self.flush()?;
-        self.send_packet(&encode(message)?, attached)
+        send_packet(self.as_fd(), &encode(message)?, attached)
     }
 
-    fn send_packet(&self, packet: &[u8], attached: Option<BorrowedFd<'_>>) -> io::Result<()> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut ancillary = SendAncillaryBuffer::new(&mut space);
-        let sockets: Vec<BorrowedFd<'_>> = attached.into_iter().collect();
-        if !sockets.is_empty() {
-            ancillary.push(SendAncillaryMessage::ScmRights(&sockets));
-        }
-        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        sendmsg(&self.socket, &[io::IoSlice::new(packet)], &mut ancillary, flags)?;
-        Ok(())
-    }
-
-    /// Closes this direction, and waits until the other process has closed its end.
+    /// Closes this direction, and waits until the other process has closed its end or hangs.
     pub(crate) fn finish(self) {
         // Fails if the other process is dead.
         let _ = shutdown(&self.socket, Shutdown::Write);
-        self.wait_for_end();
+        self.wait_for_end(Some(&END_TIMEOUT));
     }
 
-    /// Waits until the other process has closed its end, and discards its messages.
-    pub(crate) fn wait_for_end(mut self) {
+    /// Waits until the other process has closed its end, or was silent for `timeout`. Discards its messages.
+    pub(crate) fn wait_for_end(mut self, timeout: Option<&Timespec>) {
         loop {
-            let _ = poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], None);
+            if poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], timeout) == Ok(0) {
+                return;
+            }
             match recv(&self.socket, &mut self.buffer[..], RecvFlags::DONTWAIT) {
                 Ok((_, 1..)) | Err(Errno::AGAIN | Errno::INTR) => {}
                 Ok((_, 0)) | Err(_) => return,
@@ -147,6 +140,23 @@ impl Channel {
         });
         Ok(Received::Messages(decode(&self.buffer[..length])?, attached))
     }
+}
+
+/// Never blocks. Several threads can send on one socket.
+pub(super) fn send_packet(
+    socket: BorrowedFd<'_>,
+    packet: &[u8],
+    attached: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    let sockets: Vec<BorrowedFd<'_>> = attached.into_iter().collect();
+    if !sockets.is_empty() {
+        ancillary.push(SendAncillaryMessage::ScmRights(&sockets));
+    }
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    sendmsg(socket, &[io::IoSlice::new(packet)], &mut ancillary, flags)?;
+    Ok(())
 }
 
 /// A message as bytes.

@@ -7,38 +7,40 @@
 //! ```
 //!
 //! It reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
-//! privileges: start a guard, listen on a port below 1024, and read the files that the configuration names. When the launcher
-//! dies, the kernel kills the daemon, and the guard removes the VIPs.
+//! privileges: start a guard, listen on a port below 1024, and read the configuration. After a crash the next daemon
+//! gets the [`files`] with which the last one ran. When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
 //! For an upgrade it starts a new daemon beside the old one, and then becomes the new program itself, with the same process id.
 
 pub(crate) mod channel;
 mod children;
+pub(crate) mod files;
 pub(crate) mod log;
 pub(crate) mod privileges;
 mod process;
 mod program;
 mod vrrp;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
-use self::channel::{Channel, Received};
+use self::channel::{Channel, Received, encode, send_packet};
+use self::files::{Files, FilesDigest, from_memory_file};
 use self::privileges::User;
 
 pub(crate) use self::process::main;
 
-/// The launcher has nothing else to do, so it answers at once. On a busy machine that can take some milliseconds.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(200);
+/// The launcher answers at once, unless it waits for a disk or the machine is overloaded.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process that the launcher starts for the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +75,7 @@ enum Request {
     Kill(Role),
     /// Bind the attached socket to an address on which a service listens.
     Bind(SocketAddr),
-    /// Open the configuration file, or a file that it names.
+    /// From a daemon of an earlier version. It is refused.
     Open(PathBuf),
     /// Fails unless the installed program is the running one.
     CheckProgram,
@@ -85,6 +87,12 @@ enum Request {
     Upgrade,
     /// Open a socket for the `vrrp` of the VIP with this name.
     OpenVrrp(String),
+    /// Read the [`Files`].
+    ReadFiles,
+    /// The daemon runs with these files from now on.
+    KeepFiles(FilesDigest),
+    /// The files with which the last daemon ran, if there was one.
+    WorkingFiles,
 }
 
 /// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted connections inherit it. After a planned
@@ -93,15 +101,46 @@ fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
     socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
 }
 
-/// The answer to `Bind` and `Open`: the number of the system's error, if there was one. An opened file is attached.
+/// The answer to a request: the number of the system's error, if there was one. An opened file is attached.
 #[derive(Debug, Serialize, Deserialize)]
 struct Answer(Result<(), i32>);
 
-/// The daemon's connection to its launcher.
+/// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for it, so the control loop must
+/// not call them. The others never block.
 pub(crate) struct Launcher {
-    channel: Mutex<Channel>,
+    socket: OwnedFd,
+    /// Locked from a request to its answer.
+    answers: Mutex<Answers>,
     /// The process id.
     id: Option<Pid>,
+}
+
+/// The receiving side of the connection.
+struct Answers {
+    channel: Channel,
+    /// The launcher has not answered the latest request.
+    is_pending: bool,
+}
+
+impl Answers {
+    fn receive(&mut self, deadline: Instant) -> io::Result<(Answer, Option<OwnedFd>)> {
+        loop {
+            match self.channel.receive()? {
+                Received::Messages(mut answers, attached) => {
+                    self.is_pending = false;
+                    return Ok((answers.pop().ok_or(io::ErrorKind::InvalidData)?, attached));
+                }
+                Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
+                Received::Nothing => {}
+            }
+            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            // After a signal the loop continues.
+            let _ = poll(
+                &mut [PollFd::new(&self.channel, PollFlags::IN)],
+                Timespec::try_from(left).ok().as_ref(),
+            );
+        }
+    }
 }
 
 impl Launcher {
@@ -116,27 +155,32 @@ impl Launcher {
             Received::Nothing => None,
             Received::Messages(_, attached) => attached,
         };
-        Ok((Self { channel: Mutex::new(channel), id: getppid() }, old_daemon))
+        Ok((Self::new(channel, getppid())?, old_daemon))
+    }
+
+    fn new(channel: Channel, id: Option<Pid>) -> io::Result<Self> {
+        let socket = channel.as_fd().try_clone_to_owned()?;
+        Ok(Self { socket, answers: Mutex::new(Answers { channel, is_pending: false }), id })
     }
 
     /// Starts a process whose standard input is `socket`. If that fails, the socket is closed.
     pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
-        self.with_channel(|channel| channel.send(&Request::Start(role), Some(socket)))
+        self.send(&Request::Start(role), Some(socket))
     }
 
     /// Starts a daemon that gets `socket`: the installed program with `upgrade`, else the running one.
     pub(crate) fn start_new_daemon(&self, upgrade: bool, socket: BorrowedFd<'_>) -> io::Result<()> {
-        self.with_channel(|channel| channel.send(&Request::StartNewDaemon { upgrade }, Some(socket)))
+        self.send(&Request::StartNewDaemon { upgrade }, Some(socket))
     }
 
     /// Makes this new daemon the one that gets the signals, and that is replaced if it dies.
     pub(crate) fn take_over(&self) -> io::Result<()> {
-        self.with_channel(|channel| channel.send(&Request::TakeOver, None))
+        self.send(&Request::TakeOver, None)
     }
 
     /// Lets the launcher become the same program as this daemon. Meanwhile other requests wait for some milliseconds.
     pub(crate) fn upgrade(&self) -> io::Result<()> {
-        self.with_channel(|channel| channel.send(&Request::Upgrade, None))
+        self.send(&Request::Upgrade, None)
     }
 
     /// Whether the installed program is another file than the running one.
@@ -146,7 +190,7 @@ impl Launcher {
 
     /// Kills the processes with this role that still run.
     pub(crate) fn kill(&self, role: Role) -> io::Result<()> {
-        self.with_channel(|channel| channel.send(&Request::Kill(role), None))
+        self.send(&Request::Kill(role), None)
     }
 
     /// Binds the socket of a service and makes it [transparent](make_transparent). Without the permission, the launcher does it.
@@ -157,21 +201,26 @@ impl Launcher {
             bound => return bound,
         }
         match self.request(&Request::Bind(address), Some(socket)) {
-            // The file has changed again, so the launcher does not find the address in it.
+            // The launcher does not find the address in the files that it has read.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
             bound => bound.map(drop),
         }
     }
 
-    /// Opens a file. Without the permission for the configuration file, or for a file that it names, the launcher does it.
-    pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
-        match crate::config::files::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-            opened => return opened,
-        }
-        match self.request(&Request::Open(path.to_owned()), None)? {
-            Some(file) => Ok(file.into()),
-            None => Err(io::Error::other("the launcher sent no file")),
+    /// Lets the launcher read the configuration and the files that it names.
+    pub(crate) fn read_files(&self) -> io::Result<Files> {
+        from_memory_file(self.request(&Request::ReadFiles, None)?.ok_or(io::ErrorKind::InvalidData)?.into())
+    }
+
+    /// The files with which the last daemon ran before it crashed. `None` at the first start.
+    pub(crate) fn working_files(&self) -> io::Result<Option<Files>> {
+        self.request(&Request::WorkingFiles, None)?.map(|file| from_memory_file(file.into())).transpose()
+    }
+
+    /// Lets the next daemon start with these files if this one crashes.
+    pub(crate) fn keep_files(&self, digest: FilesDigest) {
+        if let Err(error) = self.send(&Request::KeepFiles(digest), None) {
+            tracing::warn!(%error, "after a crash the node would start with an earlier configuration");
         }
     }
 
@@ -186,29 +235,24 @@ impl Launcher {
     /// A daemon without a launcher.
     #[cfg(test)]
     pub(crate) fn missing() -> Self {
-        Self { channel: Mutex::new(Channel::pair().expect("a socket pair").0), id: None }
+        Self::new(Channel::pair().expect("a socket pair").0, None).expect("a copy of the socket")
     }
 
     fn request(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<Option<OwnedFd>> {
-        self.with_channel(|channel| {
-            // The answer to an earlier request may have come too late.
-            while let Received::Messages(..) = channel.receive::<Answer>()? {}
-            channel.send(request, attached)?;
-            let timeout = Timespec { tv_sec: 0, tv_nsec: ANSWER_TIMEOUT.as_nanos() as i64 };
-            poll(&mut [PollFd::new(channel, PollFlags::IN)], Some(&timeout))?;
-            match channel.receive::<Answer>()? {
-                Received::Messages(answers, attached) => match answers.first() {
-                    Some(Answer(Err(code))) => Err(io::Error::from_raw_os_error(*code)),
-                    Some(Answer(Ok(()))) | None => Ok(attached),
-                },
-                Received::Nothing => Err(io::ErrorKind::TimedOut.into()),
-                Received::Closed => Err(io::ErrorKind::BrokenPipe.into()),
-            }
-        })
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        if answers.is_pending {
+            // The answer to an earlier request comes too late.
+            drop(answers.receive(deadline)?);
+        }
+        self.send(request, attached)?;
+        answers.is_pending = true;
+        let (Answer(result), attached) = answers.receive(deadline)?;
+        result.map(|()| attached).map_err(io::Error::from_raw_os_error)
     }
 
-    fn with_channel<T>(&self, action: impl FnOnce(&mut Channel) -> io::Result<T>) -> io::Result<T> {
-        action(&mut self.channel.lock().unwrap_or_else(PoisonError::into_inner))
+    fn send(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        send_packet(self.socket.as_fd(), &encode(request)?, attached)
     }
 }
 
@@ -234,4 +278,29 @@ fn ignore(signals: &[libc::c_int]) {
 
 fn die_with_launcher() -> io::Result<()> {
     Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn next_request(process: &mut Channel) -> Request {
+        poll(&mut [PollFd::new(process, PollFlags::IN)], None).unwrap();
+        let Ok(Received::Messages(mut requests, _)) = process.receive() else { panic!("no request") };
+        requests.remove(0)
+    }
+
+    #[test]
+    fn an_order_is_sent_while_another_thread_waits_for_an_answer() {
+        let (mut process, socket) = Channel::pair().unwrap();
+        let launcher = Launcher::new(Channel::new(socket), None).unwrap();
+        std::thread::scope(|scope| {
+            let waiting = scope.spawn(|| launcher.working_files());
+            assert!(matches!(next_request(&mut process), Request::WorkingFiles));
+            launcher.kill(Role::Guard).unwrap();
+            assert!(matches!(next_request(&mut process), Request::Kill(Role::Guard)));
+            process.send(&Answer(Ok(())), None).unwrap();
+            assert!(matches!(waiting.join().unwrap(), Ok(None)), "the request has ended before its answer");
+        });
+    }
 }

@@ -4,12 +4,13 @@ use std::env;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Signal as Number, WaitStatus};
 use tokio::io::unix::AsyncFd;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -17,9 +18,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
-use super::program::{CHILDREN, Program, block_signals, installed_path};
+use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
+use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
 use super::{Answer, Request, Role, ignore, log};
-use crate::config;
 
 /// A daemon that ends this soon after its start is not replaced at once.
 const SHORT_LIFE: Duration = Duration::from_secs(10);
@@ -43,6 +44,7 @@ pub(crate) fn main(config: PathBuf) -> ExitCode {
 
 struct LauncherProcess {
     config: PathBuf,
+    files: FileStore,
     signals: Signals,
     child_ended: Signal,
     helpers: Helpers,
@@ -120,6 +122,7 @@ impl LauncherProcess {
         block_signals(false);
         Ok(Self {
             config,
+            files: FileStore::default(),
             signals,
             child_ended: signal(SignalKind::child())?,
             helpers: Helpers::default(),
@@ -159,6 +162,12 @@ impl LauncherProcess {
         loop {
             self.helpers.remove_ended();
             if let Some(status) = daemon.process.collect()? {
+                // It may have applied other files in its last moment.
+                while let Ok(Received::Messages(requests, _)) = daemon.channel.get_mut().receive() {
+                    if let [Request::KeepFiles(digest)] = requests[..] {
+                        self.keep_files(digest);
+                    }
+                }
                 return Ok(status);
             }
             let of_new_daemon = async { self.new_daemon.as_mut()?.0.next_request().await.ok() };
@@ -190,6 +199,8 @@ impl LauncherProcess {
         let daemon = Daemon::start(program.as_ref().unwrap_or(&self.program), old_daemon)?;
         self.helpers.add(Role::NewDaemon, daemon.process);
         self.new_daemon = Some((daemon, program));
+        // The new daemon reads them itself, because it may be a version with other options.
+        self.files.read(&self.config);
         Ok(())
     }
 
@@ -219,6 +230,9 @@ impl LauncherProcess {
         let execute = || -> io::Result<()> {
             let children = serde_json::to_string(&(daemon.process, &self.helpers))?;
             let mut command = self.program.command("run", daemon.channel.as_fd().try_clone_to_owned()?);
+            let files = to_memory_file(&self.files)?;
+            fcntl_setfd(&files, FdFlags::empty())?;
+            command.env(FILES, files.as_raw_fd().to_string());
             Err(command.arg0(&self.installed).args(env::args_os().skip(2)).env(CHILDREN, children).exec())
         };
         if matches!(self.program, Program::Opened(_))
@@ -235,12 +249,14 @@ impl LauncherProcess {
         let Ok(children) = env::var(CHILDREN) else { return Ok(None) };
         let process;
         (process, self.helpers) = serde_json::from_str(&children)?;
+        // Without them the launcher reads the files again when the daemon names its own.
+        self.files = inherit_files().unwrap_or_default();
         let channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
         Ok(Some(Daemon { process, channel: async_socket(channel)? }))
     }
 
     fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
-        let (result, file) = match request {
+        let result = match request {
             Request::Start(role) => {
                 match attached.map(|socket| Child::start(&mut self.program.command(role.command(), socket))) {
                     Some(Ok(helper)) => self.helpers.add(role, helper),
@@ -257,27 +273,27 @@ impl LauncherProcess {
                 return;
             }
             Request::Kill(role) => return self.helpers.kill(role),
+            Request::KeepFiles(digest) => return self.keep_files(digest),
             Request::TakeOver | Request::Upgrade => return,
-            Request::CheckProgram if self.program.is_at(&self.installed) => (Ok(()), None),
-            Request::CheckProgram => (Err(io::ErrorKind::NotFound.into()), None),
-            Request::Bind(address) => (self.bind(attached, address), None),
-            Request::OpenVrrp(vip) => match super::vrrp::open(&self.config, &vip) {
-                Ok(socket) => (Ok(()), Some(socket.into())),
-                Err(error) => (Err(error), None),
-            },
-            Request::Open(path) => match self.open(&path) {
-                Ok(file) => (Ok(()), Some(file)),
-                Err(error) => (Err(error), None),
-            },
+            Request::CheckProgram if self.program.is_at(&self.installed) => Ok(None),
+            Request::CheckProgram => Err(io::ErrorKind::NotFound.into()),
+            Request::Bind(address) => self.bind(attached, address).map(|()| None),
+            Request::OpenVrrp(vip) => super::vrrp::open(&self.files, &vip).map(|socket| Some(socket.into())),
+            Request::ReadFiles => to_memory_file(self.files.read(&self.config)).map(Some),
+            Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
+            Request::Open(_) => Err(denied()),
         };
-        let answer = Answer(result.map_err(|error| error.raw_os_error().unwrap_or(libc::EIO)));
+        let (answer, file) = match result {
+            Ok(file) => (Answer(Ok(())), file),
+            Err(error) => (Answer(Err(error.raw_os_error().unwrap_or(libc::EIO))), None),
+        };
         // A daemon that does not read its answers gets none.
         let _ = channel.send(&answer, file.as_ref().map(AsFd::as_fd));
     }
 
     fn bind(&self, socket: Option<OwnedFd>, address: SocketAddr) -> io::Result<()> {
-        let (config, _) = config::load(&self.config).map_err(|_| denied())?;
-        if !config.services.iter().any(|service| service.listen.contains(&address)) {
+        let mut services = self.files.configs().flat_map(|config| &config.services);
+        if !services.any(|service| service.listen.contains(&address)) {
             return Err(denied());
         }
         let socket = socket.ok_or_else(denied)?;
@@ -286,22 +302,12 @@ impl LauncherProcess {
         Ok(rustix::net::bind(&socket, &address)?)
     }
 
-    fn open(&self, path: &Path) -> io::Result<File> {
-        let is_named = || {
-            let Ok((config, _)) = config::load(&self.config) else { return false };
-            let secret = config::secret_path(&config);
-            path == secret
-                || path == config::next_secret_path(&secret)
-                || config
-                    .admin
-                    .node_port
-                    .and_then(|node| node.tls_files)
-                    .is_some_and(|files| files.iter().any(|file| file == path))
-        };
-        if path != self.config && !is_named() {
-            return Err(denied());
+    fn keep_files(&mut self, digest: FilesDigest) {
+        if !self.files.keep(digest, &self.config) {
+            log::warn(
+                "the files have changed while the daemon read them; after a crash it would start with other ones",
+            );
         }
-        config::files::open(path)
     }
 
     async fn is_stopped_within(&mut self, pause: Duration) -> bool {
@@ -314,6 +320,15 @@ impl LauncherProcess {
             }
         }
     }
+}
+
+/// The copies of the configuration that this process had before its upgrade.
+#[allow(unsafe_code)]
+fn inherit_files() -> Option<FileStore> {
+    let number: RawFd = env::var(FILES).ok()?.parse().ok()?;
+    std::fs::read_link(format!("/proc/self/fd/{number}")).ok()?;
+    // SAFETY: the descriptor is open, as the line above shows. The earlier program has left it for this function alone.
+    from_memory_file(unsafe { File::from_raw_fd(number) }).ok()
 }
 
 fn denied() -> io::Error {

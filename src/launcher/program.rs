@@ -11,6 +11,8 @@ use std::process::{Command, Stdio};
 
 /// The variable in which a launcher passes its child processes to the program that it becomes.
 pub(super) const CHILDREN: &str = "CHINTHE_LAUNCHER_CHILDREN";
+/// The variable with the number of the descriptor in which it passes its copies of the configuration.
+pub(super) const FILES: &str = "CHINTHE_LAUNCHER_FILES";
 
 /// The file from which processes are started. It stays the same even if an update replaces the installed one.
 pub(super) enum Program {
@@ -45,7 +47,13 @@ impl Program {
     pub(super) fn command(&self, role: &str, socket: OwnedFd) -> Command {
         let mut command = Command::new(self.path());
         // Libraries print some errors to standard output, and would block or panic with a log that can't be written.
-        command.arg0("chinthe").arg(role).stdin(socket).stdout(Stdio::null()).env_remove(CHILDREN);
+        command
+            .arg0("chinthe")
+            .arg(role)
+            .stdin(socket)
+            .stdout(Stdio::null())
+            .env_remove(CHILDREN)
+            .env_remove(FILES);
         command
     }
 }

@@ -2,12 +2,11 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 
 use socket2::{Domain, Socket, Type};
 
+use super::files::FileStore;
 use super::{Launcher, Request};
-use crate::config;
 
 /// The number of VRRP in the IP header.
 const PROTOCOL: i32 = 112;
@@ -21,9 +20,9 @@ impl Launcher {
 }
 
 /// The launcher's part.
-pub(super) fn open(file: &Path, vip: &str) -> io::Result<OwnedFd> {
-    let vips = config::load(file).map(|(config, _)| config.vips).unwrap_or_default();
-    let vrrp = vips.into_iter().find(|known| known.name == vip).and_then(|vip| vip.vrrp);
+pub(super) fn open(files: &FileStore, vip: &str) -> io::Result<OwnedFd> {
+    let vips = files.configs().flat_map(|config| &config.vips);
+    let vrrp = vips.filter(|known| known.name == vip).find_map(|vip| vip.vrrp.as_ref());
     let vrrp = vrrp.ok_or(io::Error::from_raw_os_error(libc::EACCES))?;
     let domain = if vrrp.is_ipv6() { Domain::IPV6 } else { Domain::IPV4 };
     Ok(Socket::new(domain, Type::RAW.nonblocking(), Some(PROTOCOL.into()))?.into())

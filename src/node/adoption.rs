@@ -11,6 +11,10 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -39,6 +43,8 @@ pub(super) struct Adoption {
 #[derive(Default)]
 struct Router {
     socket: Option<VrrpSocket>,
+    /// The thread that waits until the launcher has opened the next socket.
+    opening: Option<JoinHandle<io::Result<OwnedFd>>>,
     /// When and why the socket has failed.
     failure: Option<(Time, String)>,
     /// `None` while this node does not advertise.
@@ -65,6 +71,21 @@ enum Step {
 }
 
 impl Router {
+    /// Requests a socket from the launcher. `None` until the answer has arrived.
+    fn open(&mut self, vip: &str, launcher: &Arc<Launcher>) -> Option<io::Result<OwnedFd>> {
+        if let Some(thread) = self.opening.take_if(|thread| thread.is_finished()) {
+            return thread.join().ok();
+        }
+        if self.opening.is_none() {
+            let (vip, launcher) = (vip.to_owned(), Arc::clone(launcher));
+            match thread::Builder::new().name("vrrp".into()).spawn(move || launcher.open_vrrp(&vip)) {
+                Ok(thread) => self.opening = Some(thread),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        None
+    }
+
     fn send(&mut self, priority: u8, now: Time) {
         if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(priority)) {
             self.fail(error.to_string(), now);
@@ -146,6 +167,9 @@ impl Adoption {
         if let Some(Router { socket: None, failure: Some((_, error)), .. }) = self.routers.get(&id) {
             return refusal(&format!("can't send VRRP advertisements: {error}"), "see `chinthe doctor`");
         }
+        if self.routers.values().any(|router| router.opening.is_some() && router.failure.is_none()) {
+            return refusal("the socket for VRRP is not open yet", "try again in a few seconds");
+        }
         if core.obstacle_to(id, now).is_some() {
             return refusal(
                 &format!("this node can't hold `{name}`"),
@@ -167,9 +191,9 @@ impl Adoption {
         Ok(group.map(|vip| vip_id(&vip.name)).collect())
     }
 
-    /// Opens and closes sockets as the configuration requires. Waits for the launcher at most once.
-    pub(super) fn update_sockets(&mut self, vips: &[Vip], node: &str, launcher: &Launcher, now: Time) {
-        let (mut before, mut has_waited) = (std::mem::take(&mut self.routers), false);
+    /// Opens and closes sockets as the configuration requires.
+    pub(super) fn update_sockets(&mut self, vips: &[Vip], node: &str, launcher: &Arc<Launcher>, now: Time) {
+        let mut before = std::mem::take(&mut self.routers);
         for vip in vips {
             let Some(vrrp) = &vip.vrrp else { continue };
             let Some(interface) = vrrp.interface.as_ref().or(vip.interface.on(node)) else { continue };
@@ -177,9 +201,11 @@ impl Adoption {
             let mut router = before.remove(&id).unwrap_or_default();
             router.socket.take_if(|socket| !socket.is_for(vrrp, interface));
             let is_due = router.failure.as_ref().is_none_or(|(at, _)| now.since(*at) >= RETRY_TIME);
-            if router.socket.is_none() && is_due && !has_waited {
-                has_waited = true;
-                match launcher.open_vrrp(&vip.name).and_then(|raw| VrrpSocket::new(raw, vrrp, interface)) {
+            if router.socket.is_none()
+                && is_due
+                && let Some(opened) = router.open(&vip.name, launcher)
+            {
+                match opened.and_then(|raw| VrrpSocket::new(raw, vrrp, interface)) {
                     Ok(socket) => (router.socket, router.advertise_at) = (Some(socket), None),
                     Err(error) => router.fail(error.to_string(), now),
                 }

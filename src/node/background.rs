@@ -4,7 +4,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -17,10 +16,11 @@ use tokio::time::timeout;
 
 use super::cluster_reload::{ClusterReload, Requests};
 use super::driver_inbox::{InboxSender, Notification};
-use super::start;
+use super::reload::Reloads;
 use crate::admin::{self, ReloadResult};
 use crate::config::{Config, Endpoint};
 use crate::launcher::Launcher;
+use crate::launcher::files::FilesDigest;
 
 /// The addresses of a name can change, and a name may not have an address yet.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -58,8 +58,8 @@ impl ReloadRequests {
 
 /// What the thread needs.
 pub(super) struct Tasks {
-    /// The configuration file.
-    pub(super) file: PathBuf,
+    /// The files with which this daemon has started after a crash.
+    pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
@@ -71,8 +71,16 @@ pub(super) struct Tasks {
 
 impl Background {
     pub(super) fn start(tasks: Tasks) -> io::Result<Self> {
-        let Tasks { file, admin, sources, seed_names, reload_requests, cluster_requests, inbox, launcher } =
-            tasks;
+        let Tasks {
+            restored,
+            admin,
+            sources,
+            seed_names,
+            reload_requests,
+            cluster_requests,
+            inbox,
+            launcher,
+        } = tasks;
         let (stop, stopped) = oneshot::channel();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The handlers have to exist before the node runs, or a signal would kill it.
@@ -88,12 +96,13 @@ impl Background {
         let thread = std::thread::Builder::new().name("background".into()).spawn(move || {
             runtime.block_on(async move {
                 let (request_reload, reload_requests) = reload_requests;
-                let cluster_reload = ClusterReload::new(file.clone(), Arc::clone(&launcher), inbox.clone());
+                let reloads = Reloads::new(launcher, inbox.clone());
+                let cluster_reload = ClusterReload::new(&reloads, inbox.clone());
                 let tasks = async {
                     tokio::join!(
                         serve_admin(admin, sources),
                         resolve_seeds(seed_names, &inbox),
-                        read_configuration(reload_requests, &file, &launcher, &inbox, &cluster_reload),
+                        read_configuration(reload_requests, restored, &reloads, &cluster_reload),
                         cluster_reload.answer_requests(cluster_requests),
                         handle_signals(signals, &request_reload, &inbox),
                     )
@@ -128,11 +137,13 @@ async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
 /// Requests are handled one after the other, so that the last one reads the latest file.
 async fn read_configuration(
     mut requests: Receiver<ReloadRequest>,
-    file: &Path,
-    launcher: &Arc<Launcher>,
-    inbox: &InboxSender,
-    cluster_reload: &ClusterReload,
+    restored: Option<FilesDigest>,
+    reloads: &Reloads,
+    cluster_reload: &ClusterReload<'_>,
 ) {
+    if let Some(restored) = restored {
+        reloads.report_other_files(restored).await;
+    }
     while let Some(ReloadRequest { by, cluster, answer }) = requests.recv().await {
         if cluster {
             // A client that has given up would not get the result.
@@ -142,11 +153,7 @@ async fn read_configuration(
             continue;
         }
         cluster_reload.discard_checked_files();
-        let (file, launcher) = (file.to_owned(), Arc::clone(launcher));
-        let Ok(read) = tokio::task::spawn_blocking(move || start::read(&file, &launcher)).await else {
-            continue;
-        };
-        inbox.send(Notification::Reload { read: Box::new(read), by, answer });
+        reloads.apply(reloads.read().await, by, answer).await;
     }
 }
 

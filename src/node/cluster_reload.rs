@@ -13,8 +13,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -23,10 +21,10 @@ use tokio::time::{Instant, sleep};
 
 use super::driver_inbox::{InboxSender, Notification};
 use super::gossip_keys;
-use super::start::{self, Files};
+use super::reload::{Reloads, no_answer};
 use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
 use crate::config::{Config, admin_listeners_digest};
-use crate::launcher::Launcher;
+use crate::launcher::files::Files;
 use crate::telemetry::Event;
 use crate::wire::random;
 
@@ -66,8 +64,6 @@ pub(super) struct Answer {
 /// What a reload of the cluster needs from the driver.
 #[derive(Debug)]
 pub(super) enum Order {
-    /// Check a configuration without applying it, and return its digest.
-    Check(Box<Config>, oneshot::Sender<Result<String, ReloadRefused>>),
     /// Publish a key and its value by gossip.
     Publish((String, String)),
     View(oneshot::Sender<View>),
@@ -93,22 +89,22 @@ pub(super) struct Member {
 /// Files that this node can apply.
 struct Checked {
     files: Files,
+    config: Config,
     digest: String,
     read_at: Instant,
 }
 
 /// Both sides of a reload of the cluster.
-pub(super) struct ClusterReload {
-    file: PathBuf,
-    launcher: Arc<Launcher>,
+pub(super) struct ClusterReload<'a> {
+    reloads: &'a Reloads,
     inbox: InboxSender,
     /// When the files of the latest reload were read. Older ones must not replace them.
     latest_read: Cell<Instant>,
 }
 
-impl ClusterReload {
-    pub(super) fn new(file: PathBuf, launcher: Arc<Launcher>, inbox: InboxSender) -> Self {
-        Self { file, launcher, inbox, latest_read: Cell::new(Instant::now()) }
+impl<'a> ClusterReload<'a> {
+    pub(super) fn new(reloads: &'a Reloads, inbox: InboxSender) -> Self {
+        Self { reloads, inbox, latest_read: Cell::new(Instant::now()) }
     }
 
     /// This node alone reloads now.
@@ -123,7 +119,7 @@ impl ClusterReload {
             self.publish(gossip_keys::reload_request(None));
             Event::ConfigReloadFailed { error: refused.first_line(), by: &by }.emit();
         })?;
-        let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.files.config).await?;
+        let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
         // This request stays published, for nodes that receive it late.
         let mut applied = self.collect(Request { id, step: Step::Apply }, expected.keys()).await?;
         for (name, outcome) in &mut applied {
@@ -217,7 +213,7 @@ impl ClusterReload {
                 };
                 let outcome = outcome.map_err(|refused| refused.first_line().to_owned());
                 let admin_listeners =
-                    stored.get(&request.id).map(|checked| admin_listeners_digest(&checked.files.config));
+                    stored.get(&request.id).map(|checked| admin_listeners_digest(&checked.config));
                 self.publish(gossip_keys::reload_answer(
                     name,
                     Some(Answer { request, outcome, admin_listeners }),
@@ -228,11 +224,10 @@ impl ClusterReload {
     }
 
     async fn check(&self) -> Result<Checked, ReloadRefused> {
-        let (file, launcher, read_at) = (self.file.clone(), Arc::clone(&self.launcher), Instant::now());
-        let read = tokio::task::spawn_blocking(move || start::read(&file, &launcher)).await;
-        let files = read.map_err(|_| no_answer())?.map_err(|report| ReloadRefused { report })?;
-        let digest = self.order(|answer| Order::Check(Box::new(files.config.clone()), answer)).await??;
-        Ok(Checked { files, digest, read_at })
+        let read_at = Instant::now();
+        let files = self.reloads.read().await?;
+        let (config, digest) = self.reloads.try_out(files.clone()).await?;
+        Ok(Checked { files, config, digest, read_at })
     }
 
     async fn apply(&self, mut checked: Checked, by: String) -> ReloadResult {
@@ -241,7 +236,7 @@ impl ClusterReload {
         }
         self.latest_read.set(checked.read_at);
         let (answer, result) = oneshot::channel();
-        self.inbox.send(Notification::Reload { read: Box::new(Ok(checked.files)), by, answer: Some(answer) });
+        self.reloads.apply(Ok(checked.files), by, Some(answer)).await;
         result.await.map_err(|_| no_answer())?
     }
 
@@ -273,9 +268,4 @@ fn digests(
     } else {
         Err(ReloadRefused { report: format!("{}hint: {hint}", errors.concat()) })
     }
-}
-
-fn no_answer() -> ReloadRefused {
-    let report = "error: the daemon is stopping or overloaded\nhint: `chinthe status` shows the configuration of each node";
-    ReloadRefused { report: report.into() }
 }

@@ -11,8 +11,10 @@ use tokio::sync::oneshot;
 
 use super::cluster_reload;
 use super::forecast::Situation;
-use super::start::Files;
-use crate::admin::{AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadResult};
+use super::reload::{Checked, Current};
+use crate::admin::{
+    AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult,
+};
 use crate::peers::gossip;
 use crate::{health, proxy};
 
@@ -40,10 +42,17 @@ pub(super) enum Notification {
         /// The span of the request.
         span: tracing::Span,
     },
-    /// The configuration file was read again.
+    /// A reload needs the running configuration for its checks.
+    BeginReload {
+        /// The driver drops `answer` if it repeats the signal later.
+        is_signal: bool,
+        answer: oneshot::Sender<Current>,
+    },
+    /// Start a new daemon only to check that it can. The answer is the digest of its configuration.
+    TryNewDaemon(oneshot::Sender<Result<String, ReloadRefused>>),
+    /// The files were read again and checked.
     Reload {
-        /// The files, or what is wrong with them.
-        read: Box<Result<Files, String>>,
+        checked: Result<Box<Checked>, ReloadRefused>,
         /// Who requested the reload.
         by: String,
         answer: Option<oneshot::Sender<ReloadResult>>,

@@ -18,8 +18,9 @@ use std::time::Duration;
 use super::cluster_state::CheckResults;
 use super::expected_nodes::ExpectedNodes;
 use super::incidents::Incidents;
-use super::start::{core_settings, reduce_to_witness};
+use super::start::core_settings;
 use super::status_snapshot::StatusSource;
+use super::validation::reduce_to_witness;
 use crate::config::{self, Config, Identity, PerNode, Tracked};
 use crate::core::{
     AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, MemberState, Override, OverrideTarget,

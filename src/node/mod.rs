@@ -40,6 +40,7 @@ mod status_publisher;
 mod status_snapshot;
 mod throttle;
 mod upgrade;
+mod validation;
 mod worker_watch;
 
 use std::fmt::Display;
@@ -59,6 +60,7 @@ use crate::config::identity::{Host as _, ThisHost};
 use crate::config::{self, Config};
 use crate::guard::clock;
 use crate::health::HealthChecks;
+use crate::launcher::files::FilesDigest;
 use crate::launcher::privileges::User;
 use crate::launcher::{self, Launcher};
 use crate::peers::gossip::Gossip;
@@ -156,20 +158,20 @@ fn run_daemon(
 ) -> Result<(), RunError> {
     let inherited = old_daemon.as_mut().map(Inherited::receive).transpose();
     let mut inherited = inherited.map_err(|error| upgrade::failure(&error))?.unwrap_or_default();
-    let (config, lints) =
-        config::load(&options.config).map_err(|error| RunError::Problems(error.to_string()))?;
-    let user = User::find(config.user.as_deref()).map_err(|error| user_error(&config, &error))?;
+    let (valid, has_crashed) = start::read(options, &launcher, &inherited)?;
+    let (config, files) = (&valid.config, valid.files);
+    let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
     let log = user.run(|| log::start(options.log, LevelFilter::INFO));
     let log = log.map_err(|error| start::privileges_error(&error))?;
     let mut log = log.map_err(|error| RunError::new(&error, error.hint()))?;
-    start::log_warnings(&lints);
+    valid.log_warnings();
     if let Some(path) = user.owned_part_of(&options.config) {
         let path = path.display();
         tracing::warn!(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
         );
     }
-    let mut prepared = start::prepare(config, options.node.as_deref(), &launcher, &user, &mut inherited)?;
+    let mut prepared = start::prepare(valid, &launcher, &user, &mut inherited)?;
     // The workers of a new daemon get their listeners when it takes over.
     let listeners = old_daemon.is_some().then(|| prepared.listeners.iter_mut().map(std::mem::take).collect());
     if let Err(error) = clock::lock_memory() {
@@ -191,13 +193,19 @@ fn run_daemon(
     if let Some(tracing) = &tracing {
         log.export_spans(tracing);
     }
-    let (driver, background) = assemble(prepared, options, &mut log, launcher, old_daemon.is_some())
-        .map_err(|error| thread_error(&error))?;
+    let restored = has_crashed.then_some(files);
+    let (driver, background) =
+        assemble(prepared, options, &mut log, launcher, old_daemon.is_some(), restored)
+            .map_err(|error| thread_error(&error))?;
     let proxy = Arc::clone(&driver.proxy);
+    if old_daemon.is_none() {
+        driver.launcher.keep_files(files);
+    }
     let prepared = old_daemon.take().zip(listeners).map(|(link, listeners)| driver::upgrade::Prepared {
         link,
         listeners,
         sockets: inherited.sockets,
+        files,
     });
     // Fails if the thread has kept its privileges. Then it has ended with that error.
     let _ = start_driver.send((driver, prepared));
@@ -256,13 +264,14 @@ fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     }
 }
 
-/// Starts all threads except the driver's.
+/// Starts all threads except the driver's. `restored` are the files with which the daemon starts after a crash.
 fn assemble(
     prepared: Prepared,
     options: &RunOptions,
     log: &mut log::Log,
     launcher: Arc<Launcher>,
     has_old_daemon: bool,
+    restored: Option<FilesDigest>,
 ) -> io::Result<(Driver, Background)> {
     let Prepared {
         config,
@@ -355,7 +364,7 @@ fn assemble(
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);
     let background = Background::start(Tasks {
-        file: options.config.clone(),
+        restored,
         admin,
         sources: admin::Sources { daemon: Box::new(daemon), events: Box::pin(events), token, names },
         seed_names: seed_names_receiver,

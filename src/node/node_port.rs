@@ -9,16 +9,19 @@ use tokio::sync::watch;
 use super::RunError;
 use super::upgrade::{Inherited, Purpose, Sockets};
 use crate::admin::{Certificate, NodeListener};
-use crate::config::{self, Admin};
+use crate::config::Admin;
 
 /// The listener and its settings, shared with the admin server.
 pub(super) struct NodePort(watch::Sender<Option<NodeListener>>);
 
 impl NodePort {
-    /// Reads the certificate, and opens or inherits the socket.
-    pub(super) fn open(admin: &Admin, node: IpAddr, inherited: &mut Inherited) -> Result<Self, RunError> {
-        let certificate = Certificate::read(admin, config::files::open);
-        let certificate = certificate.map_err(|error| RunError::new(&error, error.hint()))?;
+    /// Opens or inherits the socket.
+    pub(super) fn open(
+        admin: &Admin,
+        node: IpAddr,
+        certificate: Option<Certificate>,
+        inherited: &mut Inherited,
+    ) -> Result<Self, RunError> {
         let mut listener = NodeListener::new(admin, node, certificate);
         if let Some(NodeListener { address, socket, .. }) = &mut listener {
             match inherited.admin_listener(*address) {

@@ -1,36 +1,136 @@
-//! Checks of a configuration that a running node has read again.
+//! The reload of a running node, up to the point at which the driver applies it.
+//!
+//! This runs on the background thread, because reading the files and opening listeners wait for the launcher.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
+use tokio::sync::{Mutex, oneshot};
+use tokio::task::spawn_blocking;
+
+use super::driver_inbox::{InboxSender, Notification};
+use super::validation::{Before, Running, Valid, validate};
 use super::{RunError, node_port, start};
-use crate::admin::ReloadRefused;
-use crate::config::{self, Config, Forward, Identity};
+use crate::admin::{ReloadRefused, ReloadResult};
+use crate::config::{self, Config, Identity};
 use crate::core::ServiceId;
-use crate::forwarding::{Missing, missing_for};
 use crate::launcher::Launcher;
+use crate::launcher::files::{Files, FilesDigest};
 use crate::proxy::Listeners;
 use crate::wire::service_id;
 
-/// The control loop waits while the launcher opens listeners. A new daemon opens more than this, so that no VIP moves meanwhile.
-const MAX_NEW_LISTENERS: usize = 16;
-
-/// How a running node applies a configuration.
-pub(super) enum Checked {
-    InPlace(Box<NewConfig>),
-    /// A new daemon has to replace this one for these changes. It makes the remaining checks.
-    NewDaemon(Vec<String>),
-}
-
 /// A configuration that the running node can apply.
-pub(super) struct NewConfig {
-    pub(super) config: Config,
-    pub(super) digest: [u8; 32],
+#[derive(Debug)]
+pub(super) struct Checked {
+    pub(super) valid: Valid,
     /// What has changed, for the operator.
     pub(super) changed: Vec<String>,
-    pub(super) listeners: Listeners,
-    /// The interface of each VIP on this node.
-    pub(super) interfaces: Vec<String>,
+    pub(super) method: Method,
+}
+
+/// How a running node applies a configuration.
+#[derive(Debug)]
+pub(super) enum Method {
+    InPlace(Listeners),
+    /// A new daemon has to replace this one.
+    NewDaemon,
+}
+
+/// The running configuration and the node's identity, or why they can't change now.
+pub(super) type Current = Result<(Config, Identity), ReloadRefused>;
+
+/// Checks files, and passes the result to the driver.
+pub(super) struct Reloads {
+    launcher: Arc<Launcher>,
+    inbox: InboxSender,
+    /// Locked during a check, whose result is valid only for the configuration that runs meanwhile.
+    turn: Mutex<()>,
+}
+
+impl Reloads {
+    pub(super) fn new(launcher: Arc<Launcher>, inbox: InboxSender) -> Self {
+        Self { launcher, inbox, turn: Mutex::new(()) }
+    }
+
+    pub(super) async fn read(&self) -> Result<Files, ReloadRefused> {
+        let launcher = Arc::clone(&self.launcher);
+        let read = spawn_blocking(move || launcher.read_files()).await.map_err(|_| no_answer())?;
+        read.map_err(|error| start::launcher_error(&error).into())
+    }
+
+    /// Lets the driver apply the files, or report why they are refused. A signal has no `answer`.
+    pub(super) async fn apply(
+        &self,
+        files: Result<Files, ReloadRefused>,
+        by: String,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    ) {
+        let _turn = self.turn.lock().await;
+        let Some(current) = self.current(answer.is_none()).await else { return };
+        let checked = match files {
+            Ok(files) => self.check(files, current, false).await,
+            Err(refused) => Err(refused),
+        };
+        self.inbox.send(Notification::Reload { checked, by, answer });
+    }
+
+    /// Makes all checks of a reload, and changes nothing. Returns the configuration and its digest.
+    pub(super) async fn try_out(&self, files: Files) -> Result<(Config, String), ReloadRefused> {
+        let _turn = self.turn.lock().await;
+        let current = self.current(false).await.ok_or_else(no_answer)?;
+        let Checked { valid, method, .. } = *self.check(files, current, true).await?;
+        let digest = match method {
+            Method::InPlace(_) => config::hex(&valid.digest)[..16].to_owned(),
+            Method::NewDaemon => {
+                let (answer, result) = oneshot::channel();
+                self.inbox.send(Notification::TryNewDaemon(answer));
+                result.await.map_err(|_| no_answer())??
+            }
+        };
+        Ok((valid.config, digest))
+    }
+
+    /// Reports a refused reload if the disk has other files than those that were `restored` after a crash.
+    pub(super) async fn report_other_files(&self, restored: FilesDigest) {
+        let _turn = self.turn.lock().await;
+        let Some(files) = self.read().await.ok().filter(|files| files.digest() != restored) else { return };
+        let Some(current @ Ok(_)) = self.current(false).await else { return };
+        let refused = self.check(files, current, true).await.err().unwrap_or_else(|| {
+            let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
+            RunError::new(message, "`chinthe reload` applies them").into()
+        });
+        self.inbox.send(Notification::Reload { checked: Err(refused), by: "restart".into(), answer: None });
+    }
+
+    /// `None` if the driver is overloaded, or repeats the signal later.
+    async fn current(&self, is_signal: bool) -> Option<Current> {
+        let (answer, current) = oneshot::channel();
+        self.inbox.send(Notification::BeginReload { is_signal, answer });
+        current.await.ok()
+    }
+
+    async fn check(
+        &self,
+        files: Files,
+        current: Current,
+        is_trial: bool,
+    ) -> Result<Box<Checked>, ReloadRefused> {
+        let ((current, identity), launcher) = (current?, Arc::clone(&self.launcher));
+        let check = move || {
+            let running = Running::new(&current, &identity.name);
+            // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies the node again.
+            let valid = validate(&files, |_| Ok(identity), Before::Running(&running))?;
+            valid.log_warnings();
+            prepare(&current, &running, valid, &launcher, is_trial).map(Box::new)
+        };
+        Ok(spawn_blocking(check).await.map_err(|_| no_answer())??)
+    }
+}
+
+pub(super) fn no_answer() -> ReloadRefused {
+    let hint = "`chinthe status` shows the configuration of each node";
+    RunError::new("the daemon is stopping or overloaded", hint).into()
 }
 
 impl From<RunError> for ReloadRefused {
@@ -42,50 +142,28 @@ impl From<RunError> for ReloadRefused {
     }
 }
 
-/// Checks whether a running node can apply `config`, and opens the new listeners. Changes nothing else. The result of a trial is not
-/// for use.
-pub(super) fn check(
+/// Decides how the node applies a configuration, and opens the new listeners. Those of a trial are not for use.
+fn prepare(
     current: &Config,
-    mut config: Config,
-    identity: &Identity,
+    running: &Running,
+    valid: Valid,
     launcher: &Launcher,
     is_trial: bool,
-) -> Result<Checked, ReloadRefused> {
-    let digest = config::digest(&config);
-    if config.cluster.witness.contains(&identity.name) {
-        start::reduce_to_witness(&mut config);
-    }
-    let difference = config::difference(current, &config, identity);
-    let is_in_use =
-        |name: &String| current.vips.iter().any(|vip| vip.interface.on(&identity.name) == Some(name));
-    let interfaces = start::vip_interfaces(&config, identity, is_in_use)?;
-    let is_forwarding =
-        |config: &Config| config.services.iter().any(|service| service.forward == Forward::Kernel);
-    if !is_forwarding(current)
-        && let Some(Missing { reason, hint }) = missing_for(&config, &identity.name)
-    {
-        // Otherwise this node would release all its VIPs: it could not serve their clients.
-        let report = format!("error: the kernel does not forward connections: {reason}\nhint: {hint}");
-        return Err(ReloadRefused { report });
+) -> Result<Checked, RunError> {
+    let Valid { config, identity, .. } = &valid;
+    let difference = config::difference(current, config, identity);
+    if !difference.needs_restart.is_empty() {
+        let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
+        let changed = options.chain(difference.changed).collect();
+        return Ok(Checked { valid, changed, method: Method::NewDaemon });
     }
     node_port::check_is_free(&current.admin, &config.admin, identity.address)?;
-    let new_listeners = listeners_only_in(&config, current).len();
-    if !difference.needs_restart.is_empty() || new_listeners > MAX_NEW_LISTENERS {
-        let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
-        return Ok(Checked::NewDaemon(options.chain(difference.changed).collect()));
-    }
-    let opened = match start::open_new_listeners(current, &config, launcher, is_trial) {
+    let method = match start::open_new_listeners(current, running, config, launcher, is_trial) {
         // Only sockets of one user can share a port. A new daemon opens them before it changes its user, as this one has.
-        Err(_) if is_port_taken_over(current, &config) => return Ok(Checked::NewDaemon(difference.changed)),
-        opened => opened?,
+        Err(_) if is_port_taken_over(current, config) => Method::NewDaemon,
+        opened => Method::InPlace(Listeners { opened: opened?, closed: listeners_only_in(current, config) }),
     };
-    Ok(Checked::InPlace(Box::new(NewConfig {
-        digest,
-        interfaces,
-        changed: difference.changed,
-        listeners: Listeners { opened, closed: listeners_only_in(current, &config) },
-        config,
-    })))
+    Ok(Checked { valid, changed: difference.changed, method })
 }
 
 /// Whether the port of a closed listener stays in use, for example at one address instead of all.
@@ -114,17 +192,33 @@ mod tests {
     use super::*;
     use crate::node::start::example;
 
+    fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, RunError> {
+        let running = Running::new(current, &identity.name);
+        let valid = Valid {
+            config,
+            digest: [0; 32],
+            files: [0; 32],
+            lints: Vec::new(),
+            identity,
+            secrets: Vec::new(),
+            token: None,
+            certificate: None,
+            interfaces: Vec::new(),
+        };
+        prepare(current, &running, valid, &Launcher::missing(), false)
+    }
+
     #[test]
     fn a_reload_finds_closed_listeners() {
         let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
-        let Ok(Checked::InPlace(new)) = check(&before, after, &identity, &Launcher::missing(), false) else {
+        let Ok(Checked { method: Method::InPlace(listeners), .. }) = check(&before, after, identity) else {
             panic!("it is not applied in place")
         };
         let service = service_id(&before.services[0].name);
-        assert_eq!(new.listeners.closed, [(service, "0.0.0.0:81".parse().expect("an address"))]);
-        assert!(new.listeners.opened.iter().all(Vec::is_empty));
+        assert_eq!(listeners.closed, [(service, "0.0.0.0:81".parse().expect("an address"))]);
+        assert!(listeners.opened.iter().all(Vec::is_empty));
     }
 
     #[test]
@@ -132,7 +226,9 @@ mod tests {
         let (before, identity, _) = example::started(&config::example());
         let (after, ..) =
             example::started(&config::example().replacen("name = \"myweb\"", "name = \"other\"", 1));
-        let checked = check(&before, after, &identity, &Launcher::missing(), false);
-        assert!(matches!(checked, Ok(Checked::NewDaemon(changed)) if changed == ["cluster.name"]));
+        let checked = check(&before, after, identity);
+        assert!(
+            matches!(checked, Ok(Checked { method: Method::NewDaemon, changed, .. }) if changed == ["cluster.name"])
+        );
     }
 }

@@ -7,27 +7,26 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::Socket;
 
-use super::RunError;
 use super::guard_supervisor::GuardSupervisor;
 use super::node_port::NodePort;
 use super::upgrade::{Inherited, Purpose, Sockets, open_admin};
+use super::validation::{Before, Running, Valid, validate};
+use super::{RunError, RunOptions};
 use crate::admin;
 use crate::config::identity::{ThisHost, configured_address};
-use crate::config::{
-    self, Config, Endpoint, Forward, HealthCheckKind, Identity, Lint, Secret, Service, Transport,
-};
+use crate::config::{self, Config, Endpoint, Forward, HealthCheckKind, Identity, Secret, Transport};
 use crate::core::{
     self, BackendAddress, Core, Incarnation, Input, Placement, PreemptPolicy, ServiceId, Settings,
     VipSettings,
 };
 use crate::guard::{GuardError, Instance, clock};
 use crate::launcher::Launcher;
+use crate::launcher::files::Files;
 use crate::launcher::privileges::{User, can_change_network};
 use crate::peers::{self, Peers, PeersError, gossip};
 use crate::proxy;
@@ -59,41 +58,52 @@ pub(super) struct Prepared {
     pub(super) tracing: Option<Tracing>,
 }
 
-/// Prepares the node that `config` describes. `node` is its name, if the host name does not tell.
-/// Beside an old daemon, no guard starts and nothing changes for clients.
+/// Reads and validates the files with which this daemon starts. The flag is true after a crash: then they are those of the last
+/// daemon, not those on the disk.
+pub(super) fn read(
+    options: &RunOptions,
+    launcher: &Launcher,
+    inherited: &Inherited,
+) -> Result<(Valid, bool), RunError> {
+    let (files, before) = if inherited.node.is_some() {
+        // The launcher can be an earlier version, which doesn't understand the file.
+        (Files::read(&options.config), Before::Running(&inherited.running))
+    } else if let Some(files) = launcher.working_files().map_err(|error| launcher_error(&error))? {
+        (files, Before::Crashed)
+    } else {
+        (launcher.read_files().map_err(|error| launcher_error(&error))?, Before::Stopped)
+    };
+    let valid = validate(&files, |config| identify(config, options.node.as_deref(), inherited), before)?;
+    Ok((valid, matches!(before, Before::Crashed)))
+}
+
+/// `node` is the node's name, if the operator has chosen one.
+fn identify(config: &Config, node: Option<&str>, inherited: &Inherited) -> Result<Identity, RunError> {
+    let identity = config::identify(config, node, &ThisHost).map_err(|error| RunError::with_hint(&error))?;
+    match inherited.node.as_ref().filter(|running| **running != identity.name) {
+        None => Ok(identity),
+        Some(running) => Err(RunError::new(
+            format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name),
+            "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
+        )),
+    }
+}
+
+/// Opens what the node needs. Beside an old daemon, no guard starts and nothing changes for clients.
 pub(super) fn prepare(
-    mut config: Config,
-    node: Option<&str>,
+    valid: Valid,
     launcher: &Arc<Launcher>,
     user: &User,
     inherited: &mut Inherited,
 ) -> Result<Prepared, RunError> {
-    let digest = config::digest(&config);
-    let identity = config::identify(&config, node, &ThisHost).map_err(|error| RunError::with_hint(&error))?;
-    if let Some(running) = inherited.node.as_ref().filter(|running| **running != identity.name) {
-        let message =
-            format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name);
-        return Err(RunError::new(
-            message,
-            "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
-        ));
-    }
-    let secrets = config::read_secrets(&config::secret_path(&config), config::files::open);
-    let secrets = secrets.map_err(|error| RunError::with_hint(&error))?;
+    let Valid { config, digest, identity, secrets, token, certificate, interfaces, .. } = valid;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
     keyring.replace(secrets.iter().map(Secret::as_bytes));
-    let token = config.admin.token_file.as_deref().map(admin::read_token).transpose();
-    let token = token.map_err(|error| RunError::new(&error, error.hint()))?;
     // It has threads that talk to the collector.
     let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
     let tracing = tracing.map_err(|error| privileges_error(&error))?;
     let tracing = tracing.map_err(|error| RunError::new(&error, error.hint()))?;
 
-    if config.cluster.witness.contains(&identity.name) {
-        reduce_to_witness(&mut config);
-    }
-    let interfaces = vip_interfaces(&config, &identity, |_| false)?;
-    check_new_ports(&inherited.service_ports(), &config.services)?;
     if let Some(name) = &config.proxy.congestion_control {
         proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
     }
@@ -113,7 +123,7 @@ pub(super) fn prepare(
         cookies,
     };
     let (mut admin, admin_sockets) = open_admin(&config, user, inherited)?;
-    let node_port = NodePort::open(&config.admin, identity.address, inherited)?;
+    let node_port = NodePort::open(&config.admin, identity.address, certificate, inherited)?;
     admin.node = Some(node_port.subscribe());
 
     let mut core = Core::new(core_settings(&config, &identity, &digest), clock::now());
@@ -157,107 +167,18 @@ pub(super) fn prepare(
     })
 }
 
-/// The files that a reload reads.
-#[derive(Debug)]
-pub(super) struct Files {
-    pub(super) config: Config,
-    /// The first one is in use from then on.
-    pub(super) secrets: Vec<Secret>,
-    pub(super) certificate: Option<admin::Certificate>,
-}
-
-/// Reads the configuration file, the secrets and the certificate again, and logs warnings.
-pub(super) fn read(file: &Path, launcher: &Launcher) -> Result<Files, String> {
-    let open = |path: &Path| launcher.open(path);
-    let (config, lints) = config::load_opened(file, open(file)).map_err(|error| error.to_string())?;
-    log_warnings(&lints);
-    let secrets = config::read_secrets(&config::secret_path(&config), open);
-    let certificate = admin::Certificate::read(&config.admin, open);
-    let certificate = certificate.map_err(|error| format!("error: {error}\nhint: {}", error.hint()))?;
-    Ok(Files { config, certificate, secrets: secrets.map_err(|error| format!("error: {error}"))? })
-}
-
-pub(super) fn log_warnings(lints: &[Lint]) {
-    for lint in lints {
-        tracing::warn!(line = lint.line, "{}", lint.message);
-    }
-}
-
-/// A witness votes on the VIPs. It has no services and no checks.
-pub(super) fn reduce_to_witness(config: &mut Config) {
-    config.services.clear();
-    config.disabled_services.clear();
-    config.checks.clear();
-    for vip in &mut config.vips {
-        vip.track.clear();
-        vip.priority = config::PerNode::all(1);
-    }
-}
-
-/// The interface of each VIP on this node. A witness has none. One that `is_in_use` may be missing at the moment.
-pub(super) fn vip_interfaces(
-    config: &Config,
-    identity: &Identity,
-    is_in_use: impl Fn(&String) -> bool,
-) -> Result<Vec<String>, RunError> {
-    if config.cluster.witness.contains(&identity.name) {
-        return Ok(Vec::new());
-    }
-    let socket = Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None)
-        .map_err(|error| RunError::new(format!("can't open a socket: {error}"), "see `ulimit -n`"))?;
-    let mut interfaces = Vec::new();
-    for vip in &config.vips {
-        let Some(interface) = vip.interface.on(&identity.name) else {
-            let message = format!("`{}` has no interface on node `{}`", vip.name, identity.name);
-            let hint = "add the node to the VIP's `interface`, or choose another name with `--node`";
-            return Err(RunError::new(message, hint));
-        };
-        if !is_in_use(interface) && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
-            let hint =
-                "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
-            return Err(RunError::new(format!("this machine has no interface `{interface}`"), hint));
-        }
-        interfaces.push(interface.clone());
-    }
-    Ok(interfaces)
-}
-
-/// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
-/// The ports of this node are `open`: a service can move between `*:80` and one address with that port.
-fn check_new_ports(open: &BTreeSet<(Transport, u16)>, after: &[Service]) -> Result<(), RunError> {
-    for service in after {
-        for address in
-            service.listeners().iter().filter(|address| !open.contains(&(service.transport, address.port())))
-        {
-            match proxy::check_port_is_free(service.transport, *address) {
-                // The launcher may have the permission.
-                Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-                    return Err(listener_error(*address, &error));
-                }
-                Ok(()) | Err(_) => {}
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Opens the listeners that `after` has and `before` does not have. Those of a trial take no client from the running ones.
 pub(super) fn open_new_listeners(
     before: &Config,
+    running: &Running,
     after: &Config,
     launcher: &Launcher,
     is_trial: bool,
 ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
-    let ports = before
-        .services
-        .iter()
-        .flat_map(|service| service.listeners().iter().map(|address| (service.transport, address.port())));
-    let ports = ports.collect();
-    check_new_ports(&ports, &after.services)?;
     let is_new = |service: &config::Service, address: &SocketAddr| {
         let before = before.services.iter().find(|before| before.name == service.name);
         let takes_datagrams =
-            service.transport == Transport::Udp && ports.contains(&(Transport::Udp, address.port()));
+            service.transport == Transport::Udp && running.ports.contains(&(Transport::Udp, address.port()));
         !(is_trial && takes_datagrams)
             && before.is_none_or(|before| !before.has_listener(service.transport, address))
     };
@@ -428,6 +349,13 @@ pub(super) fn privileges_error(error: &io::Error) -> RunError {
     RunError::new(
         format!("can't run without privileges: {error}"),
         "please report it, with the kernel's version",
+    )
+}
+
+pub(super) fn launcher_error(error: &io::Error) -> RunError {
+    RunError::new(
+        format!("the launcher has not read the configuration: {error}"),
+        "`chinthe run` may wait for a disk; try again",
     )
 }
 

@@ -36,6 +36,8 @@ pub(crate) const TESTS: &[Test] = &[
         old_connections,
     ),
     Test::inside("upgrade::a_cluster_gets_new_daemons_on_all_nodes_or_on_none", whole_cluster),
+    Test::inside("upgrade::a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash", refused_files),
+    Test::inside("upgrade::a_long_interval_keeps_vip_and_connections", long_interval),
     Test::inside("upgrade::the_previous_release_works_beside_this_one_and_upgrades_to_it", previous_release),
 ];
 
@@ -274,6 +276,71 @@ fn whole_cluster(sandbox: Sandbox) -> Outcome {
     run(ha1, &["reload", "--cluster"])?;
     assert!(digest(ha1)? != before && digest(ha2)? == digest(ha1)?);
     assert_untouched(&scene, began, term)
+}
+
+fn refused_files(sandbox: Sandbox) -> Outcome {
+    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(POST.into()))?;
+    let ha1 = scene.node("ha1")?;
+    // The launcher has to keep the files of a reload, also when it becomes another program.
+    let working = with(&file(ha1)?, "ha1 = 101", "ha1 = 102");
+    change(ha1, &working)?;
+    upgrade(ha1)?;
+    let (before, secret) = (digest(ha1)?, fs::read_to_string(ha1.secret())?);
+    let _occupied = ha1.machine().namespace().within(|| {
+        fs::write("/proc/sys/net/ipv4/conf/eth1/forwarding", "0")?;
+        TcpListener::bind("0.0.0.0:8081")
+    })?;
+    let crash_and_expect = |reason: &str| -> Outcome {
+        let daemon = ha1.daemon()?;
+        ha1.crash()?;
+        scene.lab.wait_for("another daemon to report the file", PATIENCE, || {
+            ha1.daemon().is_ok_and(|other| other != daemon)
+                && run(ha1, &["status"])
+                    .is_err_and(|text| text.contains("has refused") && text.contains(reason))
+        })?;
+        assert_eq!(digest(ha1)?, before);
+        Ok(())
+    };
+    let kernel = "[[service]]\nname = 'k'\nforward = 'kernel'\nlisten = ['192.168.56.69:81']\n\
+                  [[service.backend]]\nname = 'b'\naddress = '192.168.56.11:80'\n";
+    for (path, content, reason) in [
+        (ha1.config(), with(&working, "priority", "priorty"), "unknown key"),
+        (ha1.secret(), "short".to_owned(), "needs at least"),
+        (ha1.config(), format!("{working}[admin]\ntoken_file = '/run/none'\n"), "/run/none"),
+        (ha1.config(), with(&working, "eth1", "eth7"), "no interface `eth7`"),
+        (ha1.config(), with(&working, "0.0.0.0:80", "0.0.0.0:8081"), "is in use"),
+        (ha1.config(), format!("{working}{kernel}"), "does not forward"),
+    ] {
+        fs::write(path, content)?;
+        for command in [&["reload"][..], &["reload", "--cluster"], &["upgrade"]] {
+            let error = run(ha1, command).expect_err("the file is refused");
+            assert!(error.contains(reason), "{command:?}: {error}");
+        }
+        crash_and_expect(reason)?;
+        fs::write(ha1.config(), &working)?;
+        fs::write(ha1.secret(), &secret)?;
+    }
+    // A crash does not apply a valid file either.
+    fs::write(ha1.config(), with(&working, "ha1 = 102", "ha1 = 103"))?;
+    crash_and_expect("the files differ")?;
+    scene.await_home()?;
+    run(ha1, &["reload"])?;
+    assert_ne!(digest(ha1)?, before);
+    Ok(())
+}
+
+fn long_interval(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(5)?);
+    change(ha1, &with(&file(ha1)?, "[[vip]]\n", "[[vip]]\nadvertisement_interval = '40s'\n"))?;
+    // The fence of a new guard is open for less than this.
+    let outlast_fence = || answers(&scene, Instant::now() + Duration::from_secs(2), 1);
+    outlast_fence()?;
+    upgrade(ha1)?;
+    outlast_fence()?;
+    assert_untouched(&scene, began, term)?;
+    assert_all_survive(sessions);
+    Ok(())
 }
 
 fn previous_release(sandbox: Sandbox) -> Outcome {

@@ -1,35 +1,17 @@
 //! The driver's part in a reload of all nodes.
 
-use tokio::sync::oneshot;
-
 use super::Driver;
-use super::upgrade::Reason;
-use crate::admin::ReloadRefused;
-use crate::config::{self, Config};
 use crate::core::MemberState;
 use crate::guard::clock;
 use crate::node::cluster_reload::{Member, Order, View};
-use crate::node::{gossip_keys, reload};
+use crate::node::gossip_keys;
 
 impl Driver {
     /// An answer is lost only if the background thread has ended.
     pub(super) fn carry_out_reload_order(&mut self, order: Order) {
         match order {
-            Order::Check(config, answer) => self.check_config(*config, answer),
             Order::Publish((key, value)) => self.gossip.publish(key, value),
             Order::View(answer) => drop(answer.send(self.reload_view())),
-        }
-    }
-
-    /// Makes all checks of a reload, and changes nothing. The answer is the digest.
-    fn check_config(&mut self, config: Config, answer: oneshot::Sender<Result<String, ReloadRefused>>) {
-        let digest = config::hex(&config::digest(&config))[..16].to_owned();
-        match self
-            .check_can_change()
-            .and_then(|()| reload::check(&self.config, config, &self.identity, &self.launcher, true))
-        {
-            Ok(reload::Checked::NewDaemon(_)) => self.start_new_daemon(Reason::Trial(answer)),
-            checked => drop(answer.send(checked.map(|_| digest))),
         }
     }
 

@@ -21,12 +21,12 @@ use crate::node::driver_inbox::Notification;
 use crate::node::forecast::Situation;
 use crate::node::gossip_keys::Clocks;
 use crate::node::pools::pools;
-use crate::node::reload::{self, Checked, NewConfig};
-use crate::node::start::Files;
+use crate::node::reload::{Checked, Method};
 use crate::node::status_snapshot::milliseconds_ahead;
+use crate::node::validation::Valid;
 use crate::node::{name_taken, overrides, start};
 use crate::peers::{Received, gossip};
-use crate::proxy::Plan;
+use crate::proxy::{Listeners, Plan};
 use crate::telemetry::Event;
 use crate::wire::{check_id, seal};
 
@@ -180,12 +180,20 @@ impl Driver {
                     let span = tracing::info_span!(parent: &span, "driver.said");
                     span.in_scope(|| self.set_override(&request, operator, answer));
                 }
-                Notification::Reload { read, by, answer } => self.reload(*read, by, answer),
+                Notification::BeginReload { is_signal: true, .. } if self.postpone_reload() => {}
+                Notification::BeginReload { answer, .. } => {
+                    let current = || (self.config.clone(), self.identity.clone());
+                    // Fails if the background thread has ended.
+                    let _ = answer.send(self.check_can_change().map(|()| current()));
+                }
+                Notification::TryNewDaemon(answer) => self.start_new_daemon(Reason::Trial(answer)),
+                Notification::Reload { checked, by, answer } => self.reload(checked, by, answer),
                 Notification::Upgrade { by, answer } => {
                     self.start_new_daemon(Reason::Replace { changed: None, by, answer });
                 }
                 Notification::ClusterReload(order) => self.carry_out_reload_order(order),
                 Notification::Adopt(request, answer) => {
+                    self.update_adoption();
                     self.adoption.begin(request, answer, &mut self.core, &self.config, clock::now());
                 }
                 Notification::CopyState(recipient) => {
@@ -378,33 +386,19 @@ impl Driver {
     /// Applies a configuration that was read again.
     fn reload(
         &mut self,
-        read: Result<Files, String>,
+        checked: Result<Box<Checked>, ReloadRefused>,
         by: String,
         answer: Option<oneshot::Sender<ReloadResult>>,
     ) {
         if answer.is_none() && self.postpone_reload() {
             return;
         }
-        let checked = read.map_err(|report| ReloadRefused { report }).and_then(
-            |Files { config, secrets, certificate }| {
-                self.check_can_change()?;
-                Ok((
-                    reload::check(&self.config, config, &self.identity, &self.launcher, false)?,
-                    secrets,
-                    certificate,
-                ))
-            },
-        );
-        let outcome = match checked {
-            Ok((Checked::NewDaemon(changed), ..)) => {
+        let outcome = match checked.and_then(|checked| self.check_can_change().map(|()| *checked)) {
+            Ok(Checked { changed, method: Method::NewDaemon, .. }) => {
                 return self.start_new_daemon(Reason::Replace { changed: Some(changed), by, answer });
             }
-            Ok((Checked::InPlace(new), secrets, certificate)) => {
-                self.node_port.reload(&new.config.admin, self.identity.address, certificate);
-                self.cluster.set_address(&new.config, &self.identity);
-                self.guard.replace_secrets(&secrets, &mut self.core);
-                self.incidents.secret_ids = self.guard.secret_ids();
-                Ok(self.apply_config(*new))
+            Ok(Checked { valid, changed, method: Method::InPlace(listeners) }) => {
+                Ok(self.apply_config(valid, changed, listeners))
             }
             Err(refused) => Err(refused),
         };
@@ -436,8 +430,13 @@ impl Driver {
         let _ = answer.map(|answer| answer.send(outcome));
     }
 
-    fn apply_config(&mut self, new: NewConfig) -> Reloaded {
-        let NewConfig { config, digest, changed, listeners, interfaces } = new;
+    fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Listeners) -> Reloaded {
+        let Valid { config, digest, files, secrets, certificate, interfaces, .. } = valid;
+        self.launcher.keep_files(files);
+        self.node_port.reload(&config.admin, self.identity.address, certificate);
+        self.cluster.set_address(&config, &self.identity);
+        self.guard.replace_secrets(&secrets, &mut self.core);
+        self.incidents.secret_ids = self.guard.secret_ids();
         let hex = config::hex(&digest);
         let reloaded = Reloaded { config: hex[..16].to_owned(), changed, ..Reloaded::default() };
         if config == self.config && reloaded.config == self.digest {

@@ -18,12 +18,14 @@ use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
 use crate::core::{self, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId};
 use crate::guard::clock;
 use crate::launcher::Role;
+use crate::launcher::files::FilesDigest;
 use crate::node::RunError;
 use crate::node::gossip_keys::{self, Clocks};
 use crate::node::pools::pools;
 use crate::node::upgrade::{
     Inherited, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Purpose, Replaced, Sockets, failure,
 };
+use crate::node::validation::Running;
 use crate::proxy::{Forwarded, Listeners, Plan};
 use crate::telemetry::{Event, VERSION};
 use crate::wire::message;
@@ -71,6 +73,7 @@ pub(in crate::node) struct Prepared {
     /// For each worker of the proxy.
     pub(in crate::node) listeners: Vec<Vec<(ServiceId, Socket)>>,
     pub(in crate::node) sockets: Sockets,
+    pub(in crate::node) files: FilesDigest,
 }
 
 /// The state of the old daemon. Times are nanoseconds of the monotonic clock.
@@ -163,6 +166,7 @@ impl Driver {
             node: Some(self.identity.name.clone()),
             node_port: self.config.admin.node_port.as_ref().map(|listener| listener.port),
             is_trial: matches!(reason, Reason::Trial(_)),
+            running: Running::new(&self.config, &self.identity.name),
         };
         let upgrade = matches!(reason, Reason::Replace { changed: None, .. });
         let (launcher, listeners) = (Arc::clone(&self.launcher), self.proxy.copy_listeners());
@@ -301,7 +305,7 @@ impl Driver {
 impl Driver {
     /// Waits for the state of the old daemon, and continues its work. Fails if the old daemon continues itself.
     pub(super) fn take_over(&mut self, prepared: Prepared) -> io::Result<()> {
-        let Prepared { mut link, listeners, mut sockets } = prepared;
+        let Prepared { mut link, listeners, mut sockets, files } = prepared;
         link.send(&Message::Ready { version: VERSION.into(), config: self.digest.clone() })?;
         let state: State = link.accept_state(clock::now() + PREPARE_TIMEOUT * 2)?;
         self.launcher.take_over()?;
@@ -326,6 +330,7 @@ impl Driver {
             self.read_forwarder();
         }
         self.launcher.upgrade()?;
+        self.launcher.keep_files(files);
         Event::NodeUpgraded { node: &self.identity.name, from: &state.version, to: VERSION }.emit();
         self.status.mark_changed();
         self.publish_status();

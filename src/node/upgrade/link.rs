@@ -1,12 +1,10 @@
 //! The connection between an old daemon and a new one, and their messages.
 
-use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{Shutdown, shutdown};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,6 +13,8 @@ use super::Purpose;
 use crate::core::Time;
 use crate::guard::clock;
 use crate::launcher::channel::{Channel, Received};
+use crate::launcher::files::{from_memory_file, to_memory_file};
+use crate::node::validation::Running;
 
 /// The module above shows their order.
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,6 +25,8 @@ pub(in crate::node) enum Message {
         node: String,
         node_port: Option<u16>,
         is_trial: bool,
+        #[serde(default)]
+        running: Running,
     },
     Ready {
         version: String,
@@ -101,9 +103,7 @@ impl Link {
 
     /// Sends the state. This succeeds if, and only if, [`accept_state`](Self::accept_state) does.
     pub(in crate::node) fn pass_state(&mut self, state: &impl Serialize, deadline: Time) -> io::Result<()> {
-        let mut file = File::from(memfd_create("state", MemfdFlags::CLOEXEC)?);
-        file.write_all(&serde_json::to_vec(state)?)?;
-        file.rewind()?;
+        let file = to_memory_file(state)?;
         self.send_until(&Message::State, Some(file.as_fd()), deadline)?;
         let answer = self.receive(deadline).or_else(|error| {
             // An answer has either arrived before this, or the new daemon can't send it any more.
@@ -121,7 +121,7 @@ impl Link {
         let (Message::State, Some(file)) = self.receive(deadline)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        let state = serde_json::from_str(&io::read_to_string(File::from(file))?)?;
+        let state = from_memory_file(file.into())?;
         self.send(&Message::Accepted)?;
         Ok(state)
     }

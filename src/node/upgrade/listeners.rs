@@ -1,6 +1,5 @@
 //! The listeners of a new daemon: the inherited ones, and those that its configuration adds.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -19,15 +18,6 @@ use crate::proxy;
 use crate::wire::service_id;
 
 impl Inherited {
-    /// The ports on which the old daemon has services.
-    pub(in crate::node) fn service_ports(&self) -> BTreeSet<(Transport, u16)> {
-        let port = |purpose: &Purpose| match purpose {
-            Purpose::Service(transport, address) => Some((*transport, address.port())),
-            _ => None,
-        };
-        self.sockets.iter().filter_map(|(purpose, _)| port(purpose)).collect()
-    }
-
     /// The listeners of each proxy worker. New ones don't listen yet: their clients would be lost if this daemon failed.
     pub(in crate::node) fn service_listeners(
         &mut self,
@@ -36,13 +26,12 @@ impl Inherited {
     ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
         let workers = start::count_workers(&config.proxy);
         let mut all: Vec<_> = (0..workers).map(|_| Vec::new()).collect();
-        let ports = self.service_ports();
         for service in &config.services {
             for address in service.listeners() {
                 // A UDP socket takes datagrams from the old daemon as soon as it is bound.
                 if self.is_trial
                     && service.transport == Transport::Udp
-                    && ports.contains(&(Transport::Udp, address.port()))
+                    && self.running.ports.contains(&(Transport::Udp, address.port()))
                 {
                     continue;
                 }

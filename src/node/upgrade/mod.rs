@@ -29,6 +29,7 @@ use std::time::Duration;
 use socket2::{Socket, Type};
 
 use super::RunError;
+use super::validation::Running;
 use crate::admin::ReloadRefused;
 use crate::config::Transport;
 use crate::guard::clock;
@@ -52,6 +53,7 @@ pub(super) struct Inherited {
     pub(super) node_port: Option<u16>,
     /// The old daemon only checks whether a new one can start.
     pub(super) is_trial: bool,
+    pub(super) running: Running,
 }
 
 impl Inherited {
@@ -61,8 +63,9 @@ impl Inherited {
         loop {
             match link.receive(deadline)? {
                 (Message::Socket(purpose), Some(socket)) => sockets.add(purpose, socket),
-                (Message::Prepare { node, node_port, is_trial }, _) => {
-                    return Ok(Self { sockets, node: Some(node), node_port, is_trial });
+                (Message::Prepare { node, node_port, is_trial, mut running }, _) => {
+                    running.ports = sockets.service_ports();
+                    return Ok(Self { sockets, node: Some(node), node_port, is_trial, running });
                 }
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }
@@ -87,7 +90,7 @@ impl NewDaemon {
         inherited: Inherited,
         listeners: &Receiver<io::Result<Socket>>,
     ) -> Result<Self, ReloadRefused> {
-        let Inherited { mut sockets, node, node_port, is_trial } = inherited;
+        let Inherited { mut sockets, node, node_port, is_trial, running } = inherited;
         let deadline = clock::now() + PREPARE_TIMEOUT;
         let start = || -> io::Result<(Message, Link)> {
             loop {
@@ -108,7 +111,7 @@ impl NewDaemon {
                 link.send_until(&Message::Socket(purpose), Some(socket.as_fd()), deadline)?;
             }
             link.send_until(
-                &Message::Prepare { node: node.unwrap_or_default(), node_port, is_trial },
+                &Message::Prepare { node: node.unwrap_or_default(), node_port, is_trial, running },
                 None,
                 deadline,
             )?;

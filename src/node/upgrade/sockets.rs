@@ -1,5 +1,6 @@
 //! The sockets that a new daemon inherits. Clients and datagrams that wait in their queues are not lost.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -44,6 +45,14 @@ impl Sockets {
 
     pub(in crate::node) fn iter(&self) -> impl Iterator<Item = (&Purpose, BorrowedFd<'_>)> {
         self.0.iter().map(|(purpose, socket)| (purpose, socket.as_fd()))
+    }
+
+    pub(super) fn service_ports(&self) -> BTreeSet<(Transport, u16)> {
+        let port = |purpose: &Purpose| match purpose {
+            Purpose::Service(transport, address) => Some((*transport, address.port())),
+            _ => None,
+        };
+        self.iter().filter_map(|(purpose, _)| port(purpose)).collect()
     }
 
     pub(super) fn into_all(self) -> Vec<(Purpose, OwnedFd)> {
