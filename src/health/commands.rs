@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::env;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, PipeWriter, Read};
 use std::iter;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -19,18 +19,22 @@ use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
+use super::output::{LastLines, Output};
+
 /// The time from `SIGTERM` to `SIGKILL` for a command that exceeds its timeout.
 const GRACE: Duration = Duration::from_secs(2);
+/// With these variables, a command could report to systemd in the name of the node.
+const SYSTEMD_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 
 /// Why a command or another `[[check]]` failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CommandFailure {
-    #[error("exit status {0}")]
-    Status(i32),
-    #[error("killed by signal {0}")]
-    Signal(i32),
-    #[error("no result within the check's `timeout`")]
-    Timeout,
+    #[error("exit status {0}{1}")]
+    Status(i32, LastLines),
+    #[error("killed by signal {0}{1}")]
+    Signal(i32, LastLines),
+    #[error("no result within the check's `timeout`{0}")]
+    Timeout(LastLines),
     #[error("the command can't be started: {}", start_error(*.0))]
     Start(io::ErrorKind),
     /// This node has no file descriptor, process or memory left. That says nothing about what is checked.
@@ -54,7 +58,7 @@ fn start_error(error: io::ErrorKind) -> String {
     }
 }
 
-/// Runs a command without a shell, with additions to its environment, and discards its output. If it exceeds the time limit,
+/// Runs a command without a shell, with additions to its environment. If it exceeds the time limit,
 /// it is killed with all its children.
 pub(super) async fn run(
     command: &[String],
@@ -66,24 +70,25 @@ pub(super) async fn run(
         Ok(Ok(Some(file))) => return Err(CommandFailure::Writable(file)),
         Ok(Err(_no_thread)) => return Err(CommandFailure::Resources),
         // The file system is a network mount that doesn't answer.
-        Err(_elapsed) => return Err(CommandFailure::Timeout),
+        Err(_elapsed) => return Err(CommandFailure::Timeout(LastLines::default())),
     }
-    let mut running =
-        RunningCommand::start(command, environment).map_err(|error| match Errno::from_io_error(&error) {
-            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => CommandFailure::Resources,
-            _ => CommandFailure::Start(error.kind()),
-        })?;
-    match timeout(limit, running.child.wait()).await {
-        Ok(Ok(status)) => result_of(status),
+    let started = Output::open()
+        .and_then(|(output, pipe)| Ok((RunningCommand::start(command, environment, pipe)?, output)));
+    let (mut running, mut output) = started.map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => CommandFailure::Resources,
+        _ => CommandFailure::Start(error.kind()),
+    })?;
+    match output.read_during(timeout(limit, running.child.wait())).await {
+        Ok(Ok(status)) => result_of(status, output.finish()),
         Ok(Err(error)) => Err(CommandFailure::Start(error.kind())),
         Err(_elapsed) => {
             let group = running.group();
             kill(group, Signal::TERM);
-            let _ = timeout(GRACE, running.child.wait()).await;
+            let _ = output.read_during(timeout(GRACE, running.child.wait())).await;
             // The command may have ended before its children. The kernel does not reuse the id of a group that has
             // members.
             kill(group, Signal::KILL);
-            Err(CommandFailure::Timeout)
+            Err(CommandFailure::Timeout(output.finish()))
         }
     }
 }
@@ -146,11 +151,11 @@ fn is_script(file: &Path) -> bool {
     File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }
 
-fn result_of(status: ExitStatus) -> Result<(), CommandFailure> {
+fn result_of(status: ExitStatus, output: LastLines) -> Result<(), CommandFailure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
-        (Some(code), _) => Err(CommandFailure::Status(code)),
-        (None, signal) => Err(CommandFailure::Signal(signal.unwrap_or(0))),
+        (Some(code), _) => Err(CommandFailure::Status(code, output)),
+        (None, signal) => Err(CommandFailure::Signal(signal.unwrap_or(0), output)),
     }
 }
 
@@ -167,14 +172,18 @@ struct RunningCommand {
 }
 
 impl RunningCommand {
-    fn start(command: &[String], environment: &[(&str, String)]) -> io::Result<Self> {
+    fn start(command: &[String], environment: &[(&str, String)], output: PipeWriter) -> io::Result<Self> {
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-        let child = Command::new(program)
+        let mut command = Command::new(program);
+        for name in SYSTEMD_VARIABLES {
+            command.env_remove(name);
+        }
+        let child = command
             .args(arguments)
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output)
             .process_group(0)
             // `drop` below kills the group; this makes tokio reap the process too.
             .kill_on_drop(true)
@@ -219,8 +228,14 @@ mod tests {
     #[tokio::test]
     async fn a_command_succeeds_if_its_exit_status_is_zero() {
         assert_eq!(run(&command(&["true"]), &[], LONG).await, Ok(()));
-        assert_eq!(run(&shell("exit 3"), &[], LONG).await, Err(CommandFailure::Status(3)));
-        assert_eq!(run(&shell("kill -9 $$"), &[], LONG).await, Err(CommandFailure::Signal(9)));
+        assert_eq!(
+            run(&shell("exit 3"), &[], LONG).await,
+            Err(CommandFailure::Status(3, LastLines::default()))
+        );
+        assert_eq!(
+            run(&shell("kill -9 $$"), &[], LONG).await,
+            Err(CommandFailure::Signal(9, LastLines::default()))
+        );
         let missing = run(&command(&["/nonexistent/program"]), &[], LONG).await;
         assert_eq!(missing, Err(CommandFailure::Start(io::ErrorKind::NotFound)));
         assert_eq!(run(&[], &[], LONG).await, Err(CommandFailure::Start(io::ErrorKind::InvalidInput)));
@@ -257,7 +272,7 @@ mod tests {
         let other = command(&["true"]);
         for _ in 0..2 * SEARCHES_PER_COMMAND {
             let outcomes = tokio::join!(run(&blocked, &[], limit), run(&other, &[], LONG));
-            assert_eq!(outcomes, (Err(CommandFailure::Timeout), Ok(())));
+            assert_eq!(outcomes, (Err(CommandFailure::Timeout(LastLines::default())), Ok(())));
         }
         // Ends the threads that wait for the pipe.
         drop(std::fs::OpenOptions::new().read(true).write(true).open(&pipe).unwrap());
@@ -270,6 +285,33 @@ mod tests {
             run(&shell("head -c 4000000 /dev/zero; head -c 4000000 /dev/zero >&2"), &[], LONG).await,
             Ok(())
         );
+    }
+
+    #[tokio::test]
+    async fn a_failure_has_the_last_lines_of_both_outputs() {
+        for (script, expected) in [
+            ("seq 100000; echo no route >&2; exit 2", "exit status 2, output: 99999 | 100000 | no route"),
+            ("printf half; kill -9 $$", "killed by signal 9, output: half"),
+        ] {
+            assert_eq!(run(&shell(script), &[], LONG).await.unwrap_err().to_string(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_command_that_prints_endlessly_ends_at_its_timeout() {
+        let outcome = run(&command(&["yes", ""]), &[], Duration::from_millis(300)).await;
+        assert_eq!(outcome, Err(CommandFailure::Timeout(LastLines::default())));
+    }
+
+    #[tokio::test]
+    async fn a_process_that_a_command_leaves_running_does_not_delay_the_result_and_can_print() {
+        let pid = PidFile::new("left");
+        let file = pid.path().display();
+        let child = format!("until [ -e {file} ]; do sleep 0.01; done; seq 100000 && echo $$ > {file}");
+        let outcome = run(&shell(&format!("({child}) & echo started; exit 1")), &[], LONG).await;
+        assert_eq!(outcome, Err(CommandFailure::Status(1, LastLines::of(b"started"))));
+        std::fs::write(pid.path(), "").unwrap();
+        pid.wait_for_pid().await;
     }
 
     /// A file into which a command writes a process id. Removed at the end of the test.
@@ -318,7 +360,10 @@ mod tests {
     async fn a_command_that_exceeds_its_timeout_is_killed_with_its_children() {
         let child = PidFile::new("child");
         let script = format!("sleep 1000 & echo $! > {}; wait", child.path().display());
-        assert_eq!(run(&shell(&script), &[], Duration::from_millis(300)).await, Err(CommandFailure::Timeout));
+        assert_eq!(
+            run(&shell(&script), &[], Duration::from_millis(300)).await,
+            Err(CommandFailure::Timeout(LastLines::default()))
+        );
         wait_for_end_of(&child.wait_for_pid().await).await;
     }
 
@@ -326,7 +371,9 @@ mod tests {
     async fn a_command_that_ignores_sigterm_is_killed() {
         let pid = PidFile::new("sigterm");
         let script = format!("trap '' TERM; echo $$ > {}; while :; do sleep 1; done", pid.path().display());
-        assert_eq!(run(&shell(&script), &[], Duration::from_millis(300)).await, Err(CommandFailure::Timeout));
+        let outcome = run(&shell(&script), &[], Duration::from_millis(300)).await;
+        // The shell may report the end of `sleep`.
+        assert!(matches!(outcome, Err(CommandFailure::Timeout(_))), "{outcome:?}");
         wait_for_end_of(&pid.wait_for_pid().await).await;
     }
 

@@ -52,7 +52,7 @@ impl HealthCheckFailure {
     pub(crate) const fn label(&self) -> &'static str {
         match self {
             Self::Refused => "refused",
-            Self::Timeout | Self::Command(CommandFailure::Timeout) => "timeout",
+            Self::Timeout | Self::Command(CommandFailure::Timeout(_)) => "timeout",
             Self::Unreachable => "unreachable",
             Self::Resolve => "resolve",
             Self::Resources => "resources",

@@ -21,6 +21,7 @@ mod failure;
 mod http;
 mod names;
 mod notify;
+mod output;
 mod protocols;
 mod service_records;
 mod tracked;

@@ -72,14 +72,14 @@ impl StateChange {
 
     async fn run(&self, command: &[String], arguments: &[String]) -> Option<String> {
         let (program, limit) = (command.first()?, self.vip.notify.timeout);
-        let reason = match commands::run(&[command, arguments].concat(), &self.environment(), limit)
-            .await
-            .err()?
-        {
-            CommandFailure::Timeout => format!("killed after {} (`notify_timeout`)", duration_text(limit)),
-            CommandFailure::Resources => "no process, file descriptor or memory is left".to_owned(),
-            failure => failure.to_string(),
-        };
+        let reason =
+            match commands::run(&[command, arguments].concat(), &self.environment(), limit).await.err()? {
+                CommandFailure::Timeout(output) => {
+                    format!("killed after {} (`notify_timeout`){output}", duration_text(limit))
+                }
+                CommandFailure::Resources => "no process, file descriptor or memory is left".to_owned(),
+                failure => failure.to_string(),
+            };
         Some(format!("`{program}`: {reason}"))
     }
 }

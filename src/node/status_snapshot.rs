@@ -388,6 +388,7 @@ impl StatusSource<'_> {
                 views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
                 weight: health.weight().unwrap_or(configured.weight),
                 usable: health.is_usable(),
+                has_check_command: matches!(configured.check.kind, config::HealthCheckKind::Exec(_)),
                 ..status::Backend::default()
             }
         });

@@ -41,6 +41,9 @@ pub struct Backend {
     /// Whether it gets new connections.
     #[serde(skip)]
     pub usable: bool,
+    /// Whether its health check is a command.
+    #[serde(skip)]
+    pub has_check_command: bool,
     /// Its traffic through this node.
     #[serde(skip)]
     pub traffic: BackendTraffic,

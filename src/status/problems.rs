@@ -22,6 +22,8 @@ use super::{
 
 /// Clocks that differ by less than this are no problem: messages take some time, and time servers need some to adjust them.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
+/// Why a command can fail although it works in a shell.
+const RESTRICTIONS: &str = "commands run without privileges, and with the restrictions of the systemd unit (`systemctl cat chinthe`)";
 
 /// Something that an operator should repair, or at least know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,9 +99,8 @@ impl Status {
         for check in self.checks.iter().filter(|check| check.is_failure()) {
             let reason = check.reason.as_deref().map(|reason| format!(": {reason}")).unwrap_or_default();
             let message = format!("check `{}` fails on `{node}`{reason}", check.name);
-            let hint =
-                "run the command of this `[[check]]` on that node by hand, or look at its interface or file";
-            found.add(ProblemKind::CheckFails, &check.name, message, hint);
+            let hint = format!("try its command, file or interface on that node; {RESTRICTIONS}");
+            found.add(ProblemKind::CheckFails, &check.name, message, &hint);
         }
         if let Some(own) = self.members.iter().find(|member| member.own)
             && let [used, others @ ..] = &own.secret_ids[..]
@@ -260,8 +261,8 @@ impl Status {
             }
             if let Some(reason) = &vip.notify_failure {
                 let message = format!("`notify` of `{name}` has failed on `{}`: {reason}", self.node);
-                let hint = "it runs without privileges; after a repair, `chinthe reload` there runs it again";
-                found.add(ProblemKind::NotifyFailed, name, message, hint);
+                let hint = format!("`chinthe reload` there runs it again; {RESTRICTIONS}");
+                found.add(ProblemKind::NotifyFailed, name, message, &hint);
             }
             if vip.subnet_unknown {
                 let (node, interface) = (&self.node, &vip.interface);
@@ -311,7 +312,11 @@ impl Status {
         // The others' views show whether only this node has the problem.
         let is_reached = backend.views.values().any(|view| *view == Verdict::Up);
         let place = if is_reached { format!(" for `{}`", self.node) } else { String::new() };
+        let command_hint = format!("look at the backend, and try the command of its check; {RESTRICTIONS}");
         let (reason, hint) = match backend.reason.as_deref() {
+            Some(reason) if backend.has_check_command && reason != "resolve" => {
+                (reason, command_hint.as_str())
+            }
             Some("refused") => ("it refuses connections", "start the program that should listen there"),
             Some("timeout") => ("it does not answer", "look at the host, its load, and firewalls"),
             Some("unreachable") => ("there is no way to it", "look at the host, the routes, and firewalls"),
