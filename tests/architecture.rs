@@ -70,7 +70,7 @@ const ARROWS: [(&str, &[&str]); 21] = [
 
 /// Where an external library may be used: a folder, or a file without its ending. Libraries that aren't listed may be used
 /// everywhere except in the core.
-const ROOMS: [(&str, &[&str]); 29] = [
+const ROOMS: [(&str, &[&str]); 30] = [
     ("rtnetlink", &["guard/address", "lab/net"]),
     ("hyper", &["admin", "health/http"]),
     ("hickory_resolver", &["health/service_records"]),
@@ -97,6 +97,7 @@ const ROOMS: [(&str, &[&str]); 29] = [
     ("regex", &["config/pattern"]),
     ("chacha20poly1305", &["wire"]),
     ("chitchat", &["peers/gossip"]),
+    ("sd_notify", &["node/systemd"]),
     ("postcard", &["launcher/channel"]),
     ("nix", &["launcher/privileges"]),
     ("seccompiler", &["launcher/privileges"]),

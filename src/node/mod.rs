@@ -5,6 +5,7 @@
 //!             ├── threads "worker 0…n"   the proxy
 //!             ├── thread "health"        health checks and check commands
 //!             ├── thread "gossip"        the state that members share
+//!             ├── thread "systemd"       readiness, status line and watchdog, if systemd asks for them
 //!             └── thread "background"    admin server, signals, reading the configuration, resolving names
 //! ```
 //!
@@ -38,6 +39,7 @@ mod scrape_targets;
 mod start;
 mod status_publisher;
 mod status_snapshot;
+mod systemd;
 mod throttle;
 mod upgrade;
 mod validation;
@@ -84,6 +86,7 @@ use self::incidents::Incidents;
 use self::start::Prepared;
 use self::status_publisher::StatusPublisher;
 use self::status_snapshot::{StatusSource, VipFacts};
+use self::systemd::Systemd;
 use self::throttle::Throttle;
 use self::upgrade::{Inherited, Link, Message, OldDaemons};
 use self::worker_watch::WorkerWatch;
@@ -397,6 +400,7 @@ fn assemble(
         adoption: adoption::Adoption::default(),
         workers: WorkerWatch::default(),
         failovers,
+        systemd: Systemd::start(status.subscribe())?,
         status,
         incidents,
         expected_nodes,

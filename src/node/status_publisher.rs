@@ -1,6 +1,6 @@
 //! When the driver publishes a snapshot, and which changes it reports in the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::problem_watch::{ProblemWatch, merge};
 use super::status_snapshot::{Snapshot, StatusSource, VipFacts};
 use crate::core::{Core, MemberState, Time};
 use crate::proxy::Counters;
-use crate::status::Problem;
+use crate::status::{Problem, ProblemKind};
 use crate::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older, because some values change with time alone.
@@ -30,6 +30,8 @@ pub(super) struct StatusPublisher {
     /// The last state of every member that this node has ever seen, by name.
     members: BTreeMap<String, MemberState>,
     problems: ProblemWatch,
+    /// The present problems that the log has already.
+    logged: BTreeSet<(ProblemKind, String)>,
 }
 
 impl StatusPublisher {
@@ -47,6 +49,7 @@ impl StatusPublisher {
             was_ready: false,
             members: BTreeMap::new(),
             problems,
+            logged: BTreeSet::new(),
         }
     }
 
@@ -87,6 +90,18 @@ impl StatusPublisher {
         self.vips = source.vips.to_vec();
         self.has_changed = false;
         problems
+    }
+
+    /// Logs each of this node's `problems` when it begins, with its hint.
+    pub(super) fn report_problems(&mut self, problems: &[Problem]) {
+        let before = std::mem::take(&mut self.logged);
+        for Problem { kind, subject, message, hint } in problems {
+            let key = (*kind, subject.clone());
+            if kind.degrades() && *kind != ProblemKind::NodeStarting && !before.contains(&key) {
+                tracing::warn!(problem = kind.as_str(), hint, "{message}");
+            }
+            self.logged.insert(key);
+        }
     }
 
     /// A stopping node has reported the stop instead.

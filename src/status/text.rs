@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{AdminState, Member, Status, Verdict};
+use super::{AdminState, Member, Status, Verdict, VipState};
 
 /// The whole status as aligned tables; problems and notes come last. The tables are `width` characters wide at most.
 pub fn render(status: &Status, width: usize) -> String {
@@ -41,6 +41,40 @@ pub fn render(status: &Status, width: usize) -> String {
         }
     }
     text
+}
+
+/// One line with the role of the node and the most urgent problem, for `systemctl status`.
+pub fn role(status: &Status) -> String {
+    /// More VIPs than this are counted instead of named.
+    const MAX_NAMES: usize = 3;
+    let own = status.members.iter().find(|member| member.own);
+    let roles = [
+        (VipState::Active, "holds"),
+        (VipState::Backup, "is backup for"),
+        (VipState::Initialize, "can't hold"),
+    ];
+    let roles = roles.into_iter().filter_map(|(state, role)| {
+        let names: Vec<&str> =
+            status.vips.iter().filter(|vip| vip.state == state).map(|vip| vip.name.as_str()).collect();
+        match names.len() {
+            0 => None,
+            1..=MAX_NAMES => Some(format!("{role} {}", names.join(", "))),
+            count => Some(format!("{role} {count} VIPs")),
+        }
+    });
+    let role = if own.is_some_and(|own| own.witness) {
+        "is a witness".to_owned()
+    } else if status.vips.is_empty() {
+        "runs without VIPs".to_owned()
+    } else {
+        roles.collect::<Vec<_>>().join(" and ")
+    };
+    let admin = own.and_then(|own| own.admin).filter(|admin| *admin != AdminState::Ready);
+    let admin = admin.map(|admin| format!(" ({})", admin.as_str())).unwrap_or_default();
+    let problem = status.problems().into_iter().find(|problem| problem.kind.degrades());
+    let problem = problem.map(|problem| format!("; degraded: {}", problem.message)).unwrap_or_default();
+    // systemd ignores a report of more than 4096 bytes.
+    clean(&format!("{} {role}{admin}{problem}", status.node)).chars().take(500).collect()
 }
 
 fn members(status: &Status) -> Table {
@@ -227,6 +261,19 @@ mod tests {
 
     fn render(status: &Status) -> String {
         super::render(status, usize::MAX)
+    }
+
+    #[test]
+    fn the_role_names_the_vips_and_the_most_urgent_problem() {
+        let mut status = pair();
+        assert_eq!(role(&status), "ha1 holds vi_1");
+        status.vips.extend(vec![crate::status::Vip { state: VipState::Backup, ..status.vips[0].clone() }; 4]);
+        assert_eq!(role(&status), "ha1 holds vi_1 and is backup for 4 VIPs");
+        status.vips.truncate(1);
+        status.vips[0].state = VipState::Initialize;
+        status.members[0].admin = Some(AdminState::Drain);
+        status.members[1].state = MemberState::Dead;
+        assert_eq!(role(&status), "ha1 can't hold vi_1 (drain); degraded: `ha2` is dead");
     }
 
     #[test]

@@ -43,6 +43,7 @@ use super::incidents::Incidents;
 use super::node_port::NodePort;
 use super::status_publisher::StatusPublisher;
 use super::status_snapshot::{StatusSource, VipFacts};
+use super::systemd::Systemd;
 use super::throttle::Throttle;
 use super::upgrade::{OldDaemons, Replaced};
 use super::worker_watch::WorkerWatch;
@@ -102,6 +103,7 @@ pub(super) struct Driver {
     pub(super) cluster: ClusterState,
     pub(super) failovers: FailoverReport,
     pub(super) status: StatusPublisher,
+    pub(super) systemd: Systemd,
     pub(super) incidents: Incidents,
     pub(super) expected_nodes: ExpectedNodes,
     pub(super) started_at: Time,
@@ -169,6 +171,7 @@ impl Driver {
             self.supervise_workers();
             self.supervise_guard(woke_at);
             self.publish_status_if_idle();
+            self.systemd.tick(self.stop.is_some(), woke_at);
             if let Some((new, reason)) = self.continue_upgrade() {
                 return End::Replaced(Box::new(self.retire(new, reason)));
             }
@@ -348,6 +351,9 @@ impl Driver {
         let others = self.cluster.problems(&self.core, now);
         let targets = self.cluster.scrape_targets();
         let problems = self.status.publish(&source, &counters, others, targets, &self.metrics);
+        if self.stop.is_none() {
+            self.status.report_problems(&problems);
+        }
         let takeovers = self.failovers.own_takeovers();
         let Self { core, config, identity, digest, .. } = self;
         let further = takeovers
