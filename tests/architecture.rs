@@ -43,7 +43,19 @@ const ARROWS: [(&str, &[&str]); 21] = [
     ),
     (
         "doctor",
-        &["peers", "health", "guard", "forwarding", "proxy", "admin", "status", "config", "wire", "core"],
+        &[
+            "peers",
+            "health",
+            "guard",
+            "forwarding",
+            "launcher",
+            "proxy",
+            "admin",
+            "status",
+            "config",
+            "wire",
+            "core",
+        ],
     ),
     (
         "cli",

@@ -48,7 +48,9 @@ pub use load::{LoadError, load};
 pub use pattern::Pattern;
 pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
 pub use schema::schema;
-pub use secret::{Secret, SecretError, new_secret, next_secret_path, read_secret, secret_path};
+pub use secret::{
+    SECRET_FILE_VARIABLE, Secret, SecretError, new_secret, next_secret_path, read_secret, secret_path,
+};
 pub(crate) use secret::{read_secret_from, read_secrets};
 pub use services::{
     Backend, Balance, ConnectionLog, Forward, Network, ProxyHeader, Service, Timeouts, Transport,

@@ -37,8 +37,12 @@ fn check_configuration(case: &Case) -> Finding {
 }
 
 fn check_secret(case: &Case) -> Finding {
-    let path = config::secret_path(&case.config);
-    let error = match config::read_secret(&path) {
+    let path = &case.secret_file;
+    if case.unit.is_some() && path.to_string_lossy().contains('%') {
+        let message = format!("secret `{}`: only systemd can resolve this path", path.display());
+        return Finding::skipped(message, "`journalctl -u chinthe` shows whether the node can read it");
+    }
+    let error = match config::read_secret(path) {
         Ok(secret) => {
             return Finding::ok(format!("secret `{}`: {} bytes", path.display(), secret.as_bytes().len()));
         }

@@ -7,12 +7,15 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use super::{Case, Finding};
 use crate::config::interface_setting;
+use crate::guard::clock::DRIVER_PRIORITY;
 use crate::status::Fence;
 
 /// The first version with the egress hook of `nf_tables`.
 const EGRESS_HOOK: (u32, u32) = (5, 16);
 /// With fewer file descriptors, fewer than 2000 clients can be connected.
 const FEW_FILES: u64 = 4096;
+/// The hard limit that systemd sets without `LimitNOFILE`. The daemon raises its soft limit to the hard one.
+const DEFAULT_UNIT_FILES: u64 = 524_288;
 /// The flag of adjtimex(2) for a clock that no time server corrects.
 const STA_UNSYNC: i32 = 0x40;
 
@@ -44,16 +47,22 @@ fn check_clock() -> Finding {
     )
 }
 
-/// The limits of the running daemon, or else of this shell.
+/// The limits of the running daemon, or else of its systemd unit, or else of this shell.
 fn check_limits(case: &Case) -> Vec<Finding> {
     let daemon = case.status.as_ref().and_then(|_| daemon_process(case));
-    let (owner, folder) = match daemon {
-        Some(process) => ("the daemon", format!("/proc/{process}")),
-        None => ("a program that this shell starts", "/proc/self".to_owned()),
+    let files_of =
+        |folder: &str| limit(&fs::read_to_string(format!("{folder}/limits")).ok()?, "Max open files");
+    let (owner, files, has_realtime) = match (daemon.map(|process| format!("/proc/{process}")), &case.unit) {
+        (Some(folder), _) => ("the daemon", files_of(&folder), Some(has_realtime_thread(&folder))),
+        (None, Some(unit)) => (
+            "the systemd unit",
+            Some(unit.limit("LimitNOFILE").unwrap_or(DEFAULT_UNIT_FILES)),
+            unit.user().map(|_| unit.limit("LimitRTPRIO") >= u64::try_from(DRIVER_PRIORITY).ok()),
+        ),
+        (None, None) => ("a program that this shell starts", files_of("/proc/self"), None),
     };
     let mut findings = Vec::new();
-    let limits = fs::read_to_string(format!("{folder}/limits")).unwrap_or_default();
-    if let Some(files) = limit(&limits, "Max open files") {
+    if let Some(files) = files {
         let clients = case.config.proxy.max_connections.map(|clients| clients as u64);
         let needed = clients.map_or(FEW_FILES, |clients| clients.saturating_mul(2) + 100);
         let message = format!("{owner} may open {files} files, which is enough for {} clients", files / 2);
@@ -63,13 +72,13 @@ fn check_limits(case: &Case) -> Vec<Finding> {
             Finding::warning(message, "set `LimitNOFILE=1048576` in the systemd unit, or `ulimit -n`")
         });
     }
-    if daemon.is_some() {
-        findings.push(if has_realtime_thread(&folder) {
-            Finding::ok("the daemon has a real-time priority")
+    if let Some(has_realtime) = has_realtime {
+        findings.push(if has_realtime {
+            Finding::ok(format!("{owner} has a real-time priority"))
         } else {
             Finding::warning(
-                "the daemon has no real-time priority, so a busy host can look like a dead one",
-                "set `LimitRTPRIO=10` in the systemd unit, as config/chinthe.service does",
+                format!("{owner} has no real-time priority, so a busy host can look like a dead one"),
+                "set `LimitRTPRIO=11` in the systemd unit, as config/chinthe.service does",
             )
         });
     }
@@ -127,6 +136,20 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
     }
     if uses_low_port {
         needed.push((CapabilitySet::NET_BIND_SERVICE, "CAP_NET_BIND_SERVICE"));
+    }
+    if let Some(unit) = case.unit.as_ref().filter(|unit| unit.user().is_some()) {
+        let is_granted = |name: &&str| unit.words("AmbientCapabilities").any(|word| word == *name);
+        let missing: Vec<&str> =
+            needed.iter().map(|(_, name)| *name).filter(|name| !is_granted(name)).collect();
+        return Some(if missing.is_empty() {
+            Finding::ok("the systemd unit grants the capabilities that the daemon needs")
+        } else {
+            // The program's file may have them.
+            Finding::warning(
+                format!("the systemd unit doesn't grant {}, which the daemon needs", missing.join(", ")),
+                "set `AmbientCapabilities` as config/chinthe.service does",
+            )
+        });
     }
     let own = capabilities(None).ok()?.effective;
     let missing: Vec<&str> =

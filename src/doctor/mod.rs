@@ -3,6 +3,7 @@
 //! | module | judges |
 //! |---|---|
 //! | `files` | the configuration, the secret, the token |
+//! | `access` | whether the node's user can use files and commands, with the restrictions of the systemd `unit` |
 //! | `interfaces` | this node's address, the interfaces and subnets of the VIPs |
 //! | `ports` | the ports of services, admin server and cluster |
 //! | `names` | whether the names of the seeds resolve |
@@ -18,6 +19,7 @@
 //! Each module has a function that takes the [`Case`] and returns its findings. All of them run at the same time, after
 //! `peers`, whose answers show which node holds a VIP.
 
+mod access;
 mod backends;
 mod beacons;
 mod daemon;
@@ -28,6 +30,7 @@ mod kernel;
 mod names;
 mod peers;
 mod ports;
+mod unit;
 mod vips;
 mod vrrp;
 
@@ -43,6 +46,7 @@ use crate::status::Status;
 use self::interfaces::Interface;
 use self::names::HostWithLimit;
 use self::peers::Peer;
+use self::unit::Unit;
 
 /// How serious a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,6 +105,9 @@ impl Display for Finding {
 /// What all checks look at.
 struct Case {
     file: PathBuf,
+    secret_file: PathBuf,
+    /// The systemd unit, if it starts the node with `file`.
+    unit: Option<Unit>,
     /// Without services and checks on a witness.
     config: Config,
     identity: Identity,
@@ -118,8 +125,17 @@ pub(crate) fn examine(
     node: Option<&str>,
 ) -> Result<Vec<Finding>, IdentityError> {
     let identity = config::identify(&config, node, &HostWithLimit)?;
+    let unit = Unit::read().filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
+    let secret_file = match &unit {
+        Some(unit) => unit
+            .variable(config::SECRET_FILE_VARIABLE)
+            .map_or_else(|| config.cluster.secret_file.clone(), PathBuf::from),
+        None => config::secret_path(&config),
+    };
     let mut case = Case {
         file: file.to_owned(),
+        secret_file,
+        unit,
         is_witness: config.cluster.witness.contains(&identity.name),
         status: running_daemon(&config, &identity),
         interfaces: interfaces::list(),
@@ -130,11 +146,13 @@ pub(crate) fn examine(
     if case.is_witness {
         case.config.services.clear();
         case.config.vips.clear();
+        case.config.checks.clear();
     }
-    let secret = config::read_secret(&config::secret_path(&case.config));
+    let secret = config::read_secret(&case.secret_file);
     case.peers = peers::contact(&case, secret.as_ref().ok());
-    let checks: [fn(&Case) -> Vec<Finding>; 12] = [
+    let checks: [fn(&Case) -> Vec<Finding>; 13] = [
         files::check,
+        access::check,
         interfaces::check,
         ports::check,
         names::check,

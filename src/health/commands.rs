@@ -119,7 +119,7 @@ async fn find_writable_file(command: &[String]) -> io::Result<Option<PathBuf>> {
 
 /// A program or script of the command that others than its owner can replace. Its commands would run with the rights of the
 /// daemon's user.
-fn writable_file(command: &[String]) -> Option<PathBuf> {
+pub(crate) fn writable_file(command: &[String]) -> Option<PathBuf> {
     let (program, arguments) = command.split_first()?;
     let program = if program.contains('/') {
         PathBuf::from(program)
@@ -146,7 +146,8 @@ fn is_writable_by(path: &Path, permissions: u32) -> bool {
     })
 }
 
-fn is_script(file: &Path) -> bool {
+/// Whether the file begins with `#!`.
+pub(crate) fn is_script(file: &Path) -> bool {
     let mut start = [0; 2];
     File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }

@@ -36,7 +36,7 @@ use tokio::task::AbortHandle;
 
 pub(crate) use self::agent::AgentReport;
 pub(crate) use self::backends::HealthCheckResult;
-pub(crate) use self::commands::CommandFailure;
+pub(crate) use self::commands::{CommandFailure, is_script, writable_file};
 pub(crate) use self::failure::HealthCheckFailure;
 pub(crate) use self::names::LookupResult;
 pub(crate) use self::notify::StateChange;

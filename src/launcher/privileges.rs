@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use nix::unistd::{User as SystemUser, getgrouplist};
+use nix::unistd::{Group, User as SystemUser, getgrouplist};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, capabilities, clear_ambient_capability_set,
@@ -61,9 +61,24 @@ pub(crate) struct User(Option<Ids>);
 
 #[derive(Debug, Clone)]
 struct Ids {
+    name: String,
     user: Uid,
     group: Gid,
     groups: Vec<Gid>,
+}
+
+impl Ids {
+    /// `group` replaces the user's own group.
+    fn of(user: SystemUser, group: Option<nix::unistd::Gid>) -> io::Result<Self> {
+        let group = group.unwrap_or(user.gid);
+        let groups = getgrouplist(&std::ffi::CString::new(user.name.as_str())?, group)?;
+        Ok(Self {
+            name: user.name,
+            user: Uid::from_raw(user.uid.as_raw()),
+            group: Gid::from_raw(group.as_raw()),
+            groups: groups.into_iter().map(|group| Gid::from_raw(group.as_raw())).collect(),
+        })
+    }
 }
 
 impl User {
@@ -77,17 +92,41 @@ impl User {
         let names = name.map_or(USERS.to_vec(), |name| vec![name]);
         for name in names {
             if let Some(user) = SystemUser::from_name(name)? {
-                let name = std::ffi::CString::new(name)?;
-                let groups = getgrouplist(&name, user.gid)?;
-                let ids = Ids {
-                    user: Uid::from_raw(user.uid.as_raw()),
-                    group: Gid::from_raw(user.gid.as_raw()),
-                    groups: groups.into_iter().map(|group| Gid::from_raw(group.as_raw())).collect(),
-                };
+                let ids = Ids::of(user, None)?;
                 return Ok(Self(is_mapped(ids.user.as_raw()).then_some(ids)));
             }
         }
         Err(io::ErrorKind::NotFound.into())
+    }
+
+    /// The user of a systemd unit with `User`, `Group` and `SupplementaryGroups`. Each is a name or a number.
+    pub(crate) fn with_groups<'a>(
+        name: &str,
+        group: Option<&str>,
+        further: impl Iterator<Item = &'a str>,
+    ) -> io::Result<Self> {
+        let missing =
+            |kind, name| io::Error::new(io::ErrorKind::NotFound, format!("there is no {kind} `{name}`"));
+        let find_group = |name: &str| -> io::Result<nix::unistd::Gid> {
+            match name.parse::<u32>() {
+                Ok(id) => Ok(id.into()),
+                Err(_) => Ok(Group::from_name(name)?.ok_or_else(|| missing("group", name.to_owned()))?.gid),
+            }
+        };
+        let user = name
+            .parse::<u32>()
+            .map_or_else(|_| SystemUser::from_name(name), |id| SystemUser::from_uid(id.into()))?;
+        let user = user.ok_or_else(|| missing("user", name.to_owned()))?;
+        let mut ids = Ids::of(user, group.map(find_group).transpose()?)?;
+        for name in further {
+            ids.groups.push(Gid::from_raw(find_group(name)?.as_raw()));
+        }
+        Ok(Self(Some(ids)))
+    }
+
+    /// The user's name, if the daemon changes its user.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.0.as_ref().map(|ids| ids.name.as_str())
     }
 
     /// The ids of user and group, if the daemon changes its user.
@@ -118,7 +157,7 @@ impl User {
     }
 
     fn change(&self) -> io::Result<()> {
-        if let Some(Ids { user, group, groups }) = &self.0 {
+        if let Some(Ids { user, group, groups, .. }) = &self.0 {
             set_thread_groups(groups)?;
             set_thread_res_gid(*group, *group, *group)?;
             set_thread_res_uid(*user, *user, *user)?;
