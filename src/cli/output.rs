@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use super::terminal::Screen;
 use crate::admin::{ClientError, TokenError};
+use crate::launcher::log::with_priorities;
 
 /// The exit status of most commands that fail.
 pub(super) const FAILED: u8 = 1;
@@ -65,6 +66,6 @@ pub(super) fn print_report(text: &str) -> Result<bool, Failure> {
 
 /// Prints to standard error, and ignores errors.
 pub(super) fn print_error(text: &str) {
-    let text = Screen::of(&io::stderr()).format(text);
+    let text = with_priorities(&Screen::of(&io::stderr()).format(text));
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }

@@ -264,8 +264,9 @@ pub(crate) fn drop_privileges(user: &User) -> io::Result<()> {
 }
 
 /// Lets a process go on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
+/// systemd's watchdog sends `SIGABRT` to all processes; then guard and forwarder have to clean up. `abort` still works.
 pub(crate) fn ignore_signals() {
-    ignore(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+    ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
 }
 
 #[allow(unsafe_code)]

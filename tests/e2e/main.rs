@@ -65,6 +65,7 @@ mod spread;
 mod stand_in;
 mod strangers;
 mod survive;
+mod systemd;
 mod thirty;
 mod traces;
 mod tracking;
@@ -116,6 +117,7 @@ fn main() -> ExitCode {
             secrets::TESTS,
             reload::TESTS,
             logs::TESTS,
+            systemd::TESTS,
             strangers::TESTS,
             refusals::TESTS,
             cluster::TESTS,
