@@ -78,14 +78,14 @@ impl Valid {
     }
 }
 
-/// Checks `files` against this host. `identify` returns the node's name and address.
+/// Checks `files` against this host. `find_node` returns the node's name and address.
 pub(super) fn validate(
     files: &Files,
-    identify: impl FnOnce(&Config) -> Result<Identity, RunError>,
+    find_node: impl FnOnce(&Config) -> Result<Identity, RunError>,
     before: Before<'_>,
 ) -> Result<Valid, RunError> {
     let (mut config, lints) = files.load().map_err(|error| RunError::Problems(error.to_string()))?;
-    let (digest, identity) = (config::digest(&config), identify(&config)?);
+    let (digest, identity) = (config::digest(&config), find_node(&config)?);
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open);
     let secrets = secrets.map_err(|error| RunError::with_hint(&error))?;

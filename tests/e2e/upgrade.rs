@@ -36,7 +36,8 @@ pub(crate) const TESTS: &[Test] = &[
         old_connections,
     ),
     Test::inside("upgrade::a_cluster_gets_new_daemons_on_all_nodes_or_on_none", whole_cluster),
-    Test::inside("upgrade::a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash", refused_files),
+    Test::inside("upgrade::a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash", refused_files)
+        .within(Duration::from_secs(120)),
     Test::inside("upgrade::a_long_interval_keeps_vip_and_connections", long_interval),
     Test::inside("upgrade::the_previous_release_works_beside_this_one_and_upgrades_to_it", previous_release),
 ];

@@ -470,8 +470,8 @@ impl Driver {
         }
         self.carry_out_outputs();
         let (wall, now, ahead) = (wall_clock(), clock::now(), self.clocks_ahead());
-        let changes = self.cluster.reload(&self.config, &self.digest, Clocks { wall, now, ahead: &ahead });
-        self.handle_changes(changes);
+        let effects = self.cluster.reload(&self.config, &self.digest, Clocks { wall, now, ahead: &ahead });
+        self.handle_changes(effects);
         reloaded
     }
 }
