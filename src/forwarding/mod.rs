@@ -93,10 +93,15 @@ impl Forwarder {
         })
     }
 
-    /// Waits until the forwarder has removed its rules and has ended.
-    pub(crate) fn stop(self) {
+    /// Orders the forwarder to remove its rules and to end.
+    pub(crate) fn begin_stop(&self) {
         // Fails if the forwarder is dead.
         let _ = self.0.add(&Order::Stop).and_then(|()| self.0.flush());
+    }
+
+    /// Waits until the forwarder has removed its rules and has ended.
+    pub(crate) fn stop(self) {
+        self.begin_stop();
         self.0.finish();
     }
 }

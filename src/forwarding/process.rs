@@ -18,7 +18,7 @@ use crate::config::Transport;
 use crate::launcher::channel::{Channel, Received, decode, encode};
 use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::{ignore_signals, log};
-use crate::netlink::nf_tables::Changes;
+use crate::netlink::nf_tables::{Batch, Changes, TableName};
 use crate::netlink::{MAX_PACKET, messages, open_socket, port, request};
 use crate::wire::random;
 
@@ -76,6 +76,8 @@ struct Forwarder {
     task: Task,
     replica: Replica,
     are_installed: bool,
+    /// The forwarder before this one has not ended yet, and still has the spare table.
+    is_spare_due: bool,
     /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
     is_flowtable_due: bool,
     /// `None` until the kernel was asked.
@@ -108,6 +110,7 @@ impl Forwarder {
             reports,
             rule_changes: Changes::open()?,
             are_installed: false,
+            is_spare_due: false,
             is_flowtable_due: false,
             has_flowtables: None,
             is_list_due: false,
@@ -125,11 +128,12 @@ impl Forwarder {
 
     fn run(mut self) -> io::Result<()> {
         loop {
-            if !self.read_orders()? {
-                return self.outlive_vips();
-            }
+            let has_daemon = self.read_orders()?;
             if self.is_stopped {
                 return self.clean_up();
+            }
+            if !has_daemon {
+                return self.outlive_vips();
             }
             self.read_reports()?;
             self.maintain_rules();
@@ -145,7 +149,7 @@ impl Forwarder {
     fn outlive_vips(self) -> io::Result<()> {
         let end = Instant::now() + MAX_LEASE;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            if self.rule_changes.has_removal(FAMILY, &self.table().0, self.port) {
+            if self.has_foreign_change() {
                 return Ok(());
             }
             let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
@@ -154,7 +158,7 @@ impl Forwarder {
         self.clean_up()
     }
 
-    /// Removes the rules and the connections from the kernel.
+    /// Removes the rules and the connections from the kernel. The spare table ends with its socket.
     fn clean_up(mut self) -> io::Result<()> {
         request(&self.requests, &self.table().remove().encode())?;
         self.replica.remove_all();
@@ -276,19 +280,30 @@ impl Forwarder {
     }
 
     fn table(&self) -> Table {
-        let instance = self.task.instance;
-        Table(if instance <= 1 { "chinthe".to_owned() } else { format!("chinthe{instance}") })
+        Table(TableName::of_instance(self.task.instance))
     }
 
-    /// Installs the rules again if another program has removed them, or if the kernel has refused them.
+    /// Whether another process has changed the table since the last call.
+    fn has_foreign_change(&self) -> bool {
+        self.rule_changes.read(&self.table().0, &[self.port]).contains(&FAMILY)
+    }
+
+    /// Installs the rules again if another program has changed them, or if the kernel has refused them.
     fn maintain_rules(&mut self) {
-        let was_removed = self.rule_changes.has_removal(FAMILY, &self.table().0, self.port);
+        let was_changed = self.has_foreign_change();
+        // Before the first task, the name of the table and its content are unknown.
+        if self.task.entrances.is_empty() {
+            return;
+        }
         let is_due = Instant::now() >= self.check_at;
-        if was_removed || (is_due && !self.are_installed) {
+        if was_changed || (is_due && !self.are_installed) {
             self.install_rules();
         } else if is_due {
             self.check_settings();
             self.install_flowtable();
+            if self.is_spare_due {
+                self.install_spare();
+            }
         }
     }
 
@@ -302,19 +317,29 @@ impl Forwarder {
     }
 
     fn install_rules(&mut self) {
-        let installed = request(&self.requests, &self.table().install(&self.task.entrances).encode());
-        let installed = installed.and_then(|answer| answer.accepted().map(drop));
+        let installed = self.write(self.table().install(&self.task.entrances));
+        self.install_spare();
         self.are_installed = installed.is_ok();
         self.is_flowtable_due = self.are_installed;
         self.check_settings();
         if let Err(error) = installed {
-            // Another version may have left sets that don't fit. The next attempt starts without them.
-            let _ = request(&self.requests, &self.table().remove().encode());
             let hint =
                 "it needs nf_tables with address translation (Linux 5.2, the modules nft_nat and nft_numgen)";
             let reason = format!("the kernel refused the rules: {error}");
             self.missing = Some(Missing { reason, hint: hint.into() });
         }
+    }
+
+    /// The rules work without the spare table, which an old kernel refuses.
+    fn install_spare(&mut self) {
+        let installed = self.write(self.table().spare().install(&self.task.entrances));
+        self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    }
+
+    /// Rewrites a table, or replaces it if the kernel refuses that.
+    fn write(&self, table: Batch) -> io::Result<()> {
+        let send = |batch: &Batch| request(&self.requests, &batch.encode())?.accepted().map(drop);
+        send(&table).or_else(|_| send(&table.after_removal()))
     }
 
     fn check_settings(&mut self) {

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use rustix::net::netlink::NETFILTER;
 
 use crate::config::{Config, Forward, interface_setting};
-use crate::netlink::nf_tables::list_chains;
+use crate::netlink::nf_tables::{TableName, list_chains};
 use crate::netlink::{attributes, open_socket, request};
 
 use super::protocol::Missing;
@@ -61,7 +61,7 @@ pub(crate) fn dropping_chains() -> io::Result<Vec<String>> {
 /// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
 pub(crate) fn has_flowtables() -> io::Result<bool> {
     let socket = open_socket(Some(NETFILTER), 0)?;
-    match request(&socket, &Table("chinthe_trial".into()).try_flowtable().encode())?.accepted() {
+    match request(&socket, &Table(TableName::new("chinthe_trial")).try_flowtable().encode())?.accepted() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
         result => Ok(result.is_ok()),
     }

@@ -3,7 +3,6 @@
 //! ```text
 //!   tcp_entrances4, udp_entrances6, …   the VIPs with the ports of the services
 //!   tcp_backends4, udp_backends6, …     the backends with their ports
-//!   service0_ipv4, service1_ipv6, …     for each entrance: its backends in turn
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
@@ -14,12 +13,17 @@
 //! ```
 //!
 //! The backend answers to the VIP, so its answer reaches the node that holds the VIP at that time.
+//!
+//! The kernel translates addresses only while a table has a chain for that. So a [spare table](TableName::spare) keeps all connections
+//! during a reload of the host's firewall, and sends new ones to the backends.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use crate::config::Transport;
-use crate::netlink::nf_tables::{Batch, Family, Operation, element};
+use crate::netlink::nf_tables::{
+    Batch, Family, Key, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_PORT, TableName, element, pair,
+};
 use crate::netlink::rule::{Header, Meta, Rule, Tracked, Translate, Verdict};
 use crate::netlink::{Attributes, octets};
 
@@ -37,12 +41,6 @@ pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
 /// The changes of a connection that the kernel reports: its removal, the completed handshake, and its mark.
 const EVENTS: u32 = 1 << 2 | 1 << 4 | 1 << 7;
-
-/// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
-const TYPE_IPV4: u32 = 7;
-const TYPE_IPV6: u32 = 8;
-const TYPE_PORT: u32 = 13;
-const TYPE_NUMBER: u32 = 19;
 
 const FIN: [u8; 1] = [0x01];
 const SYN: [u8; 1] = [0x02];
@@ -170,14 +168,27 @@ impl Traffic {
 
 /// A table, by its name. `nft list table inet NAME` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Table(pub(super) String);
+pub(super) struct Table(pub(super) TableName);
 
 impl Table {
+    pub(super) fn spare(&self) -> Self {
+        Self(self.0.spare())
+    }
+
+    /// A spare table lacks the chains that would cost each forwarded packet much time twice. Connections continue without them.
+    ///
+    /// Only the spare table has timeouts, because it ends without a report. `nft monitor` 1.0.6 crashes when a recent kernel reports
+    /// their removal.
+    fn has_chain(&self, chain: &str) -> bool {
+        if self.0.is_spare() { !["track", "refusals"].contains(&chain) } else { chain != "timeouts" }
+    }
+
     /// Replaces the rules. Connections that exist are not affected.
     pub(super) fn install(&self, entrances: &[Entrance]) -> Batch {
         let mut batch = Batch::rewrite(FAMILY, &self.0);
         let chains = [
             ("track", "filter", Place(ARRIVAL, -150)),
+            ("timeouts", "filter", Place(ARRIVAL, -150)),
             ("to_backend", "nat", Place(ARRIVAL, -100)),
             ("to_backend_from_here", "nat", Place(OUTPUT, -100)),
             ("from_vip", "nat", Place(DEPARTURE, 100)),
@@ -185,21 +196,31 @@ impl Table {
             ("refusals", "filter", Place(FORWARD, 0)),
             ("redirects", "filter", Place(OUTPUT, 0)),
         ];
-        for (name, kind, Place(hook, priority)) in chains {
+        for (name, kind, Place(hook, priority)) in
+            chains.into_iter().filter(|(name, ..)| self.has_chain(name))
+        {
+            // A spare table comes second, so it only translates what the ordinary one has left.
+            let priority = priority + i32::from(self.0.is_spare());
             let hook = Attributes::new().number(1, hook).number(2, priority.cast_unsigned());
             batch.add_base_chain(name, kind, &hook);
         }
         for version in VERSIONS {
+            if self.has_chain("timeouts") {
+                add_timeouts(&mut batch, Traffic { version, transport: Transport::Tcp });
+            }
             for transport in [Transport::Tcp, Transport::Udp] {
-                add_traffic(&mut batch, Traffic { version, transport }, entrances);
+                let rules = add_traffic(&mut batch, Traffic { version, transport }, entrances);
+                for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
+                    batch.add_rule(chain, rule);
+                }
             }
             // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
             let [icmp, redirect] = version.redirect;
             let redirect = version.packet(icmp).bytes_are(Header::Transport, 0, &[redirect]);
             batch.add_rule("redirects", &redirect.verdict(Verdict::Drop));
         }
-        for (number, entrance) in entrances.iter().enumerate() {
-            add_entrance(&mut batch, number, entrance);
+        for entrance in entrances {
+            add_entrance(&mut batch, entrance);
         }
         batch
     }
@@ -232,8 +253,8 @@ impl Table {
     }
 }
 
-/// Adds the sets and the rules that are the same for all services.
-fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) {
+/// Adds the sets, and returns the rules that are the same for all services, each with its chain.
+fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
     let entrances = || entrances.iter().filter(|entrance| entrance.transport == traffic.transport);
     let places: BTreeSet<SocketAddr> = entrances().map(|entrance| entrance.address).collect();
@@ -248,48 +269,36 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) {
     }
     let mut all = rules(traffic);
     if traffic.transport == Transport::Tcp {
-        add_timeouts(batch, traffic);
         all.extend(tcp_rules(traffic));
     }
     // Each rule costs time for all packets, also for those that it does not match.
-    if !places.iter().any(|place| version.has(place)) {
-        return;
-    }
-    for (chain, rule) in all {
-        batch.add_rule(chain, &rule);
-    }
+    if places.iter().any(|place| version.has(place)) { all } else { Vec::new() }
 }
 
 /// Sends new connections to the backends of an entrance in turn. Without one, the kernel refuses them.
-fn add_entrance(batch: &mut Batch, number: usize, entrance: &Entrance) {
+fn add_entrance(batch: &mut Batch, entrance: &Entrance) {
     let Some(version) = VERSIONS.into_iter().find(|version| version.has(&entrance.address)) else {
         return;
     };
     let turns: Vec<Attributes> = (0u32..)
         .zip(entrance.backends.iter().filter(|backend| version.has(backend)))
-        .map(|(turn, backend)| {
-            element(&turn.to_ne_bytes()).nested(2, &Attributes::new().bytes(1, &bytes(*backend)))
-        })
+        .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
     if turns.is_empty() {
         return;
     }
-    let name = format!("service{number}_ipv{}", version.name);
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    batch.add_set(&name, 0, (TYPE_NUMBER, 4), Some(value));
-    batch.change_elements(Operation::AddElements, &name, &turns);
-    let choose = |rule: Rule| {
-        let target = rule.load_next(turns.len() as u32).look_up(&name);
-        target.translate(Translate::Target { family: version.family.into() })
-    };
     let address = bytes(entrance.address);
     let (ip, port) = address.split_at(version.address_length as usize);
     let to = version.packet(entrance.transport.number());
     let to =
         to.bytes_are(Header::Network, version.target_offset, ip).bytes_are(Header::Transport, 2, &port[..2]);
-    batch.add_rule("to_backend", &choose(to.clone()));
-    // The VIP can be on another node.
-    batch.add_rule("to_backend_from_here", &choose(to.only_to_this_host()));
+    // For a client on this machine, the VIP can be on another node.
+    for (chain, rule) in [("to_backend", to.clone()), ("to_backend_from_here", to.only_to_this_host())] {
+        let backends = batch.add_anonymous_map(Key::Number, value, &turns);
+        let target = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
+        batch.add_rule(chain, &target.translate(Translate::Target { family: version.family.into() }));
+    }
 }
 
 fn add_timeouts(batch: &mut Batch, traffic: Traffic) {
@@ -330,7 +339,7 @@ fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let continues = unknown(traffic).load(Header::Transport, 13, 1, 0).has_none(&SYN);
     vec![
         ("track", traffic.to(continues).in_set(&traffic.entrances()).mark_as_unknown()),
-        ("track", begins(traffic).use_timeouts(&traffic.timeouts())),
+        ("timeouts", begins(traffic).use_timeouts(&traffic.timeouts())),
         ("track", from_client(&FIN).mark(CLIENT_ENDED)),
         ("track", from_client(&RST).mark(ENDED)),
         ("track", from_backend(&FIN).mark(BACKEND_ENDED)),

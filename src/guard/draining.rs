@@ -21,7 +21,11 @@
 //! With `forward = "kernel"` the new holder knows all connections except those that began just before the move. The forwarder's rules mark
 //! their packets, and the old holder forwards these until the connection is replicated.
 //!
-//! There are tables for ARP, IPv4 and IPv6. If the guard dies, their elements expire after some seconds.
+//! Packets and copies still arrive for a moment after the addresses are gone. A node with `ip_forward = 1` would send them back to the
+//! network, and an ICMP error or redirect to the client. So the rules stay a little longer, and drop these packets.
+//!
+//! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
+//! elements expire after some seconds.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -33,18 +37,17 @@ use super::address::LOOPBACK;
 use super::protocol::OldHolders;
 use super::requests::{PendingAnswer, Requests};
 use crate::core::Mac;
-use crate::netlink::nf_tables::{Batch, Family, Operation, element};
-use crate::netlink::rule::{Header, Meta, Rule, Verdict};
-use crate::netlink::{Attributes, octets};
+use crate::netlink::nf_tables::{
+    Batch, Family, Key, Operation, TYPE_INTEGER, TYPE_INTERFACE_NAME, TYPE_IPV4, TYPE_IPV6, TableName,
+    element, encode_together, list_elements, pair,
+};
+use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use crate::netlink::{Answer, Attributes, octets};
 
 /// How long the kernel follows the rules without a renewal.
 const LIFETIME: Duration = Duration::from_secs(5);
 
 const NFT_SET_TIMEOUT: u32 = 0x10;
-/// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
-const TYPE_IPV4: u32 = 7;
-const TYPE_IPV6: u32 = 8;
-const TYPE_INTERFACE: u32 = 20;
 
 /// The kernel's hooks: before the search for a route, and ARP from this machine.
 const ARRIVAL: u32 = 0;
@@ -53,6 +56,11 @@ const ARP_OUTPUT: u32 = 1;
 const BEFORE_TRACKING: i32 = -310;
 /// After the forwarder's rules have marked unknown packets, and before they choose a backend.
 const AFTER_TRACKING: i32 = -140;
+/// After the forwarder's rules have given their packets another target.
+const AFTER_TRANSLATION: i32 = -90;
+
+/// The families of the tables.
+pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
@@ -83,41 +91,103 @@ pub(super) struct Moves {
     pub(super) addresses: Vec<MovedAddress>,
 }
 
-/// An address of a VIP that drains, here or on other nodes.
+/// An address of a VIP that drains, here or on other nodes, or that has just left this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MovedAddress {
     pub(super) vip: IpAddr,
     pub(super) old_holders: OldHolders,
     /// The number of the VIP's interface on this node.
     pub(super) interface: u32,
+    pub(super) interface_name: [u8; 16],
+}
+
+impl Moves {
+    /// An example with all kinds of rules, which matches no packet.
+    fn example() -> Self {
+        let nowhere = Ipv4Addr::UNSPECIFIED;
+        let old_holders = OldHolders::new(&[Mac::default(); 2]);
+        let addresses = [nowhere.into(), Ipv6Addr::UNSPECIFIED.into()];
+        Self {
+            draining: vec![(nowhere, nowhere)],
+            addresses: addresses
+                .map(|vip| MovedAddress {
+                    vip,
+                    old_holders,
+                    interface: LOOPBACK,
+                    interface_name: interface_name("lo"),
+                })
+                .into(),
+        }
+    }
+
+    fn addresses_in(&self, family: Family) -> impl Iterator<Item = &MovedAddress> {
+        self.addresses.iter().filter(move |moved| moved.vip.is_ipv6() == (family == Family::Ipv6))
+    }
+
+    fn has_table(&self, family: Family) -> bool {
+        if family == Family::Arp {
+            !self.draining.is_empty()
+        } else {
+            self.addresses_in(family).next().is_some()
+        }
+    }
+
+    /// Whether it does harm if the kernel refuses the table. A kernel without a family also refuses the removal of its table, and the
+    /// [`example`](Self::example) has to pass on a kernel without IPv6.
+    fn needs_table(&self, family: Family) -> bool {
+        if family == Family::Ipv6 {
+            self.addresses_in(family).any(|moved| !moved.vip.is_unspecified())
+        } else {
+            self.has_table(family)
+        }
+    }
+
+    /// Rewrites the table of a family, or removes it if it is not needed.
+    fn table(&self, name: &TableName, family: Family) -> Batch {
+        match family {
+            _ if !self.has_table(family) => Batch::removal(family, name),
+            Family::Arp => arp_table(name, &self.draining),
+            _ => ip_table(name, family, self),
+        }
+    }
 }
 
 /// The rules in the kernel.
 pub(super) struct MoveRules {
-    table: String,
+    table: TableName,
     requests: Requests,
     /// `None` if the state of the kernel is unknown.
     installed: Option<Moves>,
+    /// The answers to renewals that the kernel has not finished, or that were not read yet.
+    renewals: Vec<PendingAnswer>,
+    /// False if [`try_out`](Self::try_out) has failed.
+    is_supported: bool,
 }
 
 impl MoveRules {
-    /// Opens the connection to the kernel. `instance` tells apart the daemons in one network namespace.
-    pub(super) fn open(instance: u8) -> io::Result<Self> {
-        let table = if instance <= 1 { "chinthe".to_owned() } else { format!("chinthe{instance}") };
-        Ok(Self { table, requests: Requests::start("moves", Some(NETFILTER))?, installed: None })
+    /// Opens the connection to the kernel.
+    pub(super) fn open(table: TableName) -> io::Result<Self> {
+        let requests = Requests::start("moves", Some(NETFILTER))?;
+        Ok(Self { table, requests, installed: None, renewals: Vec::new(), is_supported: true })
+    }
+
+    /// The port that the kernel names in its reports of these rules' own changes.
+    pub(super) fn port(&self) -> u32 {
+        self.requests.port()
     }
 
     /// Fails if the kernel lacks something that the rules need. Runs at the start, because loading modules would delay a takeover.
-    pub(super) async fn try_out(&mut self) -> io::Result<()> {
-        let nowhere = Ipv4Addr::UNSPECIFIED;
-        let old_holders = OldHolders::new(&[Mac::default(); 2]);
-        let addresses = [nowhere.into(), Ipv6Addr::UNSPECIFIED.into()];
-        let example = Moves {
-            draining: vec![(nowhere, nowhere)],
-            addresses: addresses.map(|vip| MovedAddress { vip, old_holders, interface: LOOPBACK }).into(),
-        };
-        self.replace(example).await?;
-        self.replace(Moves::default()).await
+    /// The rules for `moves` are in force meanwhile and afterwards.
+    pub(super) async fn try_out(&mut self, moves: Moves) -> io::Result<()> {
+        let mut example = Moves::example();
+        example.addresses.extend(&moves.addresses);
+        let result = self.replace(example).await;
+        self.is_supported = result.is_ok();
+        result.and(self.replace(if self.is_supported { moves } else { Moves::default() }).await)
+    }
+
+    pub(super) fn is_supported(&self) -> bool {
+        self.is_supported
     }
 
     /// Replaces the rules if they have changed. The kernel follows them when this returns.
@@ -125,19 +195,19 @@ impl MoveRules {
         if self.installed.as_ref() == Some(&moves) {
             return Ok(());
         }
+        self.renewals.clear();
+        let answer = self.send(&moves);
         self.installed = None;
-        let [arp, ipv4, ipv6] = self.send(&moves);
-        let (arp, ipv4, ipv6) = (arp.wait().await, ipv4.wait().await, ipv6.wait().await);
-        // A kernel without a family refuses the removal of its table, which does no harm.
-        if !moves.draining.is_empty() {
-            arp?.accepted()?;
-        }
-        if moves.addresses.iter().any(|moved| moved.vip.is_ipv4()) {
-            ipv4?.accepted()?;
-        }
-        // The example of `try_out` also has to pass on a kernel without IPv6.
-        if moves.addresses.iter().any(|moved| moved.vip.is_ipv6() && !moved.vip.is_unspecified()) {
-            ipv6?.accepted()?;
+        if let Some(answer) = answer
+            && answer.wait().await.and_then(Answer::accepted).is_err()
+        {
+            for family in FAMILIES {
+                let replacement =
+                    self.requests.send(moves.table(&self.table, family).after_removal().encode());
+                if moves.needs_table(family) {
+                    replacement.wait().await?.accepted()?;
+                }
+            }
         }
         self.installed = Some(moves);
         Ok(())
@@ -145,77 +215,125 @@ impl MoveRules {
 
     /// Keeps the rules in force, and adapts them. Does not wait for the kernel.
     pub(super) fn renew(&mut self, moves: Moves) {
-        if self.installed.as_ref() != Some(&moves) || moves != Moves::default() {
-            self.send(&moves);
-            self.installed = Some(moves);
+        let answer = self.send(&moves);
+        self.renewals.extend(answer);
+        self.installed = Some(moves);
+    }
+
+    /// Whether the kernel has refused a renewal since the last call.
+    pub(super) fn has_refused_renewal(&mut self) -> bool {
+        let mut is_refused = false;
+        self.renewals.retain_mut(|renewal| {
+            renewal.take().map(|answer| is_refused |= answer.and_then(Answer::accepted).is_err()).is_none()
+        });
+        is_refused
+    }
+
+    /// Lets the next change write all tables, because the kernel may have other ones.
+    pub(super) fn mark_as_unknown(&mut self) {
+        self.installed = None;
+    }
+
+    /// Waits until the kernel has carried out all requests.
+    pub(super) async fn finish(&self) {
+        // The requests are carried out in their order, and this one changes nothing.
+        let _ = self.requests.send(list_elements(Family::Arp, &self.table, "draining")).wait().await;
+    }
+
+    /// Removes the tables of the forwarder. Does not wait for the kernel.
+    pub(super) fn remove_forwarding(&self) {
+        for table in [&self.table, &self.table.spare()] {
+            self.requests.send(Batch::removal(Family::Inet, table).encode());
         }
     }
 
-    /// Replaces the tables that are needed, and removes the others.
-    fn send(&self, moves: &Moves) -> [PendingAnswer; 3] {
-        let tables = [
-            arp_table(&self.table, &moves.draining),
-            ip_table(&self.table, Family::Ipv4, moves),
-            ip_table(&self.table, Family::Ipv6, moves),
-        ];
-        tables.map(|batch| self.requests.send(batch.encode()))
+    /// Rewrites the tables that are needed, and removes the others. Returns the answer that matters, if there is one.
+    fn send(&self, moves: &Moves) -> Option<PendingAnswer> {
+        let installed = self.installed.as_ref();
+        let changed = FAMILIES
+            .into_iter()
+            .filter(|family| moves.has_table(*family) || installed.is_none_or(|old| old.has_table(*family)));
+        // The kernel may lack the other families, so each of them gets a request of its own.
+        let (needed, others): (Vec<Family>, Vec<Family>) = changed.partition(|family| {
+            moves.needs_table(*family) || installed.is_some_and(|old| old.needs_table(*family))
+        });
+        let send = |table: &TableName, families: &[Family]| {
+            let tables: Vec<Batch> = families.iter().map(|family| moves.table(table, *family)).collect();
+            (!tables.is_empty()).then(|| self.requests.send(encode_together(&tables)))
+        };
+        let answer = send(&self.table, &needed);
+        // The rules work without spare tables, which an old kernel refuses.
+        let spare = self.table.spare();
+        send(&spare, &needed);
+        for family in others {
+            send(&self.table, &[family]);
+            send(&spare, &[family]);
+        }
+        answer
     }
 }
 
 /// The table that keeps other machines from learning that this one has a VIP.
-fn arp_table(table: &str, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
-    if draining.is_empty() {
-        return Batch::removal(Family::Arp, table);
-    }
+fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
     let mut batch = Batch::rewrite(Family::Arp, table);
-    batch.add_set("draining", NFT_SET_TIMEOUT, (TYPE_IPV4, 4), Some((TYPE_IPV4, 4)));
-    let elements = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
-    batch.change_elements(Operation::AddElements, "draining", &elements.collect::<Vec<_>>());
+    let address = (TYPE_IPV4, 4);
+    add_set(&mut batch, "draining", address, None, draining.iter().map(|(vip, _)| element(&vip.octets())));
+    let senders = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
+    add_set(&mut batch, "senders", address, Some(address), senders);
     batch.add_base_chain("output", "filter", &place(ARP_OUTPUT, 0));
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
-    let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0).look_up("draining");
-    batch.add_rule("output", &sender(reply).verdict(Verdict::Drop));
-    batch.add_rule("output", &sender(Rule::new()).store(Header::Network, ARP_SENDER, 4));
+    let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
+    batch.add_rule("output", &sender(reply).in_set("draining").verdict(Verdict::Drop));
+    batch.add_rule("output", &sender(Rule::new()).look_up("senders").store(Header::Network, ARP_SENDER, 4));
     batch
 }
 
 /// The table that passes packets on to the old holders of VIPs.
-fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
+fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
     let is_ipv6 = family == Family::Ipv6;
-    let addresses = || moves.addresses.iter().filter(|moved| moved.vip.is_ipv6() == is_ipv6);
-    let Some(most_copies) = addresses().map(|moved| moved.old_holders.macs().count()).max() else {
-        return Batch::removal(family, table);
-    };
+    let addresses = || moves.addresses_in(family);
+    let most_copies = addresses().map(|moved| moved.old_holders.macs().count()).max().unwrap_or(0);
     let (family_number, kind, length, target_offset, ttl_offset) =
         if is_ipv6 { (10, TYPE_IPV6, 16, 24, 7) } else { (2, TYPE_IPV4, 4, 16, 8) };
     let target = || Rule::new().load(Header::Network, target_offset, length, 0);
     let tcp = || Rule::new().meta_is(Meta::IpProtocol, &TCP);
     // The kernel subtracts one when it sends a copy.
     let mark = |rule: Rule, ttl: u8| rule.load_bytes(&[ttl + 1]).store(Header::Network, ttl_offset, 1);
-    let old_holder = |copy: usize| format!("old_holder{copy}");
     let from_client =
-        || target().look_up(&old_holder(0)).load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
+        || target().in_set("passed_on").load(Header::Network, ttl_offset, 1, 0).has_any(&NOT_A_COPY);
 
     let mut batch = Batch::rewrite(family, table);
-    batch.add_set("moved", NFT_SET_TIMEOUT, (kind, length), None);
-    let elements: Vec<_> =
-        addresses().map(|moved| element(&octets(moved.vip)).duration(4, LIFETIME)).collect();
-    batch.change_elements(Operation::AddElements, "moved", &elements);
-    for copy in 0..most_copies.max(2) {
-        let hops: Vec<_> = addresses().filter_map(|moved| moved.old_holder(copy)).collect();
-        let hop = (kind << 6 | TYPE_INTERFACE, length + 4);
-        batch.add_set(&old_holder(copy), NFT_SET_TIMEOUT, (kind, length), Some(hop));
-        batch.change_elements(Operation::AddElements, &old_holder(copy), &hops);
+    let address = (kind, length);
+    for (name, old_holders) in [("moved", 0), ("passed_on", 1), ("passed_to_several", 2)] {
+        let vips = addresses().filter(|moved| moved.old_holders.macs().count() >= old_holders);
+        add_set(&mut batch, name, address, None, vips.map(|moved| element(&octets(moved.vip))));
     }
+    let places = addresses().map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
+    add_set(&mut batch, "places", (kind << 6 | TYPE_INTERFACE_NAME, length + 16), None, places);
 
     batch.add_chain("copy");
+    // The register behind an address.
+    let interface = length / 4;
+    let interfaces: Vec<_> =
+        addresses().map(|moved| pair(&octets(moved.vip), &moved.interface.to_ne_bytes())).collect();
     for copy in 0..most_copies {
-        batch.add_rule("copy", &target().look_up(&old_holder(copy)).copy_to_neighbour(length / 4));
+        let name = format!("old_holder{copy}");
+        add_set(
+            &mut batch,
+            &name,
+            address,
+            Some(address),
+            addresses().filter_map(|moved| moved.old_holder(copy)),
+        );
+        let hop = target().look_up(&name).load(Header::Network, target_offset, length, interface);
+        // In a map with a name, nft(8) would show the interfaces' names, which it can't read before they exist.
+        let interfaces = batch.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &interfaces);
+        batch.add_rule("copy", &hop.look_up_in(interfaces, interface).copy_to_neighbour(interface));
     }
 
     batch.add_chain("pass_on");
     batch.add_rule("pass_on", &mark(Rule::new(), ONLY_COPY));
-    batch.add_rule("pass_on", &mark(target().look_up(&old_holder(1)), ONE_OF_SEVERAL));
+    batch.add_rule("pass_on", &mark(target().in_set("passed_to_several"), ONE_OF_SEVERAL));
     batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Jump("copy")));
     batch.add_rule("pass_on", &Rule::new().verdict(Verdict::Drop));
 
@@ -259,15 +377,32 @@ fn ip_table(table: &str, family: Family, moves: &Moves) -> Batch {
         known.store_with_checksum(ttl_offset, 1)
     };
     batch.add_rule("forwarded", &known);
+
+    // Packets from other networks pass: this node may be their router.
+    batch.add_base_chain("late", "filter", &place(ARRIVAL, AFTER_TRANSLATION));
+    let from_its_network = target().load_meta(Meta::InputInterface, interface).in_set("places");
+    batch.add_rule("late", &from_its_network.only_to_another_host().verdict(Verdict::Drop));
     batch
+}
+
+/// Adds a set or a map whose elements expire.
+fn add_set(
+    batch: &mut Batch,
+    name: &str,
+    key: (u32, u32),
+    value: Option<(u32, u32)>,
+    elements: impl Iterator<Item = Attributes>,
+) {
+    batch.add_set(name, NFT_SET_TIMEOUT, key, value);
+    let elements: Vec<_> = elements.map(|element| element.duration(4, LIFETIME)).collect();
+    batch.change_elements(Operation::AddElements, name, &elements);
 }
 
 impl MovedAddress {
     /// The element of a map that leads to one of the old holders, if there are that many.
     fn old_holder(&self, index: usize) -> Option<Attributes> {
-        let mut hop = octets(next_hop(self.vip, self.old_holders.macs().nth(index)?));
-        hop.extend(self.interface.to_ne_bytes());
-        Some(pair(&octets(self.vip), &hop))
+        let hop = next_hop(self.vip, self.old_holders.macs().nth(index)?);
+        Some(pair(&octets(self.vip), &octets(hop)))
     }
 }
 
@@ -285,9 +420,4 @@ pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
 
 fn place(hook: u32, priority: i32) -> Attributes {
     Attributes::new().number(1, hook).number(2, priority.cast_unsigned())
-}
-
-/// An element of a map, which expires.
-fn pair(key: &[u8], value: &[u8]) -> Attributes {
-    element(key).nested(2, &Attributes::new().bytes(1, value)).duration(4, LIFETIME)
 }

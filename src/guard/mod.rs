@@ -161,6 +161,11 @@ impl Guard {
         self.add(&Order::SetNodes(macs.iter().map(|mac| mac.0).collect()))
     }
 
+    /// Sets whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
+    pub(crate) fn set_forwarding(&self, has_forwarder: bool) -> Result<(), GuardError> {
+        self.add(&Order::SetForwarding(has_forwarder))
+    }
+
     /// Asks a machine on a VIP's network for its address. The guard sends [`VipReport::Neighbour`] if it answers.
     pub(crate) fn try_neighbour(&self, vip: VipId, address: IpAddr) -> Result<(), GuardError> {
         self.add(&Order::Vip(vip, VipOrder::TryNeighbour { address }))

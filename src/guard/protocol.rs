@@ -68,6 +68,8 @@ pub(super) enum Order {
     SetSealer(Sealer),
     /// The link-layer addresses of the cluster's nodes. The guard tells them from other machines on the networks.
     SetNodes(Vec<[u8; 6]>),
+    /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
+    SetForwarding(bool),
     /// An order for one VIP.
     Vip(#[serde(with = "VipIdFormat")] VipId, VipOrder),
 }

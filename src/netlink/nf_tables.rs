@@ -1,5 +1,8 @@
 //! The firewall `nf_tables`: changes as bytes, elements of sets, and the socket for the kernel's reports.
 //!
+//! nft(8) has to list all tables, and to read its own listing. So each rule has to be one that its language can express, in version
+//! 1.0.6: what a map returns is never the key of another search, and a set's key has the type of the expression that searches it.
+//!
 //! The constants have the names and values of the kernel's `linux/netfilter/nf_tables.h`.
 
 use std::collections::BTreeSet;
@@ -11,7 +14,7 @@ use rustix::net::netlink::NETFILTER;
 use rustix::net::{RecvFlags, recv};
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
-use super::rule::Rule;
+use super::rule::{Rule, Verdict};
 use super::{MAX_PACKET, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, messages, open_socket};
 
 /// The upper byte of the type of each `nf_tables` message.
@@ -22,16 +25,35 @@ const NFNL_MSG_BATCH_END: u16 = 17;
 const NFNLGRP_NFTABLES: u32 = 1 << 6;
 const NFT_MSG_GETCHAIN: u16 = 4;
 const NFT_MSG_GETSETELEM: u16 = 13;
+/// The type of the report that ends each batch. All others are about one table.
+const NFT_MSG_NEWGEN: u16 = 15;
+/// Only the socket that has added the table can change it. The table ends with that socket.
+const NFT_TABLE_F_OWNER: u32 = 0x2;
+/// The set is a part of one rule, and never changes.
+const NFT_SET_ANONYMOUS_CONSTANT: u32 = 0x3;
 /// The elements of the set have a value.
 const NFT_SET_MAP: u32 = 0x8;
-/// The types that report the removal of a table, chain, rule, set or element.
-const NFT_MSG_DEL: [u16; 5] = [2, 5, 8, 11, 14];
+/// The name of a set without one. The kernel fills in a number.
+pub(super) const ANONYMOUS_MAP: &str = "__map%d";
+
+/// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
+pub(crate) const TYPE_INTEGER: u32 = 4;
+pub(crate) const TYPE_IPV4: u32 = 7;
+pub(crate) const TYPE_IPV6: u32 = 8;
+pub(crate) const TYPE_PORT: u32 = 13;
+pub(crate) const TYPE_MARK: u32 = 19;
+pub(crate) const TYPE_INTERFACE_NAME: u32 = 41;
+/// The numbers that nft(8) uses for the orders of bytes.
+const HOST_ORDER: u32 = 1;
+const NETWORK_ORDER: u32 = 2;
+/// The type and the length of a map's values that are verdicts.
+pub(crate) const VERDICTS: (u32, u32) = (0xffff_ff00, 16);
 
 /// The number of elements per change. The attribute with all of them can have 64 KiB.
-const MAX_ELEMENTS: usize = 1000;
+const MAX_ELEMENTS: usize = 500;
 
 /// The packets that a table sees.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Family {
     /// IPv4 and IPv6, on their way through the machine.
     Inet,
@@ -46,6 +68,8 @@ pub(crate) enum Family {
 }
 
 impl Family {
+    const ALL: [Self; 5] = [Self::Inet, Self::Ipv4, Self::Ipv6, Self::Arp, Self::Netdev];
+
     const fn header(self) -> [u8; NETFILTER_HEADER] {
         let family = match self {
             Self::Inet => 1,
@@ -57,6 +81,55 @@ impl Family {
         [family, 0, 0, 0]
     }
 }
+
+/// The name of a daemon's tables, which is the same in all families.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TableName {
+    text: String,
+    is_spare: bool,
+}
+
+impl TableName {
+    pub(crate) fn new(text: &str) -> Self {
+        Self { text: text.to_owned(), is_spare: false }
+    }
+
+    /// `instance` tells apart the daemons in one network namespace.
+    pub(crate) fn of_instance(instance: u8) -> Self {
+        if instance <= 1 { Self::new("chinthe") } else { Self::new(&format!("chinthe{instance}")) }
+    }
+
+    /// The name of the *spare table*, which does the work of this one after `nft flush ruleset`, until it is installed again.
+    ///
+    /// An ordinary table outlives its process, but not a flush. A spare table has the flag `owner` (Linux 5.12), so it outlives a flush,
+    /// but not its process.
+    ///
+    /// The kernel refuses a whole firewall file that names a table with an owner, and operators save `nft list ruleset` as such a file.
+    /// So the name ends with a space, which nft(8) prints but does not read. The saved copy is another table then. Its owner is
+    /// nft(8), so it ends at once.
+    pub(crate) fn spare(&self) -> Self {
+        Self { text: format!("{}_spare ", self.text), is_spare: true }
+    }
+
+    pub(crate) fn is_spare(&self) -> bool {
+        self.is_spare
+    }
+}
+
+/// The key of a map that is a part of one rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Key {
+    /// Four bytes in the host's order.
+    Number,
+    /// So many bytes of a packet.
+    Bytes(u32),
+    /// An address of the IP header, by its type and length.
+    Address(u32, u32),
+}
+
+/// A map that the next rule of its batch uses. The kernel removes it with that rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AnonymousMap(pub(super) u32);
 
 /// One change of `nf_tables`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,17 +186,17 @@ impl Operation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Batch {
     family: Family,
-    table: String,
+    table: TableName,
     changes: Vec<(Operation, Attributes)>,
 }
 
 impl Batch {
-    pub(crate) fn new(family: Family, table: &str) -> Self {
-        Self { family, table: table.to_owned(), changes: Vec::new() }
+    pub(crate) fn new(family: Family, table: &TableName) -> Self {
+        Self { family, table: table.clone(), changes: Vec::new() }
     }
 
     /// Removes the table, whether it exists or not.
-    pub(crate) fn removal(family: Family, table: &str) -> Self {
+    pub(crate) fn removal(family: Family, table: &TableName) -> Self {
         let mut batch = Self::new(family, table);
         batch.add(Operation::AddTable, &Attributes::new());
         batch.add(Operation::RemoveTable, &Attributes::new());
@@ -131,24 +204,32 @@ impl Batch {
     }
 
     /// Replaces the table by an empty one.
-    pub(crate) fn replacement(family: Family, table: &str) -> Self {
-        let mut batch = Self::removal(family, table);
-        batch.add(Operation::AddTable, &Attributes::new());
-        batch
+    pub(crate) fn replacement(family: Family, table: &TableName) -> Self {
+        Self::rewrite(family, table).after_removal()
     }
 
     /// Removes the table's rules, but keeps its chains and sets for new ones. A packet then passes the old rules or the new ones.
     /// During a [`replacement`](Self::replacement) it can miss both.
-    pub(crate) fn rewrite(family: Family, table: &str) -> Self {
+    pub(crate) fn rewrite(family: Family, table: &TableName) -> Self {
         let mut batch = Self::new(family, table);
-        batch.add(Operation::AddTable, &Attributes::new());
+        // Also without flags: another program may have set `dormant`.
+        let flags = if table.is_spare { NFT_TABLE_F_OWNER } else { 0 };
+        batch.add(Operation::AddTable, &Attributes::new().number(2, flags));
         batch.add(Operation::RemoveRules, &Attributes::new());
+        batch
+    }
+
+    /// Turns a [`rewrite`](Self::rewrite) into a replacement. The kernel refuses to rewrite a table with other chains or sets of the
+    /// same names, which another version may have left.
+    pub(crate) fn after_removal(self) -> Self {
+        let mut batch = Self::removal(self.family, &self.table);
+        batch.changes.extend(self.changes);
         batch
     }
 
     /// Adds a change. Its first attribute, the table's name, is added here.
     pub(crate) fn add(&mut self, operation: Operation, attributes: &Attributes) {
-        self.changes.push((operation, Attributes::new().name(1, &self.table).append(attributes)));
+        self.changes.push((operation, Attributes::new().name(1, &self.table.text).append(attributes)));
     }
 
     /// Adds a chain that only other chains use.
@@ -176,17 +257,52 @@ impl Batch {
         if let Some((kind, length)) = value {
             set = set.number(6, kind).number(7, length);
         }
-        // The number only has to differ from those of the other sets in the batch.
-        let number = self.changes.len() as u32;
+        let number = self.next_set_number();
         self.add(Operation::AddSet, &set.number(10, number));
         self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
     }
 
+    /// A number that differs from those of the other sets in the request, which can have a table of each family.
+    fn next_set_number(&self) -> u32 {
+        (self.family as u32) << 24 | self.changes.len() as u32
+    }
+
+    /// Adds a map for the next rule. Its value is given by type and length.
+    pub(crate) fn add_anonymous_map(
+        &mut self,
+        key: Key,
+        value: (u32, u32),
+        elements: &[Attributes],
+    ) -> AnonymousMap {
+        let (kind, length, byte_order) = match key {
+            Key::Number => (TYPE_INTEGER, 4, HOST_ORDER),
+            Key::Bytes(length) => (TYPE_INTEGER, length, NETWORK_ORDER),
+            Key::Address(kind, length) => (kind, length, NETWORK_ORDER),
+        };
+        // Notes for nft(8), each with its kind and its length: the order of the bytes in the key, and in a value that is a number.
+        let mut note = [&[0, 4][..], &byte_order.to_ne_bytes()].concat();
+        if value.0 == TYPE_INTEGER {
+            note.extend([&[1, 4][..], &HOST_ORDER.to_ne_bytes()].concat());
+        }
+        let number = self.next_set_number();
+        let name = Attributes::new().name(2, ANONYMOUS_MAP);
+        let set = name.clone().number(3, NFT_SET_ANONYMOUS_CONSTANT | NFT_SET_MAP);
+        let set = set.number(4, kind).number(5, length).number(6, value.0).number(7, value.1);
+        let size = Attributes::new().number(1, elements.len() as u32);
+        self.add(Operation::AddSet, &set.nested(9, &size).number(10, number).bytes(13, &note));
+        self.change_elements_of(Operation::AddElements, &name.number(4, number), elements);
+        AnonymousMap(number)
+    }
+
     /// Adds elements to a set, or removes them.
     pub(crate) fn change_elements(&mut self, operation: Operation, set: &str, elements: &[Attributes]) {
+        self.change_elements_of(operation, &Attributes::new().name(2, set), elements);
+    }
+
+    fn change_elements_of(&mut self, operation: Operation, set: &Attributes, elements: &[Attributes]) {
         for elements in elements.chunks(MAX_ELEMENTS) {
             let elements = elements.iter().fold(Attributes::new(), |all, element| all.nested(1, element));
-            self.add(operation, &Attributes::new().name(2, set).nested(3, &elements));
+            self.add(operation, &set.clone().nested(3, &elements));
         }
     }
 
@@ -195,21 +311,28 @@ impl Batch {
         self.add(Operation::AddRule, &Attributes::new().name(2, chain).nested(4, rule.attributes()));
     }
 
-    /// The batch as one request. The kernel acknowledges only the last change.
+    /// The batch as one request.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let border = |kind, sequence| {
-            message(kind, 0, sequence, [0, 0, 0, NFNL_SUBSYS_NFTABLES as u8], &Attributes::new())
-        };
-        let mut bytes = border(NFNL_MSG_BATCH_BEGIN, 0);
-        for (number, (operation, attributes)) in (1..).zip(&self.changes) {
-            let acknowledge = if number == self.changes.len() { NLM_F_ACK } else { 0 };
-            let kind = NFNL_SUBSYS_NFTABLES << 8 | operation.kind();
-            let flags = operation.flags() | acknowledge;
-            bytes.extend(message(kind, flags, number, self.family.header(), attributes));
-        }
-        bytes.extend(border(NFNL_MSG_BATCH_END, self.changes.len() + 1));
-        bytes
+        encode_together(std::slice::from_ref(self))
     }
+}
+
+/// Batches of different families as one request, which the kernel carries out completely or not at all. That is faster than several
+/// requests. The kernel acknowledges only the last change.
+pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
+    let border = |kind, sequence| {
+        message(kind, 0, sequence, [0, 0, 0, NFNL_SUBSYS_NFTABLES as u8], &Attributes::new())
+    };
+    let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
+    let changes = batches.iter().flat_map(|batch| batch.changes.iter().map(|change| (batch.family, change)));
+    let mut bytes = border(NFNL_MSG_BATCH_BEGIN, 0);
+    for (number, (family, (operation, attributes))) in (1..).zip(changes) {
+        let acknowledge = if number == count { NLM_F_ACK } else { 0 };
+        let kind = NFNL_SUBSYS_NFTABLES << 8 | operation.kind();
+        bytes.extend(message(kind, operation.flags() | acknowledge, number, family.header(), attributes));
+    }
+    bytes.extend(border(NFNL_MSG_BATCH_END, count + 1));
+    bytes
 }
 
 /// An element of a set.
@@ -217,10 +340,20 @@ pub(crate) fn element(key: &[u8]) -> Attributes {
     Attributes::new().nested(1, &Attributes::new().bytes(1, key))
 }
 
+/// An element of a map.
+pub(crate) fn pair(key: &[u8], value: &[u8]) -> Attributes {
+    element(key).nested(2, &Attributes::new().bytes(1, value))
+}
+
+/// An element of a map of [`VERDICTS`].
+pub(crate) fn verdict_for(key: &[u8], verdict: Verdict<'_>) -> Attributes {
+    element(key).nested(2, &verdict.data())
+}
+
 /// A request for all elements of a set.
-pub(crate) fn list_elements(family: Family, table: &str, set: &str) -> Vec<u8> {
+pub(crate) fn list_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
     let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETSETELEM;
-    let set = Attributes::new().name(1, table).name(2, set);
+    let set = Attributes::new().name(1, &table.text).name(2, set);
     message(kind, NLM_F_DUMP, 0, family.header(), &set)
 }
 
@@ -244,18 +377,18 @@ impl Changes {
         open_socket(Some(NETFILTER), NFNLGRP_NFTABLES).map(Self)
     }
 
-    /// Reads all reports. True if a socket other than `port` has removed a part of the table. The kernel drops reports
-    /// if there are too many.
-    pub(crate) fn has_removal(&self, family: Family, table: &str, port: u32) -> bool {
+    /// Reads all reports. Returns the families in which a socket with none of these ports has changed the table. The kernel drops
+    /// reports if there are too many.
+    pub(crate) fn read(&self, table: &TableName, own_ports: &[u32]) -> BTreeSet<Family> {
         let mut packet = vec![0; MAX_PACKET];
-        let mut removed = false;
+        let mut changed = BTreeSet::new();
         loop {
             match recv(&self.0, &mut *packet, RecvFlags::DONTWAIT) {
                 Ok((length, _)) => {
-                    removed |= reports_removal(&packet[..length.min(MAX_PACKET)], family, table, port);
+                    changed.extend(changed_families(&packet[..length.min(MAX_PACKET)], table, own_ports));
                 }
                 Err(Errno::INTR | Errno::NOBUFS) => {}
-                Err(_would_block) => return removed,
+                Err(_would_block) => return changed,
             }
         }
     }
@@ -273,16 +406,17 @@ impl AsRawFd for Changes {
     }
 }
 
-/// Whether a packet reports that a socket other than `port` removed something from the table.
-fn reports_removal(packet: &[u8], family: Family, table: &str, port: u32) -> bool {
+/// The families in which, according to a packet, a socket with none of these ports has changed the table.
+fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<Family> {
     // The first attribute of each message is the table's name.
-    let name = Attributes::new().name(1, table);
-    messages(packet).any(|message| {
-        NFT_MSG_DEL.iter().any(|kind| NFNL_SUBSYS_NFTABLES << 8 | kind == message.kind)
-            && message.port != port
-            && message.body.first() == family.header().first()
+    let name = Attributes::new().name(1, &table.text);
+    let changes = messages(packet).filter(|message| {
+        message.kind != NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN
+            && !own_ports.contains(&message.port)
             && message.body.get(NETFILTER_HEADER..).is_some_and(|rest| rest.starts_with(name.as_bytes()))
-    })
+    });
+    let family = |body: &[u8]| Family::ALL.into_iter().find(|family| body.first() == family.header().first());
+    changes.filter_map(|message| family(message.body)).collect()
 }
 
 #[cfg(test)]
@@ -296,7 +430,7 @@ mod tests {
 
     #[test]
     fn only_the_last_change_of_a_batch_is_acknowledged() {
-        let batch = Batch::removal(Family::Netdev, "t");
+        let batch = Batch::removal(Family::Netdev, &TableName::new("t"));
         let (mut acknowledged, mut sequence) = (Vec::new(), Vec::new());
         let mut rest = &*batch.encode();
         while let Some(length) = rest.first_chunk().map(|length| u32::from_ne_bytes(*length)) {
@@ -322,28 +456,27 @@ mod tests {
     }
 
     #[test]
-    fn only_removals_from_the_table_by_other_programs_count() {
+    fn only_changes_of_the_table_by_other_programs_count() {
         let body = |family: Family, table: &str| {
             [&family.header()[..], Attributes::new().name(1, table).as_bytes()].concat()
         };
         let removed = NFNL_SUBSYS_NFTABLES << 8 | 8;
         let added = NFNL_SUBSYS_NFTABLES << 8 | 6;
         let ours = body(Family::Netdev, "chinthe");
-        let is_removal = |kind, port, body: &[u8]| {
-            reports_removal(&from_kernel(kind, 0, port, body), Family::Netdev, "chinthe", 5)
+        let changed = |kind, port, body: &[u8]| {
+            changed_families(&from_kernel(kind, 0, port, body), &TableName::of_instance(1), &[4, 5])
         };
-        assert!(is_removal(removed, 7, &ours));
-        assert!(!is_removal(removed, 5, &ours), "by the guard itself");
-        assert!(!is_removal(added, 7, &ours), "something was added");
-        assert!(!is_removal(removed, 7, &body(Family::Netdev, "chinthes")), "another table");
-        assert!(!is_removal(removed, 7, &body(Family::Inet, "chinthe")), "another family");
+        assert_eq!(changed(removed, 7, &ours), [Family::Netdev]);
+        assert_eq!(changed(added, 7, &body(Family::Inet, "chinthe")), [Family::Inet]);
+        assert_eq!(changed(removed, 5, &ours), [], "by the guard itself");
+        assert_eq!(changed(removed, 7, &body(Family::Netdev, "chinthes")), [], "another table");
     }
 
     proptest! {
         #[test]
         fn random_packets_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = keys(&bytes).count();
-            let _ = reports_removal(&bytes, Family::Netdev, "chinthe", 1);
+            let _ = changed_families(&bytes, &TableName::of_instance(1), &[1]);
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Attributes;
+use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
 
 /// The header that an offset counts from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +31,9 @@ pub(crate) enum Meta {
     Family,
     /// The number of the protocol above IP.
     IpProtocol,
-    /// The index of the interface through which the packet leaves.
+    /// The [name](interface_name) of the interface through which the packet has arrived.
+    InputInterface,
+    /// The [name](interface_name) of the interface through which the packet leaves.
     OutputInterface,
     /// A number that rules can change. It does not leave the machine.
     Mark,
@@ -41,11 +44,18 @@ impl Meta {
         match self {
             Self::EtherType => 1,
             Self::Mark => 3,
-            Self::OutputInterface => 5,
+            Self::InputInterface => 6,
+            Self::OutputInterface => 7,
             Self::Family => 15,
             Self::IpProtocol => 16,
         }
     }
+}
+
+/// The name of an interface as rules compare it. With the interface's number instead, nft(8) could not read a saved listing before the
+/// interface exists.
+pub(crate) fn interface_name(name: &str) -> [u8; 16] {
+    std::array::from_fn(|at| name.as_bytes().get(at).copied().unwrap_or(0))
 }
 
 /// A bit of a packet's mark: the packet continues a forwarded connection that this node does not know. The forwarder's rules set it,
@@ -109,6 +119,18 @@ pub(crate) enum Verdict<'a> {
     Jump(&'a str),
 }
 
+impl Verdict<'_> {
+    /// The verdict as a value in a rule or in a map.
+    pub(super) fn data(self) -> Attributes {
+        let code = match self {
+            Self::Drop => Attributes::new().number(1, NF_DROP),
+            Self::Accept => Attributes::new().number(1, NF_ACCEPT),
+            Self::Jump(chain) => Attributes::new().number(1, NFT_JUMP.cast_unsigned()).name(2, chain),
+        };
+        Attributes::new().nested(2, &code)
+    }
+}
+
 /// The first register. Each holds four bytes; longer values use the following ones as well.
 const NFT_REG32_00: u32 = 8;
 const NFT_REG_VERDICT: u32 = 0;
@@ -117,6 +139,7 @@ const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
+const NFT_CMP_GTE: u32 = 5;
 const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
@@ -141,27 +164,33 @@ impl Rule {
 
     /// Compares a property of the packet.
     pub(crate) fn meta_is(self, key: Meta, value: &[u8]) -> Self {
-        self.load_meta(key).compare(value)
+        self.load_meta(key, 0).compare(value)
     }
 
-    fn load_meta(self, what: Meta) -> Self {
-        self.expression("meta", &Attributes::new().number(2, what.key()).number(1, NFT_REG32_00))
+    /// Copies a property of the packet into the register with this number.
+    pub(crate) fn load_meta(self, what: Meta, register: u32) -> Self {
+        self.expression("meta", &Attributes::new().number(2, what.key()).number(1, NFT_REG32_00 + register))
     }
 
     /// Sets [`UNKNOWN_CONNECTION`].
     pub(crate) fn mark_as_unknown(self) -> Self {
-        let marked = self.load_meta(Meta::Mark).set_bits(UNKNOWN_CONNECTION);
+        let marked = self.load_meta(Meta::Mark, 0).set_bits(UNKNOWN_CONNECTION);
         marked.expression("meta", &Attributes::new().number(2, Meta::Mark.key()).number(3, NFT_REG32_00))
     }
 
     /// Continues if [`UNKNOWN_CONNECTION`] is set.
     pub(crate) fn only_if_unknown(self) -> Self {
-        self.load_meta(Meta::Mark).has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
+        self.load_meta(Meta::Mark, 0).has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
     }
 
     /// Compares bytes of the packet.
     pub(crate) fn bytes_are(self, header: Header, offset: u32, value: &[u8]) -> Self {
         self.load(header, offset, value.len() as u32, 0).compare(value)
+    }
+
+    /// Continues if bytes of the packet differ from the value.
+    pub(crate) fn bytes_are_not(self, header: Header, offset: u32, value: &[u8]) -> Self {
+        self.load(header, offset, value.len() as u32, 0).compare_with(NFT_CMP_NEQ, value)
     }
 
     /// Copies bytes of the packet into the registers from number `register` on.
@@ -202,7 +231,9 @@ impl Rule {
 
     /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.
     pub(crate) fn only_to_full_socket(self) -> Self {
-        self.expression("socket", &Attributes::new().number(1, NFT_SOCKET_MARK).number(2, NFT_REG32_00))
+        let load = Attributes::new().number(1, NFT_SOCKET_MARK).number(2, NFT_REG32_00);
+        // Each mark passes. Without a comparison, nft(8) would not show the expression.
+        self.expression("socket", &load).compare_with(NFT_CMP_GTE, &[0; 4])
     }
 
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
@@ -255,7 +286,9 @@ impl Rule {
 
     /// Lets the kernel report only these kinds of changes of the connection.
     pub(crate) fn report_only(self, events: u32) -> Self {
-        self.load_number(events).set_tracked(Tracked::Events)
+        // nft(8) prints a constant as the names of its bits, but can't read the name `mark`. So this is a counter with one value.
+        let counter = Attributes::new().number(1, NFT_REG32_00).number(2, 1).number(3, 0).number(4, events);
+        self.expression("numgen", &counter).set_tracked(Tracked::Events)
     }
 
     fn set_tracked(self, what: Tracked) -> Self {
@@ -279,11 +312,20 @@ impl Rule {
 
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
+        self.compare_target_with_own(NFT_CMP_EQ)
+    }
+
+    /// Continues if the packet is for none of this machine's own addresses.
+    pub(crate) fn only_to_another_host(self) -> Self {
+        self.compare_target_with_own(NFT_CMP_NEQ)
+    }
+
+    fn compare_target_with_own(self, comparison: u32) -> Self {
         let load = Attributes::new()
             .number(1, NFT_REG32_00)
             .number(2, NFT_FIB_RESULT_ADDRTYPE)
             .number(3, NFTA_FIB_F_DADDR);
-        self.expression("fib", &load).compare(&RTN_LOCAL.to_ne_bytes())
+        self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
     }
 
     /// Replaces an address, in this packet and in all others of the connection.
@@ -302,9 +344,10 @@ impl Rule {
         self.expression("nat", &translation)
     }
 
-    /// Loads a number.
-    pub(crate) fn load_number(self, number: u32) -> Self {
-        self.load_bytes(&number.to_ne_bytes())
+    /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so this replaces all bits of a copy of
+    /// the packet's mark.
+    pub(crate) fn load_key(self, number: u32) -> Self {
+        self.load_meta(Meta::Mark, 0).change_bits(&[0; 4], &number.to_ne_bytes())
     }
 
     /// Loads up to 16 bytes.
@@ -315,8 +358,27 @@ impl Rule {
 
     /// Continues if the loaded value is in a map, and loads what the map has for it.
     pub(crate) fn look_up(self, map: &str) -> Self {
-        let lookup = Attributes::new().name(1, map).number(2, NFT_REG32_00).number(3, NFT_REG32_00);
-        self.expression("lookup", &lookup)
+        self.search(Attributes::new().name(1, map), NFT_REG32_00, NFT_REG32_00)
+    }
+
+    /// The same for a map that is a part of this rule, and for the registers from number `register` on.
+    pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
+        let register = NFT_REG32_00 + register;
+        self.search(Attributes::new().name(1, ANONYMOUS_MAP).number(4, map.0), register, register)
+    }
+
+    /// Follows the verdict that a map has for the loaded value, if there is one.
+    pub(crate) fn verdict_of(self, map: &str) -> Self {
+        self.search(Attributes::new().name(1, map), NFT_REG32_00, NFT_REG_VERDICT)
+    }
+
+    /// The same for a map that is a part of this rule.
+    pub(crate) fn verdict_in(self, map: AnonymousMap) -> Self {
+        self.search(Attributes::new().name(1, ANONYMOUS_MAP).number(4, map.0), NFT_REG32_00, NFT_REG_VERDICT)
+    }
+
+    fn search(self, map: Attributes, key: u32, result: u32) -> Self {
+        self.expression("lookup", &map.number(2, key).number(3, result))
     }
 
     /// Continues if the loaded value is in a set. Linux 6.1 refuses this for a map.
@@ -342,13 +404,7 @@ impl Rule {
     }
 
     pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {
-        let code = match verdict {
-            Verdict::Drop => Attributes::new().number(1, NF_DROP),
-            Verdict::Accept => Attributes::new().number(1, NF_ACCEPT),
-            Verdict::Jump(chain) => Attributes::new().number(1, NFT_JUMP.cast_unsigned()).name(2, chain),
-        };
-        let data = Attributes::new().nested(2, &code);
-        self.expression("immediate", &Attributes::new().number(1, NFT_REG_VERDICT).nested(2, &data))
+        self.expression("immediate", &Attributes::new().number(1, NFT_REG_VERDICT).nested(2, &verdict.data()))
     }
 
     /// The expressions as the payload of an attribute.

@@ -12,7 +12,7 @@ use super::pools::pools;
 use crate::config::{Config, Forward, Service};
 use crate::core::{self, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict};
 use crate::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
-use crate::launcher::Launcher;
+use crate::launcher::{Launcher, Role};
 use crate::proxy::{Forwarded, Pool};
 use crate::status;
 use crate::telemetry::Event;
@@ -20,11 +20,15 @@ use crate::wire::{service_id, vip_id};
 
 /// The time between two attempts to start a forwarder.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a forwarder that is not needed any more has to remove its rules and connections.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The forwarder process, and the state that it has reported.
 pub(super) struct Forwarding {
     launcher: Arc<Launcher>,
     forwarder: Option<Forwarder>,
+    /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
+    stopping: Option<(Forwarder, Time)>,
     /// When the next forwarder can be started.
     start_at: Time,
     /// What the forwarder has to do.
@@ -44,6 +48,7 @@ impl Forwarding {
         Self {
             launcher,
             forwarder: None,
+            stopping: None,
             start_at: Time::ZERO,
             task: Task { instance, ..Task::default() },
             sent: None,
@@ -84,11 +89,18 @@ impl Forwarding {
         }
     }
 
-    /// Starts a forwarder if one is needed, and tells it what has changed.
+    /// Whether a service has `forward = "kernel"`.
+    pub(super) fn is_needed(&self) -> bool {
+        !self.task.entrances.is_empty()
+    }
+
+    /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
     pub(super) fn update(&mut self, core: &Core, config: &Config, now: Time) {
-        if self.task.entrances.is_empty() {
+        self.supervise_stop(now);
+        if !self.is_needed() {
             if let Some(forwarder) = self.forwarder.take() {
-                forwarder.stop();
+                forwarder.begin_stop();
+                self.stopping = Some((forwarder, now + STOP_TIMEOUT));
                 (self.sent, self.state) = (None, Self::initial_state());
             }
             return;
@@ -97,7 +109,7 @@ impl Forwarding {
         let is_held = |name: &str| core.vip(vip_id(name)).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(&vip.name)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
-        if self.forwarder.is_none() && now >= self.start_at {
+        if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
             self.start_at = now + RESTART_INTERVAL;
             match Forwarder::start(&self.launcher) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
@@ -109,6 +121,17 @@ impl Forwarding {
             if forwarder.set_task(&self.task).is_ok() {
                 self.sent = Some(self.task.clone());
             }
+        }
+    }
+
+    fn supervise_stop(&mut self, now: Time) {
+        let Some((forwarder, deadline)) = &mut self.stopping else { return };
+        if !matches!(forwarder.receive(), Ok(Some(_))) {
+            self.stopping = None;
+        } else if now >= *deadline {
+            // Fails if the launcher is dead. Then this process dies, too.
+            let _ = self.launcher.kill(Role::Forwarder);
+            self.stopping = None;
         }
     }
 
@@ -160,7 +183,7 @@ impl Forwarding {
 
     /// The state of the transfers for the core, if it has changed since the last call.
     pub(super) fn take_transfers(&mut self) -> Option<Input> {
-        let transfers = (!self.task.entrances.is_empty()).then_some(&self.state.transfers);
+        let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
             self.reported = transfers.cloned();
             Input::Transfers(transfers.cloned())
@@ -181,7 +204,7 @@ impl Forwarding {
 
     /// What the status shows; `None` without a service that the kernel forwards.
     pub(super) fn status(&self) -> Option<status::Forwarding> {
-        (!self.task.entrances.is_empty()).then(|| {
+        self.is_needed().then(|| {
             let missing = self.state.missing.as_ref();
             status::Forwarding {
                 missing: missing.map(|missing| missing.reason.clone()),

@@ -54,6 +54,8 @@ pub(super) struct GuardSupervisor {
     nodes: BTreeSet<Mac>,
     /// The revision of the members from which they are.
     members_revision: Option<u64>,
+    /// Whether a service has `forward = "kernel"`, as last sent to the guard.
+    has_forwarder: Option<bool>,
     node: Identity,
     keyring: Keyring,
     instance: Instance,
@@ -123,6 +125,7 @@ impl GuardSupervisor {
             holds_end_at: None,
             nodes: BTreeSet::new(),
             members_revision: None,
+            has_forwarder: None,
             node: node.clone(),
             keyring,
             instance,
@@ -225,6 +228,13 @@ impl GuardSupervisor {
         if nodes != self.nodes {
             self.order(|guard| guard.set_nodes(&nodes));
             self.nodes = nodes;
+        }
+    }
+
+    /// Sets whether a service has `forward = "kernel"`, if that has changed since the last call.
+    pub(super) fn update_forwarding(&mut self, has_forwarder: bool) {
+        if self.has_forwarder.replace(has_forwarder) != Some(has_forwarder) {
+            self.order(|guard| guard.set_forwarding(has_forwarder));
         }
     }
 
@@ -407,6 +417,7 @@ impl GuardSupervisor {
                 self.guard = Some(guard);
                 self.answer_due = Some(now + START_TIMEOUT);
                 (self.nodes, self.members_revision) = (BTreeSet::new(), None);
+                self.has_forwarder = None;
                 for vip in &mut self.vips {
                     vip.is_inherited = holds.contains_key(&vip.id);
                 }

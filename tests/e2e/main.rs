@@ -24,6 +24,7 @@ mod draining;
 mod explain;
 mod failover;
 mod fence;
+mod firewall;
 mod foreign;
 mod full_rate;
 mod groups;
@@ -96,6 +97,7 @@ fn main() -> ExitCode {
             failover::TESTS,
             clients_network::TESTS,
             fence::TESTS,
+            firewall::TESTS,
             guard::TESTS,
             interfaces::TESTS,
             ipv6::TESTS,

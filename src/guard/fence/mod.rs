@@ -19,14 +19,12 @@ use std::io;
 use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
-use tokio::io::unix::AsyncFd;
 
 use crate::core::Time;
-use crate::launcher::channel::async_socket;
 use crate::netlink::Answer;
-use crate::netlink::nf_tables::{Batch, Changes};
+use crate::netlink::nf_tables::{Batch, TableName};
 
-use self::table::{FAMILY, Table};
+use self::table::Table;
 use super::address::Link;
 use super::requests::{PendingAnswer, Requests};
 
@@ -50,33 +48,31 @@ pub(super) struct Fence {
     /// When the guard installs the fence, for the first time or again.
     install_at: Option<Time>,
     requests: Requests,
-    changes: AsyncFd<Changes>,
     /// The interfaces that the fence is installed on, by index.
     interfaces: BTreeMap<u32, String>,
     /// When other programs removed the fence.
     removals: Vec<Time>,
     /// The request that finds out for which of these VIPs the fence is open.
     check: Option<(Vec<usize>, PendingAnswer)>,
+    /// The request that installs the fence after another program has removed it.
+    restoration: Option<PendingAnswer>,
     /// A check has shown that the table does not exist.
     is_gone: bool,
 }
 
 impl Fence {
-    /// Opens the connections to the kernel. Nothing is changed yet. Needs a tokio runtime.
-    ///
-    /// `instance` tells apart the daemons in one network namespace.
-    pub(super) fn open(timeout: Duration, instance: u8, now: Time) -> io::Result<Self> {
-        let name = if instance <= 1 { "chinthe".to_owned() } else { format!("chinthe{instance}") };
+    /// Opens the connection to the kernel. Nothing is changed yet.
+    pub(super) fn open(timeout: Duration, name: TableName, now: Time) -> io::Result<Self> {
         Ok(Self {
             table: Table(name),
             timeout,
             missing: Some("not installed yet".into()),
             install_at: Some(now),
             requests: Requests::start("fence", Some(NETFILTER))?,
-            changes: async_socket(Changes::open()?)?,
             interfaces: BTreeMap::new(),
             removals: Vec::new(),
             check: None,
+            restoration: None,
             is_gone: false,
         })
     }
@@ -116,16 +112,28 @@ impl Fence {
 
     /// Replaces the whole fence.
     pub(super) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
-        self.check = None;
-        let covered = links.iter().filter(|link| link.needs_fence);
-        self.interfaces = covered.map(|link| (link.index, link.name.clone())).collect();
-        let names: Vec<String> = self.interfaces.values().cloned().collect();
-        match self.change(&self.table.install(vips, &names, self.timeout)).await {
+        let table = self.prepare_table(vips, links);
+        match self.change(&table).await {
             Ok(()) => (self.missing, self.install_at) = (None, None),
             Err(error) => {
                 (self.missing, self.install_at) = (Some(explain(&error)), Some(now + RETRY_INTERVAL));
             }
         }
+    }
+
+    /// The same after another program has removed the fence, but without waiting: the kernel is still busy with that program's
+    /// changes, and holds would end meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
+    pub(super) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
+        let table = self.prepare_table(vips, links);
+        self.restoration = Some(self.requests.send(table.encode()));
+    }
+
+    fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
+        (self.check, self.restoration) = (None, None);
+        let covered = links.iter().filter(|link| link.needs_fence);
+        self.interfaces = covered.map(|link| (link.index, link.name.clone())).collect();
+        let names: Vec<String> = self.interfaces.values().cloned().collect();
+        self.table.install(vips, &names, self.timeout)
     }
 
     /// Opens the fence for VIPs that this node takes. Fails if another program has removed the fence.
@@ -192,19 +200,21 @@ impl Fence {
         self.change(&self.table.remove()).await
     }
 
-    /// Waits until the kernel reports a change of its firewall rules.
-    pub(super) async fn rules_change(&self) {
-        if let Ok(mut ready) = self.changes.readable().await {
-            ready.clear_ready();
-        }
+    /// The port that the kernel names in its reports of the fence's own changes.
+    pub(super) fn port(&self) -> u32 {
+        self.requests.port()
     }
 
-    /// Whether another program has removed a part of the fence, and the guard should install it again. If that happens too
-    /// often, the guard waits with that. `rules_changed`: the kernel has reported changes, which are read now.
-    pub(super) fn was_removed(&mut self, rules_changed: bool, now: Time) -> bool {
+    /// Whether another program has removed or changed the fence, and the guard should install it again. If that happens too
+    /// often, the guard waits with that. `is_reported`: the kernel has reported such a change.
+    pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
+        if let Some(answer) = self.restoration.as_mut().and_then(PendingAnswer::take) {
+            self.restoration = None;
+            if answer.and_then(Answer::accepted).is_err() {
+                self.install_at = Some(now);
+            }
+        }
         let is_gone = std::mem::take(&mut self.is_gone);
-        let is_reported =
-            rules_changed && self.changes.get_ref().has_removal(FAMILY, &self.table.0, self.requests.port());
         if !(is_gone || is_reported) || !self.is_installed() {
             return false;
         }
@@ -213,6 +223,8 @@ impl Fence {
         if self.removals.len() < MAX_REMOVALS {
             return true;
         }
+        // The other program may have loaded a saved copy, which would block the VIPs of its time.
+        self.requests.send(self.table.remove().encode());
         let reason = "another program removes the table again and again".into();
         (self.missing, self.install_at) = (Some(reason), Some(now + RETRY_INTERVAL));
         false

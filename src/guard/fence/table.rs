@@ -3,8 +3,7 @@
 //! Each VIP of this node has a number in the table. All its addresses are blocked or open together.
 //!
 //! ```text
-//!   vips4, vips6   each address with the number of its VIP
-//!   macs           each VIP with the link-layer address of its interface
+//!   vips4, vips6   each address with the chain of its VIP: `vip0`, `vip1`, …
 //!   held           the VIPs that this node holds. The guard renews them. If it is dead, they expire after five seconds,
 //!                  and with them the fence.
 //!   open           those of the `held` that are not blocked. Beacons renew them.
@@ -14,7 +13,7 @@
 //!
 //! ```text
 //!   outgoing   packets from a held VIP, and ARP or ND packets that claim one, unless it is in `open`
-//!              ARP or ND packets that claim a held VIP for a link-layer address that is not in `macs`
+//!              ARP or ND packets that claim a held VIP for a link-layer address other than that of its interface
 //!   incoming   packets to a held VIP, unless it is in `open`
 //! ```
 //!
@@ -25,9 +24,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::core::Mac;
-use crate::netlink::Attributes;
-use crate::netlink::nf_tables::{self, Batch, Family, Operation, element};
+use crate::netlink::nf_tables::{
+    self, Batch, Family, Key, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_MARK, TableName, VERDICTS, element,
+    verdict_for,
+};
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::{Attributes, octets};
 use crate::wire::beacon;
 
 /// The fence sees all packets of the interfaces.
@@ -47,12 +49,6 @@ const NFT_SET_MAP: u32 = 0x8;
 const NFT_SET_TIMEOUT: u32 = 0x10;
 const NFT_SET_EVAL: u32 = 0x20;
 
-/// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
-const TYPE_IPV4: u32 = 7;
-const TYPE_IPV6: u32 = 8;
-const TYPE_MAC: u32 = 9;
-const TYPE_NUMBER: u32 = 19;
-
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
@@ -66,8 +62,8 @@ const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::guard) struct FencedVip {
     pub(in crate::guard) addresses: Vec<IpAddr>,
-    /// The index of the VIP's interface. Only beacons that leave there keep the VIP open.
-    pub(in crate::guard) interface: u32,
+    /// The name of the VIP's interface. Only beacons that leave there keep the VIP open.
+    pub(in crate::guard) interface: [u8; 16],
     /// The link-layer address of that interface.
     pub(in crate::guard) mac: Mac,
     /// How long the VIP is open without beacons; `None` if this node does not hold it.
@@ -76,7 +72,7 @@ pub(in crate::guard) struct FencedVip {
 
 /// A table, by its name. `nft list table netdev NAME` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Table(pub(super) String);
+pub(super) struct Table(pub(super) TableName);
 
 impl Table {
     /// Replaces the table. `timeout` is how long one beacon keeps a VIP open. The number of a VIP is its index.
@@ -86,28 +82,26 @@ impl Table {
         for chain in ["beacons", "outgoing", "incoming"] {
             batch.add_chain(chain);
         }
-        let (mut vips4, mut vips6, mut macs) = (Vec::new(), Vec::new(), Vec::new());
         for (number, vip) in (0..).zip(vips) {
             batch.add_rule("beacons", &renew_open(number, vip.interface, timeout));
-            macs.push(element(&[&key(number), &vip.mac.0[..], &[0; 2]].concat()));
-            for address in &vip.addresses {
-                let number = Attributes::new().bytes(1, &key(number));
-                match address {
-                    IpAddr::V4(address) => vips4.push(element(&address.octets()).nested(2, &number)),
-                    IpAddr::V6(address) => vips6.push(element(&address.octets()).nested(2, &number)),
-                }
-            }
-        }
-        for (set, elements) in [("vips4", vips4), ("vips6", vips6), ("macs", macs)] {
-            batch.change_elements(Operation::AddElements, set, &elements);
-        }
-        for (number, vip) in (0..).zip(vips) {
+            add_chains(&mut batch, number, vip);
             if let Some(open_for) = vip.open_for {
                 add_open(&mut batch, &[number], open_for);
             }
         }
+        batch.change_elements(Operation::AddElements, "vips4", &jumps(vips, IpAddr::is_ipv4, "vip"));
+        batch.change_elements(Operation::AddElements, "vips6", &jumps(vips, IpAddr::is_ipv6, "vip"));
         for rule in outgoing_rules() {
             batch.add_rule("outgoing", &rule);
+        }
+        // The offsets are those of the sender's and of the target's address: RFC 826, RFC 4861 section 4.4.
+        let claims = [
+            (arp().load(Header::Network, 14, 4, 0), 4, jumps(vips, IpAddr::is_ipv4, "claim")),
+            (advertisement().load(Header::Transport, 8, 16, 0), 16, jumps(vips, IpAddr::is_ipv6, "claim")),
+        ];
+        for (address, length, jumps) in claims.into_iter().filter(|(_, _, jumps)| !jumps.is_empty()) {
+            let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
+            batch.add_rule("outgoing", &address.verdict_in(map));
         }
         for rule in incoming_rules() {
             batch.add_rule("incoming", &rule);
@@ -163,11 +157,10 @@ impl Table {
 }
 
 fn add_sets(batch: &mut Batch) {
-    let number = (TYPE_NUMBER, 4);
+    let number = (TYPE_MARK, 4);
     let sets = [
         ("vips4", (TYPE_IPV4, 4), NFT_SET_MAP),
         ("vips6", (TYPE_IPV6, 16), NFT_SET_MAP),
-        ("macs", (TYPE_NUMBER << 6 | TYPE_MAC, 12), 0),
         ("held", number, NFT_SET_TIMEOUT),
         ("open", number, NFT_SET_TIMEOUT | NFT_SET_EVAL),
     ];
@@ -175,10 +168,41 @@ fn add_sets(batch: &mut Batch) {
         let size = Attributes::new().number(1, SET_SIZE);
         let mut set = Attributes::new().name(2, name).number(3, flags).number(4, kind).number(5, length);
         if flags & NFT_SET_MAP != 0 {
-            set = set.number(6, number.0).number(7, number.1);
+            set = set.number(6, VERDICTS.0);
         }
         batch.add(Operation::AddSet, &set.nested(9, &size).number(10, id));
     }
+}
+
+/// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that claim it.
+fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
+    let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
+    let if_held = |rule: Rule| rule.load_key(number).in_set("held");
+    batch.add_chain(&packets);
+    batch.add_rule(&packets, &if_held(Rule::new()).not_in_set("open").verdict(Verdict::Drop));
+    batch.add_chain(&claims);
+    batch.add_rule(&claims, &Rule::new().verdict(Verdict::Jump(&packets)));
+    if vip.addresses.iter().any(IpAddr::is_ipv4) {
+        let for_another_mac = arp().bytes_are_not(Header::Network, 8, &vip.mac.0);
+        batch.add_rule(&claims, &if_held(for_another_mac).verdict(Verdict::Drop));
+    }
+    if vip.addresses.iter().any(IpAddr::is_ipv6) {
+        let with_mac = advertisement().bytes_are(Header::Transport, 24, &TARGET_LINK_ADDRESS);
+        let for_another_mac = with_mac.bytes_are_not(Header::Transport, 26, &vip.mac.0);
+        batch.add_rule(&claims, &if_held(for_another_mac).verdict(Verdict::Drop));
+    }
+}
+
+/// The elements of a map that leads from the addresses of one IP version to a chain of their VIPs.
+fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Vec<Attributes> {
+    let addresses = vips
+        .iter()
+        .enumerate()
+        .flat_map(|(number, vip)| vip.addresses.iter().map(move |address| (number, address)));
+    let jump = |(number, address): (usize, &IpAddr)| {
+        verdict_for(&octets(*address), Verdict::Jump(&format!("{chain}{number}")))
+    };
+    addresses.filter(|(_, address)| is_version(address)).map(jump).collect()
 }
 
 fn add_open(batch: &mut Batch, vips: &[u32], open_for: Duration) {
@@ -215,33 +239,24 @@ fn outgoing_rules() -> Vec<Rule> {
         .bytes_are(Header::Network, 16, &beacon::GROUP.octets())
         .bytes_are(Header::Transport, 0, &ports)
         .verdict(Verdict::Jump("beacons"));
-    // The offsets are those of the sender's or the target's addresses: RFC 826, RFC 4861 section 4.4.
-    let arp = Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_ARP).load(Header::Network, 14, 4, 0);
-    let advertisement = Rule::new()
-        .meta_is(Meta::EtherType, &ETHERTYPE_IPV6)
-        .meta_is(Meta::IpProtocol, &ICMPV6)
-        .bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
-    vec![
-        beacon,
-        drop_unless_open(load_ipv4(12), "vips4"),
-        drop_unless_open(load_ipv6(8), "vips6"),
-        drop_unless_open(arp.clone(), "vips4"),
-        drop_unless_own_mac(arp.look_up("vips4"), Header::Network, 8),
-        drop_unless_open(advertisement.clone().load(Header::Transport, 8, 16, 0), "vips6"),
-        drop_unless_own_mac(
-            advertisement
-                .bytes_are(Header::Transport, 24, &TARGET_LINK_ADDRESS)
-                .load(Header::Transport, 8, 16, 0)
-                .look_up("vips6"),
-            Header::Transport,
-            26,
-        ),
-    ]
+    vec![beacon, load_ipv4(12).verdict_of("vips4"), load_ipv6(8).verdict_of("vips6")]
+}
+
+fn arp() -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_ARP)
+}
+
+fn advertisement() -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).meta_is(Meta::IpProtocol, &ICMPV6).bytes_are(
+        Header::Transport,
+        0,
+        &NEIGHBOUR_ADVERTISEMENT,
+    )
 }
 
 /// ARP packets may arrive: the guard has to see which other machines claim a VIP.
 fn incoming_rules() -> Vec<Rule> {
-    vec![drop_unless_open(load_ipv4(16), "vips4"), drop_unless_open(load_ipv6(24), "vips6")]
+    vec![load_ipv4(16).verdict_of("vips4"), load_ipv6(24).verdict_of("vips6")]
 }
 
 /// Loads the address at this offset of an IPv4 header.
@@ -254,22 +269,11 @@ fn load_ipv6(offset: u32) -> Rule {
     Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).load(Header::Network, offset, 16, 0)
 }
 
-/// Drops the packet if the loaded address is that of a held VIP whose fence is closed.
-fn drop_unless_open(address: Rule, vips: &str) -> Rule {
-    address.look_up(vips).in_set("held").not_in_set("open").verdict(Verdict::Drop)
-}
-
-/// Drops the packet if the loaded VIP is held, and the link-layer address at this offset is not that of its interface.
-fn drop_unless_own_mac(vip: Rule, header: Header, offset: u32) -> Rule {
-    // The link-layer address fills two registers: the kernel adds zeros.
-    vip.in_set("held").load(header, offset, 6, 1).not_in_set("macs").verdict(Verdict::Drop)
-}
-
 /// Lets a beacon that leaves through this interface keep the VIP open. A closed one stays closed.
-fn renew_open(vip: u32, interface: u32, timeout: Duration) -> Rule {
+fn renew_open(vip: u32, interface: [u8; 16], timeout: Duration) -> Rule {
     Rule::new()
-        .meta_is(Meta::OutputInterface, &interface.to_ne_bytes())
-        .load_number(vip)
+        .meta_is(Meta::OutputInterface, &interface)
+        .load_key(vip)
         .in_set("held")
         .in_set("open")
         .renew_in("open", timeout)

@@ -2,38 +2,51 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::GuardProcess;
 use super::vip::Vip;
 use crate::guard::address::{Batch, LOOPBACK};
-use crate::guard::draining::{MovedAddress, Moves, next_hop};
-use crate::guard::protocol::VipReport;
+use crate::guard::clock::now;
+use crate::guard::draining::{MoveRules, MovedAddress, Moves, next_hop};
+use crate::guard::protocol::{OldHolders, VipReport};
+
+/// How long packets for a VIP can arrive after it has left this node.
+const LATE_PACKETS: Duration = Duration::from_secs(2);
+/// How long a guard that ends keeps the rules after a VIP has left. The holder stops its copies with the next renewal of its hold,
+/// after 400 ms at most.
+const LAST_COPIES: Duration = Duration::from_millis(450);
 
 impl GuardProcess {
-    /// Prepares the release of VIPs whose connections continue here. If the kernel refuses that, they end.
-    pub(super) async fn start_draining(&mut self, vips: &[usize]) {
+    /// Prepares the release of VIPs. The connections of those in `draining` continue here, unless the kernel refuses that.
+    pub(super) async fn prepare_release(&mut self, vips: &[usize], draining: &[usize]) {
         for vip in vips {
-            // An address owner can't hide its own address.
-            self.vips[*vip].is_draining = !self.vips[*vip].is_owner;
-        }
-        if !vips.is_empty() && !self.update_move_rules().await {
-            for vip in vips {
-                self.vips[*vip].is_draining = false;
+            if self.vips[*vip].has_addresses() {
+                self.vips[*vip].left_at = Some(now());
             }
         }
-        let (draining, others): (Vec<usize>, Vec<usize>) =
-            vips.iter().partition(|vip| self.vips[**vip].is_draining);
+        for vip in draining {
+            // An address owner can't hide its own address.
+            self.vips[*vip].is_draining = self.has_move_rules() && !self.vips[*vip].is_owner;
+            if !self.vips[*vip].is_draining {
+                self.vips[*vip].old_holders = OldHolders::default();
+                self.report_vip(*vip, VipReport::NotDraining);
+            }
+        }
+        self.update_move_rules().await;
+        let draining: Vec<usize> =
+            draining.iter().copied().filter(|vip| self.vips[*vip].is_draining).collect();
         if !draining.is_empty() {
             self.add_addresses(&draining).await;
-        }
-        for vip in others {
-            self.report_vip(vip, VipReport::NotDraining);
         }
     }
 
     /// The connections of these VIPs have ended, or their time is over.
     pub(super) async fn end_draining(&mut self, vips: &[usize]) {
         let drained = self.stop_draining(vips);
+        for vip in &drained {
+            (self.vips[*vip].left_at, self.vips[*vip].old_holders) = (Some(now()), OldHolders::default());
+        }
         self.remove_from_loopback(&drained).await;
     }
 
@@ -47,6 +60,7 @@ impl GuardProcess {
         if vips.is_empty() {
             return;
         }
+        self.finish_renewal().await;
         let mut batch = Batch::default();
         for address in vips.iter().flat_map(|vip| &self.vips[*vip].addresses) {
             batch.remove(LOOPBACK, *address);
@@ -55,24 +69,58 @@ impl GuardProcess {
         self.report_refused("remove", &refused);
     }
 
-    /// Adapts the rules to the VIPs that drain, here or on their old holder. False if the kernel refuses them.
-    pub(super) async fn update_move_rules(&mut self) -> bool {
+    /// Adapts the rules to the VIPs that drain, here or on their old holder. If the kernel refuses them, no VIP can drain here: this
+    /// node would answer ARP requests for it.
+    pub(super) async fn update_move_rules(&mut self) {
         let moves = self.moves();
-        let Some(mut rules) = self.move_rules.take() else { return false };
-        let result = self.wait_for(rules.replace(moves)).await;
-        self.move_rules = Some(rules);
-        if let Err(error) = &result {
-            self.report_refused_move_rules(error);
+        if let Some(mut rules) = self.move_rules.take() {
+            let result = self.wait_for(rules.replace(moves)).await;
+            self.move_rules = Some(rules);
+            match result {
+                Ok(()) => return,
+                Err(error) => self.report_refused_move_rules(&error),
+            }
         }
-        result.is_ok()
+        let draining: Vec<usize> = (0..self.vips.len()).filter(|vip| self.vips[*vip].is_draining).collect();
+        self.end_draining(&draining).await;
+        for vip in draining {
+            self.report_vip(vip, VipReport::NotDraining);
+        }
+    }
+
+    /// Installs the rules again if the kernel has refused their renewal, or if another program has changed them.
+    pub(super) async fn maintain_move_rules(&mut self, were_changed: bool) {
+        let Some(rules) = &mut self.move_rules else { return };
+        if rules.has_refused_renewal() {
+            rules.mark_as_unknown();
+            self.update_move_rules().await;
+        } else if were_changed {
+            // Without waiting: the kernel is still busy with that program's changes, and holds would end meanwhile.
+            rules.mark_as_unknown();
+            self.renew_move_rules();
+        }
     }
 
     /// Finds out whether the kernel accepts the rules. If not, open connections end when a VIP moves.
     pub(super) async fn try_move_rules(&mut self) {
+        let moves = self.moves();
         let Some(mut rules) = self.move_rules.take() else { return };
-        match self.wait_for(rules.try_out()).await {
-            Ok(()) => self.move_rules = Some(rules),
-            Err(error) => self.report_refused_move_rules(&error),
+        let result = self.wait_for(rules.try_out(moves)).await;
+        self.move_rules = Some(rules);
+        if let Err(error) = result {
+            self.report_refused_move_rules(&error);
+        }
+    }
+
+    /// Ends all draining, and removes the rules when no more copies arrive.
+    pub(super) async fn remove_move_rules(&mut self) {
+        self.end_draining(&Vec::from_iter(0..self.vips.len())).await;
+        if let Some(left_at) = self.vips.iter_mut().filter_map(|vip| vip.left_at.take()).max() {
+            tokio::time::sleep((left_at + LAST_COPIES).since(now())).await;
+        }
+        self.update_move_rules().await;
+        if let Some(rules) = &self.move_rules {
+            rules.finish().await;
         }
     }
 
@@ -84,15 +132,22 @@ impl GuardProcess {
 
     /// Keeps the rules in force. Does not wait for the kernel.
     pub(super) fn renew_move_rules(&mut self) {
+        for vip in &mut self.vips {
+            vip.left_at.take_if(|left_at| now().since(*left_at) >= LATE_PACKETS);
+        }
         let moves = self.moves();
         if let Some(rules) = &mut self.move_rules {
             rules.renew(moves);
         }
     }
 
+    fn has_move_rules(&self) -> bool {
+        self.move_rules.as_ref().is_some_and(MoveRules::is_supported)
+    }
+
     fn moves(&self) -> Moves {
         let mut moves = Moves::default();
-        for vip in &self.vips {
+        for vip in self.vips.iter().filter(|_| self.has_move_rules()) {
             let interface = &self.interfaces[vip.interface];
             if vip.is_draining {
                 moves.draining.extend(vip.addresses.iter().filter_map(|address| match address {
@@ -101,12 +156,13 @@ impl GuardProcess {
                 }));
             }
             let old_holders = vip.old_holders;
-            if vip.is_draining || old_holders.macs().next().is_some() {
-                let interface = interface.index();
+            if vip.is_draining || vip.left_at.is_some() || old_holders.macs().next().is_some() {
+                let (interface, interface_name) = (interface.index(), interface.name_in_rules());
                 moves.addresses.extend(vip.addresses.iter().map(|vip| MovedAddress {
                     vip: *vip,
                     old_holders,
                     interface,
+                    interface_name,
                 }));
             }
         }

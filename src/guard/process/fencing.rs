@@ -35,6 +35,20 @@ impl GuardProcess {
         self.report_fence();
     }
 
+    /// Installs the fence after another program has removed it. Does not wait for the firewall.
+    async fn restore_fence(&mut self) {
+        let Ok(links) = self.wait_for(self.kernel.links()).await else {
+            return self.install_fence(&[]).await;
+        };
+        // It is open as for new holds. The renewal of a hold may be unread, and the rest of its time may end before the next beacon.
+        let vips: Vec<FencedVip> = (0..self.vips.len())
+            .map(|vip| self.fenced_vip(vip, self.vips[vip].hold.is_some(), now()))
+            .collect();
+        if let Some(fence) = &mut self.fence {
+            fence.restore(&vips, &links);
+        }
+    }
+
     fn fenced_vip(&self, vip: usize, is_new: bool, now: Time) -> FencedVip {
         let known = &self.vips[vip];
         let interface = &self.interfaces[known.interface];
@@ -48,7 +62,7 @@ impl GuardProcess {
         };
         FencedVip {
             addresses: known.addresses.clone(),
-            interface: interface.index(),
+            interface: interface.name_in_rules(),
             mac: interface.mac(),
             open_for,
         }
@@ -91,18 +105,18 @@ impl GuardProcess {
 
     /// Installs the fence again if another program has removed it, or if it is time for another attempt.
     ///
-    /// `rules_changed`: the kernel has reported a change of its firewall rules.
-    pub(super) async fn maintain_fence(&mut self, rules_changed: bool) {
+    /// `was_changed`: the kernel has reported that another program has changed the table.
+    pub(super) async fn maintain_fence(&mut self, was_changed: bool) {
         self.release_blocked_vips().await;
         let now = now();
         let Some(fence) = &mut self.fence else { return };
-        let was_removed = fence.was_removed(rules_changed, now);
-        if was_removed || fence.install_at().is_some_and(|install_at| now >= install_at) {
+        let was_removed = fence.was_removed(was_changed, now);
+        if fence.install_at().is_some_and(|install_at| now >= install_at) {
             self.install_fence(&[]).await;
+        } else if was_removed {
+            self.restore_fence().await;
         }
         if was_removed {
-            // A program that removes one table usually removes all.
-            self.renew_move_rules();
             self.report_trouble("another program removed the fence; it is installed again");
         }
         self.report_fence();
@@ -140,13 +154,5 @@ impl GuardProcess {
             self.report(&report);
             self.last_fence_report = Some(report);
         }
-    }
-}
-
-/// Waits until the kernel reports a change of its firewall rules; forever if there is no fence.
-pub(super) async fn rules_change(fence: Option<&Fence>) {
-    match fence {
-        Some(fence) => fence.rules_change().await,
-        None => std::future::pending().await,
     }
 }

@@ -78,7 +78,7 @@ impl GuardProcess {
         let released = std::mem::take(&mut self.released);
         let vips: Vec<usize> = released.keys().copied().collect();
         let (draining, others): (Vec<usize>, Vec<usize>) = vips.iter().partition(|vip| released[*vip]);
-        self.start_draining(&draining).await;
+        self.prepare_release(&vips, &draining).await;
         for vip in self.remove_addresses(&vips).await {
             self.report_vip(vip, VipReport::Released);
         }
@@ -223,11 +223,7 @@ impl GuardProcess {
         // no other machine learns that this one has them.
         let closed: Vec<usize> = vips.iter().copied().filter(|vip| !self.vips[*vip].is_draining).collect();
         self.close_fence(&closed).await;
-        // A renewal that the kernel has not finished would add the addresses again.
-        if let Some(renewal) = self.renewal.take() {
-            let results = self.wait_for(renewal).await;
-            self.leases_renewed(results);
-        }
+        self.finish_renewal().await;
         let mut batch = Batch::default();
         for vip in vips.iter().map(|vip| &self.vips[*vip]) {
             if vip.is_draining && !vip.subnets.is_empty() {
@@ -251,6 +247,14 @@ impl GuardProcess {
             self.vips[vip].ended_term = Some(term);
         }
         removed
+    }
+
+    /// Waits for a renewal that the kernel has not finished. It would add removed addresses again.
+    pub(super) async fn finish_renewal(&mut self) {
+        if let Some(renewal) = self.renewal.take() {
+            let results = self.wait_for(renewal).await;
+            self.leases_renewed(results);
+        }
     }
 
     pub(super) fn report_refused(&self, action: &str, refused: &BTreeMap<IpAddr, io::Error>) {
@@ -351,8 +355,7 @@ impl GuardProcess {
                 let _ = fence.remove().await;
             }
         }
-        self.end_draining(&all).await;
-        self.update_move_rules().await;
+        self.remove_move_rules().await;
     }
 
     /// Ends the holds of VIPs, and returns the resignations. There is none if the kernel may still have an address: a peer

@@ -16,6 +16,7 @@ use crate::guard::clock::now;
 use crate::guard::echo::Echo;
 use crate::guard::neighbours::Neighbours;
 use crate::guard::protocol::{Report, VipReport};
+use crate::netlink::rule::interface_name;
 
 /// While a VIP's interface can't have it, the guard reads the interface's state this often: the kernel doesn't report that
 /// IPv6 was switched on.
@@ -102,6 +103,11 @@ impl Interface {
     /// The kernel's number of the interface; 0 if it is missing. The kernel gives this number to no interface.
     pub(super) fn index(&self) -> u32 {
         self.open.as_ref().map_or(0, |open| open.link.index)
+    }
+
+    /// The kernel's own name of the interface. The configuration may have an alternative one.
+    pub(super) fn name_in_rules(&self) -> [u8; 16] {
+        interface_name(self.open.as_ref().map_or(&self.name, |open| &open.link.name))
     }
 
     /// The link-layer address; all zeros if the interface is missing.

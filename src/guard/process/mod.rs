@@ -12,6 +12,7 @@ mod interfaces;
 mod network;
 mod reachability;
 mod start;
+mod tables;
 mod vip;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::core::{Mac, Time};
 use crate::launcher::channel::{Channel, Received};
+use crate::netlink::nf_tables::{Changes, TableName};
 use crate::wire::seal::Sealer;
 
 use super::address::{Change, Kernel};
@@ -65,6 +67,12 @@ struct GuardProcess {
     renewal_due: Time,
     /// The lease renewal that the kernel has not finished yet.
     renewal: Option<LeaseRenewal>,
+    /// The name of this daemon's firewall tables.
+    table: TableName,
+    /// `None` if the kernel has no `nf_tables`.
+    rule_changes: Option<AsyncFd<Changes>>,
+    /// Whether a service has `forward = "kernel"`. `None` until the daemon has sent that.
+    has_forwarder: Option<bool>,
     /// `None` if the kernel has no `nf_tables`.
     fence: Option<Fence>,
     last_fence_report: Option<Report>,
@@ -94,7 +102,7 @@ impl GuardProcess {
             self.recheck_interfaces().await;
             self.watch_reachability();
             self.remove_foreign_vips().await;
-            self.maintain_fence(rules_changed).await;
+            self.maintain_tables(rules_changed).await;
             self.renew_leases();
             self.send_due_announcements();
             self.send_reports();
@@ -109,7 +117,7 @@ impl GuardProcess {
                     Some(changes) => self.handle_kernel_changes(changes).await,
                     None => return Err(io::Error::other("the kernel's stream of changes has ended")),
                 },
-                () = fencing::rules_change(self.fence.as_ref()) => rules_changed = true,
+                () = tables::rules_change(self.rule_changes.as_ref()) => rules_changed = true,
                 () = tokio::time::sleep(sleep) => {}
             }
         }
@@ -138,6 +146,10 @@ impl GuardProcess {
             Order::SetPeers { address, peers } => self.set_peers(address, peers),
             Order::SetSealer(sealer) => self.sealer = sealer,
             Order::SetNodes(macs) => self.reachability.set_nodes(macs.into_iter().map(Mac).collect()),
+            Order::SetForwarding(has_forwarder) => {
+                self.has_forwarder = Some(has_forwarder);
+                self.remove_unused_forwarding();
+            }
             Order::Vip(id, order) => match self.vips.iter().position(|vip| vip.id == id) {
                 Some(vip) => self.carry_out_for_vip(vip, order),
                 None => self.report_trouble("the guard got an order for an unknown VIP"),
@@ -159,7 +171,11 @@ impl GuardProcess {
     fn carry_out_for_vip(&mut self, vip: usize, order: VipOrder) {
         match order {
             VipOrder::Hold { until, term, old_holders } => {
-                self.vips[vip].old_holders = old_holders;
+                let before = std::mem::replace(&mut self.vips[vip].old_holders, old_holders);
+                if before != old_holders && self.vips[vip].hold.is_some() {
+                    // The renewal adapts rules and routes. An old holder drops the copies only for a moment after its draining.
+                    self.renewal_due = now();
+                }
                 self.hold(vip, until, term);
             }
             VipOrder::Release { drain } => {
@@ -186,7 +202,8 @@ impl GuardProcess {
         for hold in self.vips.iter().filter_map(|vip| vip.hold.as_ref()) {
             deadline = deadline.min(hold.until()).min(hold.announcements.next_at());
         }
-        if self.renewal.is_none() && self.vips.iter().any(Vip::has_addresses) {
+        if self.renewal.is_none() && self.vips.iter().any(|vip| vip.has_addresses() || vip.left_at.is_some())
+        {
             deadline = deadline.min(self.renewal_due);
         }
         let install_at = self.fence.as_ref().and_then(Fence::install_at);

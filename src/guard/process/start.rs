@@ -22,6 +22,7 @@ use crate::guard::protocol::{GuardConfig, Order, Report};
 use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::{ignore_signals, log};
+use crate::netlink::nf_tables::{Changes, TableName};
 
 /// Why the guard can't work on this machine.
 struct Refusal {
@@ -59,7 +60,8 @@ async fn run(channel: Channel) -> io::Result<()> {
         }
     };
     let socket = open_socket(config.address)?;
-    let (fence, missing) = match Fence::open(config.fence_timeout, config.instance, now()) {
+    let table = TableName::of_instance(config.instance);
+    let (fence, missing) = match Fence::open(config.fence_timeout, table.clone(), now()) {
         Ok(fence) => (Some(fence), None),
         Err(error) => (None, Some(format!("no connection to nf_tables: {error}"))),
     };
@@ -79,7 +81,10 @@ async fn run(channel: Channel) -> io::Result<()> {
         renewal: None,
         fence,
         last_fence_report: None,
-        move_rules: MoveRules::open(config.instance).ok(),
+        move_rules: MoveRules::open(table.clone()).ok(),
+        table,
+        rule_changes: Changes::open().and_then(async_socket).ok(),
+        has_forwarder: None,
         address: config.address,
         sealer: config.sealer,
         socket,
@@ -143,7 +148,7 @@ async fn prepare(kernel: &Kernel, config: &GuardConfig) -> Result<(Vec<Interface
         (known.subnets, known.is_owner) = (vip.subnets.clone(), vip.is_owner);
         vips.push(known);
     }
-    remove_old_leases(kernel, config, &interfaces, &vips).await?;
+    remove_old_leases(kernel, config, &interfaces, &mut vips).await?;
     Ok((interfaces, vips))
 }
 
@@ -152,14 +157,21 @@ async fn remove_old_leases(
     kernel: &Kernel,
     config: &GuardConfig,
     interfaces: &[Interface],
-    vips: &[Vip],
+    vips: &mut [Vip],
 ) -> Result<(), Refusal> {
     let all = kernel.all_addresses().await.map_err(|error| refuse("read the addresses", &error))?;
     let is_foreign = |address: &IpAddr| {
         all.iter().any(|found| found.ip == *address && found.is_single() && !found.is_lease)
     };
     let mut batch = Batch::default();
-    for (vip, known) in config.vips.iter().zip(vips) {
+    for (vip, known) in config.vips.iter().zip(&mut *vips) {
+        if all
+            .iter()
+            .any(|found| found.is_lease && found.interface == LOOPBACK && vip.addresses.contains(&found.ip))
+        {
+            // The VIP was draining, and the holder still passes packets on.
+            known.left_at = Some(now());
+        }
         if vip.inherited.is_none_or(|inherited| now() >= inherited.until) {
             let interface = interfaces[known.interface].index();
             let ours = vip.addresses.iter().filter(|address| !is_foreign(address));

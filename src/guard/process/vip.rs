@@ -62,6 +62,8 @@ pub(super) struct Vip {
     pub(super) hold: Option<Hold>,
     /// This node has released the VIP, but not its open connections: the kernel has the addresses on the loopback interface.
     pub(super) is_draining: bool,
+    /// When this node released the VIP or ended its draining, as long as packets for it can still arrive.
+    pub(super) left_at: Option<Time>,
     pub(super) old_holders: OldHolders,
     /// The old holders to which the kernel has a route.
     pub(super) routed: OldHolders,
@@ -91,6 +93,7 @@ impl Vip {
             leased: Vec::new(),
             hold: None,
             is_draining: false,
+            left_at: None,
             old_holders: OldHolders::default(),
             routed: OldHolders::default(),
             pinged_at: None,

@@ -144,6 +144,7 @@ impl Driver {
                 }
             }
         }
+        self.guard.update_forwarding(self.forwarding.is_needed());
         self.forwarding.update(&self.core, &self.config, clock::now());
         if let Some(input) = self.forwarding.take_transfers() {
             self.handle(input);

@@ -1,0 +1,238 @@
+//! The host's firewall beside the rules of chinthe: listings, saved copies, reloads, and a host that forwards packets.
+
+use std::error::Error;
+use std::fs;
+use std::io::Write;
+use std::net::UdpSocket;
+use std::process::Stdio;
+use std::time::Instant;
+
+use chinthe::lab::{ConfigSource, Machine, Node, Sandbox, Sessions};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+
+use crate::handover::tell;
+use crate::harness::{Outcome, Test};
+use crate::reload::{change, file, with};
+use crate::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
+
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("firewall::forwarded_connections_continue_while_saved_listings_are_loaded", forwarded),
+    Test::inside("firewall::draining_connections_continue_while_saved_listings_are_loaded", draining),
+    Test::inside("firewall::rules_for_a_service_that_is_not_forwarded_any_more_are_removed", unused_rules),
+    Test::inside("firewall::an_old_holder_whose_rules_are_refused_ends_the_draining", refused_rules),
+    Test::inside("firewall::an_old_holder_neither_forwards_nor_answers_late_packets", late_packets),
+];
+
+const CONNECTIONS: usize = 20;
+
+/// Runs nft(8), which has to succeed. Returns its output.
+fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
+    let output = machine.command("nft").args(words).output()?;
+    assert!(
+        output.status.success(),
+        "{words:?}: {}: {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// The tables of chinthe, without the spare ones.
+fn tables(machine: &Machine) -> Vec<String> {
+    let all = nft(machine, &["list", "tables"]).expect("nft starts");
+    all.lines().filter(|line| line.ends_with(" chinthe")).map(str::to_owned).collect()
+}
+
+fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
+    let is_listed = || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
+    Ok(scene.lab.wait_for(table, PATIENCE, is_listed)?)
+}
+
+/// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept that on the node, and on a machine
+/// where chinthe does not run. Returns the path.
+fn save(scene: &Scene, node: &Node) -> Result<String, Box<dyn Error>> {
+    serde_json::from_str::<serde_json::Value>(&nft(node.machine(), &["--json", "list", "ruleset"])?)?;
+    let listing = nft(node.machine(), &["list", "ruleset"])?;
+    let path = node.config().with_extension("nft").display().to_string();
+    for text in [listing.clone(), format!("flush ruleset\n{listing}")] {
+        fs::write(&path, text)?;
+        for machine in [node.machine(), scene.lab.machine("web1")?] {
+            nft(machine, &["--check", "--file", &path])?;
+        }
+    }
+    Ok(path)
+}
+
+fn await_progress(scene: &Scene, sessions: &Sessions) -> Outcome {
+    let since = Instant::now();
+    Ok(scene
+        .lab
+        .wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(since))?)
+}
+
+/// Removes all rules of both nodes, and then loads what they had before.
+fn reload_firewalls(scene: &Scene, sessions: &Sessions) -> Outcome {
+    for node in scene.lab.nodes() {
+        let saved = save(scene, node)?;
+        for words in [&["flush", "ruleset"], &["--file", &saved]] {
+            nft(node.machine(), words)?;
+            await_progress(scene, sessions)?;
+        }
+    }
+    Ok(())
+}
+
+/// Kills a process of a node, and waits for the next one.
+fn replace(scene: &Scene, process: impl Fn() -> Option<Pid>) -> Outcome {
+    let old = process().ok_or("the process does not run")?;
+    kill_process(old, Signal::KILL)?;
+    let is_replaced = || test_kill_process(old).is_err() && process().is_some();
+    Ok(scene.lab.wait_for("another process", PATIENCE, is_replaced)?)
+}
+
+fn assert_all_survive(sessions: Sessions) {
+    let survivors = sessions.finish();
+    assert_eq!(survivors.survived, survivors.all, "{survivors:?}");
+}
+
+fn forwarded(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let ha1 = scene.node("ha1")?;
+    let mut monitor = ha1.machine().command("nft").arg("monitor").stdout(Stdio::null()).spawn()?;
+    let (sessions, began) = (scene.lab.sessions(CONNECTIONS)?, Instant::now());
+    reload_firewalls(&scene, &sessions)?;
+
+    replace(&scene, || ha1.forwarder().ok())?;
+    await_table(&scene, ha1, "inet chinthe_spare")?;
+    // A stopped forwarder can't install its rules again, so the time without them is as long as the test needs.
+    kill_process(ha1.forwarder()?, Signal::STOP)?;
+    nft(ha1.machine(), &["flush", "ruleset"])?;
+    await_progress(&scene, &sessions)?;
+    let flushed = Instant::now();
+    scene.lab.wait_for("a new client to be served", PATIENCE, || scene.client.answered_since(flushed))?;
+    kill_process(ha1.forwarder()?, Signal::CONT)?;
+    await_table(&scene, ha1, "inet chinthe\n")?;
+    assert_eq!(monitor.try_wait()?, None, "`nft monitor` has ended");
+    monitor.kill().and_then(|()| monitor.wait())?;
+    let failed: Vec<_> =
+        scene.client.exchanges(began).into_iter().filter(|exchange| exchange.outcome.is_err()).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+    assert_all_survive(sessions);
+    Ok(())
+}
+
+fn draining(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    await_table(&scene, ha1, "arp chinthe_spare")?;
+    await_table(&scene, ha2, "ip6 chinthe_spare")?;
+    reload_firewalls(&scene, &sessions)?;
+
+    replace(&scene, || ha2.guard().ok())?;
+    await_table(&scene, ha2, "ip6 chinthe_spare")?;
+    nft(ha2.machine(), &["flush", "ruleset"])?;
+    await_progress(&scene, &sessions)?;
+    assert_all_survive(sessions);
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn unused_rules(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let ha1 = scene.node("ha1")?;
+    let saved = save(&scene, ha1)?;
+    let await_removal = || {
+        let has_only_fence = || tables(ha1.machine()) == ["table netdev chinthe"];
+        scene.lab.wait_for("the removal of the rules", PATIENCE, has_only_fence)
+    };
+
+    // The reload does not wait for a forwarder that hangs.
+    let forwarder = ha1.forwarder()?;
+    kill_process(forwarder, Signal::STOP)?;
+    change(ha1, &with(&file(ha1)?, "\"kernel\"", "\"proxy\""))?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || test_kill_process(forwarder).is_err())?;
+    await_removal()?;
+
+    nft(ha1.machine(), &["--file", &saved])?;
+    await_removal()?;
+
+    ha1.kill9_both()?;
+    save(&scene, ha1).and_then(|_| nft(ha1.machine(), &["add", "table", "inet", "chinthe"]))?;
+    ha1.start()?;
+    await_removal()?;
+    Ok(scene.await_home()?)
+}
+
+fn refused_rules(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let ha1 = scene.node("ha1")?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+
+    // The guard can replace a table of another shape.
+    let other_shape = "delete table arp chinthe; add table arp chinthe; \
+                       add chain arp chinthe output { type filter hook input priority 7; }";
+    nft(ha1.machine(), &[other_shape])?;
+    let is_replaced =
+        || nft(ha1.machine(), &["list", "table", "arp", "chinthe"]).is_ok_and(|rules| rules.contains("drop"));
+    scene.lab.wait_for("the table to be replaced", PATIENCE, is_replaced)?;
+    await_progress(&scene, &sessions)?;
+
+    // It can't replace one that another process owns.
+    let mut owner = ha1
+        .machine()
+        .command("nft")
+        .arg("--interactive")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
+    let mut input = owner.stdin.take().ok_or("nft has no input")?;
+    writeln!(input, "delete table arp chinthe; add table arp chinthe {{ flags owner; }}")?;
+    scene.await_drained()?;
+    drop(input);
+    assert!(owner.wait()?.success());
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// A counter of the machine's kernel, by its line and its name in `/proc/net/snmp`.
+fn counter(machine: &Machine, line: &str, name: &str) -> Result<u64, Box<dyn Error>> {
+    let text = machine.namespace().within(|| fs::read_to_string("/proc/thread-self/net/snmp"))?;
+    let mut lines = text.lines().filter(|found| found.starts_with(line)).map(str::split_whitespace);
+    let (names, values) = lines.next().zip(lines.next()).ok_or("no such line")?;
+    Ok(names.zip(values).find(|(found, _)| *found == name).ok_or("no such counter")?.1.parse()?)
+}
+
+fn late_packets(sandbox: Sandbox) -> Outcome {
+    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    scene.client.finish();
+    let (ha1, sender) = (scene.lab.machine("ha1")?, scene.lab.machine("web1")?);
+    ha1.namespace().within(|| fs::write("/proc/sys/net/ipv4/ip_forward", "1"))?;
+    // This machine misses the announcements of the new holder.
+    let mac = ha1.mac().map(|byte| format!("{byte:02x}")).join(":");
+    let entry = ["neighbour", "replace", &VIP.to_string(), "lladdr", &mac, "dev", "eth1"];
+    assert!(sender.command("ip").args(entry).status()?.success());
+    let socket = sender.namespace().within(|| UdpSocket::bind("0.0.0.0:0"))?;
+    let counters = || -> Result<_, Box<dyn Error>> {
+        Ok([
+            counter(ha1, "Ip:", "ForwDatagrams")?,
+            counter(ha1, "Icmp:", "OutTimeExcds")?,
+            counter(ha1, "Icmp:", "OutRedirects")?,
+        ])
+    };
+    let before = counters()?;
+
+    tell(&scene.lab, &["move", "vi_1", "ha2"])?;
+    scene.lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
+    scene.await_drained()?;
+    // A copy from the new holder, and a client's own packet.
+    for time_to_live in [1, 64] {
+        socket.set_ttl(time_to_live)?;
+        socket.send_to(b"late", (VIP, 9))?;
+    }
+    scene.lab.wait_for("the end of the rules", PATIENCE, || tables(ha1) == ["table netdev chinthe"])?;
+    assert_eq!(counters()?, before);
+    Ok(())
+}
