@@ -312,6 +312,7 @@ fn a_reader_that_closes_the_pipe_is_no_error() {
 #[test]
 fn help_does_not_list_internal_commands() {
     let output = run(&["--help"]);
+    assert_eq!(exit_status(&output), 0, "{output:?}");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("  status ") && !text.contains("guard") && !text.contains("lab-machine"), "{text}");
 }

@@ -425,8 +425,9 @@ fn a_command_gets_the_arguments_that_haproxy_gives_to_it() {
     let HealthCheckKind::Exec(command) = &checks(lines)[0].kind else { panic!("it has a command") };
     let mut process = std::process::Command::new(&command[0]);
     process.args(&command[1..]).env("CHINTHE_ADDRESS", "10.0.0.3").env("CHINTHE_PORT", "81");
-    let output = process.output().expect("the shell runs").stdout;
-    assert_eq!(String::from_utf8_lossy(&output), "0.0.0.0 80 10.0.0.3 81\n");
+    let output = process.output().expect("the shell runs");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "0.0.0.0 80 10.0.0.3 81\n");
 }
 
 #[test]

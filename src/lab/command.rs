@@ -259,7 +259,12 @@ fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
         None => runner.node_for_commands()?,
     };
     let status = node.command().args(["status", "--config"]).arg(node.config()).status();
-    status.map(drop).map_err(|source| LabError::System { doing: "run `chinthe status`".into(), source })
+    // The command explains its own errors, but not a crash.
+    let status = status.and_then(|status| match status.code() {
+        Some(0 | 1 | 3) => Ok(()),
+        Some(_) | None => Err(io::Error::other(status.to_string())),
+    });
+    status.map_err(|source| LabError::System { doing: "run `chinthe status`".into(), source })
 }
 
 /// Prints the machines and the available commands.

@@ -8,8 +8,8 @@ use std::os::unix::net::UnixStream;
 use chinthe::lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
-use crate::command_line::output;
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, Scene, has_vip, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -75,9 +75,12 @@ fn abandoned(sandbox: Sandbox) -> Outcome {
         }
     }
     scene.lab.wait_for("a command to work", PATIENCE, || {
-        ha1.command().args(["ready", "myweb/web1"]).output().is_ok_and(|output| output.status.success())
+        ha1.command().args(["ready", "myweb/web1"]).succeed().is_ok()
     })?;
-    assert!(output(ha1.command().arg("events"))?.matches("myweb/web1").count() > 1, "no request has arrived");
+    assert!(
+        ha1.command().arg("events").succeed()?.matches("myweb/web1").count() > 1,
+        "no request has arrived"
+    );
     assert_eq!(processes()?, before);
     assert!(!ha1.log_text().contains("panicked"));
     Ok(scene.await_home()?)

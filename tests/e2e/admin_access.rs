@@ -8,8 +8,8 @@ use std::process::Command;
 
 use chinthe::lab::{ConfigSource, Node, Sandbox};
 
-use crate::command_line::output;
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
 use crate::prometheus::{Prometheus, QUICK};
 use crate::scene::{self, PATIENCE, POST, Scene};
 
@@ -38,15 +38,12 @@ fn status_of(method: &str, url: &str) -> u16 {
         method,
         url,
     ]);
-    String::from_utf8_lossy(&curl.output().expect("curl starts").stdout)
-        .parse()
-        .expect("curl prints a number")
+    // Besides success: no connection, an answer that is not HTTP, no answer, a reset.
+    curl.exit_with(&[0, 7, 1, 52, 56]).expect("curl works").parse().expect("curl prints a number")
 }
 
 fn refusal(node: &Node) -> Result<String, Box<dyn Error>> {
-    let output = node.command().arg("reload").output()?;
-    assert_eq!(output.status.code(), Some(1), "{output:?}");
-    Ok(String::from_utf8(output.stderr)?)
+    Ok(node.command().arg("reload").exit_with(&[1])?)
 }
 
 fn levels(sandbox: Sandbox) -> Outcome {
@@ -55,7 +52,7 @@ fn levels(sandbox: Sandbox) -> Outcome {
     }
     let token = sandbox.folder().join("token");
     fs::write(&token, TOKEN)?;
-    output(Command::new("chmod").arg("600").arg(&token))?;
+    Command::new("chmod").arg("600").arg(&token).succeed()?;
     let file = |options: &str| format!("{POST}\n[admin]\ntoken_file = '{}'\n{options}\n", token.display());
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(file(""))))?;
     let ha1 = scene.node("ha1")?;
@@ -79,14 +76,14 @@ fn levels(sandbox: Sandbox) -> Outcome {
         ("", [0; 4]),
     ] {
         fs::write(ha1.config(), file(options))?;
-        output(ha1.command().arg("reload"))?;
+        ha1.command().arg("reload").succeed()?;
         assert_eq!(
             requests.map(|(method, path)| status_of(method, &format!("http://{HA1}{path}"))),
             expected,
             "{options}"
         );
         assert!(TcpStream::connect((scene::VIP, 7781)).is_err());
-        output(ha1.command().args(["events", "--admin", "127.0.0.1"]))?;
+        ha1.command().args(["events", "--admin", "127.0.0.1"]).succeed()?;
     }
     Ok(())
 }
@@ -97,7 +94,8 @@ fn create_certificate(folder: &Path, ca: &str) -> Outcome {
         $new -subj /CN=$0 -keyout ca.key -out $0 &&
         $new -subj /CN=node -CA $0 -CAkey ca.key -keyout node.key -out node.pem \
             -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:192.168.56.21,IP:192.168.56.22";
-    output(Command::new("sh").args(["-c", script, ca]).current_dir(folder)).map(drop)
+    Command::new("sh").args(["-c", script, ca]).current_dir(folder).succeed()?;
+    Ok(())
 }
 
 fn tls(sandbox: Sandbox) -> Outcome {
@@ -115,7 +113,7 @@ fn tls(sandbox: Sandbox) -> Outcome {
     let is_signed_by = |ca: &str| {
         let mut events = ha2.command();
         events.args(["events", "--admin", &format!("https://{HA1}"), "--ca-file"]).arg(folder.join(ca));
-        events.output().is_ok_and(|output| output.status.success())
+        events.succeed().is_ok()
     };
     // Clients that never begin their handshake don't lock others out.
     let _silent = (0..100).map(|_| TcpStream::connect(HA1)).collect::<Result<Vec<_>, _>>()?;
@@ -125,7 +123,7 @@ fn tls(sandbox: Sandbox) -> Outcome {
     scene.lab.wait_for("both scrape targets", PATIENCE, || {
         ha1.get("/api/v1/prometheus/targets").is_ok_and(|targets| targets.contains("ha2"))
     })?;
-    let job = output(ha1.command().args(["prometheus-config", "--config"]).arg(ha1.config()))?;
+    let job = ha1.command().args(["prometheus-config", "--config"]).arg(ha1.config()).succeed()?;
     let _prometheus = Prometheus::start(
         &folder.join("prometheus"),
         &format!("{QUICK}{}", job.replace("chinthe-ca.pem", "../first")),
@@ -141,7 +139,7 @@ fn tls(sandbox: Sandbox) -> Outcome {
     assert!(is_signed_by("first"));
 
     create_certificate(folder, "second")?;
-    output(ha1.command().arg("reload"))?;
+    ha1.command().arg("reload").succeed()?;
     assert!(is_signed_by("second") && !is_signed_by("first"));
     Ok(())
 }

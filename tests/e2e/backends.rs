@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{Client, ClientPlan, ConfigSource, Exchange, Failure, Lab, LabError, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene, backend, sum};
 use crate::sniffer::Sniffer;
 
@@ -265,7 +266,7 @@ fn clients_wait_for_the_first_health_checks(sandbox: Sandbox) -> Outcome {
     let maintained = Instant::now();
     for state in ["maint", "ready"] {
         for web in ["myweb/web1", "myweb/web2"] {
-            assert!(ha1.command().args([state, web]).output()?.status.success(), "{state} {web}");
+            ha1.command().args([state, web]).succeed()?;
         }
     }
     lab.wait_for("clients to be served after it", PATIENCE, || has_waited(&client, maintained))?;

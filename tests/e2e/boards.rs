@@ -6,15 +6,16 @@ use std::env;
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox};
 use serde_json::Value;
 
 use crate::cluster::file;
-use crate::harness::{Outcome, Test};
-use crate::prometheus::{ADMIN, Prometheus, QUICK, is_here};
+use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
+use crate::prometheus::{ADMIN, Prometheus, QUICK};
 use crate::public_boards;
 use crate::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 
@@ -85,7 +86,7 @@ fn same_targets(sandbox: Sandbox) -> Outcome {
 }
 
 fn every_query_answers(sandbox: Sandbox) -> Outcome {
-    if !is_here("prometheus")? {
+    if !is_installed("prometheus", "prometheus") {
         return Ok(());
     }
     let lab = three(sandbox)?;
@@ -162,13 +163,7 @@ fn root() -> &'static Path {
 
 /// The output of `chinthe prometheus-config` on a node.
 fn scrape_configuration(node: &Node) -> Result<String, Box<dyn Error>> {
-    let output = Command::new(CHINTHE)
-        .args(["prometheus-config", "--config"])
-        .arg(node.config())
-        .stdin(Stdio::null())
-        .output()?;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8(output.stdout)?)
+    Ok(Command::new(CHINTHE).args(["prometheus-config", "--config"]).arg(node.config()).succeed()?)
 }
 
 /// All dashboards by file name.
@@ -335,7 +330,7 @@ fn draw(folder: &Path, began: Instant) -> Result<(), Box<dyn Error>> {
         let bottom =
             rows.filter_map(|panel| Some(panel["gridPos"]["y"].as_u64()? + panel["gridPos"]["h"].as_u64()?));
         let height = 60 + 30 * bottom.max().unwrap_or(30);
-        let status = Command::new("chromium")
+        Command::new("chromium")
             .args(["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--hide-scrollbars"])
             .args(["--disable-background-networking", "--disable-component-update", "--disable-sync"])
             .args(["--disable-quic", "--virtual-time-budget=8000", "--allow-file-access-from-files"])
@@ -343,10 +338,7 @@ fn draw(folder: &Path, began: Instant) -> Result<(), Box<dyn Error>> {
             .arg(format!("--window-size=1280,{height}"))
             .arg(format!("--screenshot={}", folder.join(format!("{name}.png")).display()))
             .arg(format!("file://{}", html.display()))
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .status()?;
-        assert!(status.success(), "chromium: {status}");
+            .succeed()?;
     }
     Ok(())
 }

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 
 use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
 use crate::scene::{CHINTHE, PATIENCE, sum};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -92,12 +93,6 @@ fn await_verdicts(lab: &Lab, cases: &[Case], checks: f64) -> Outcome {
 pub(crate) fn run(command: &mut Command, log: &Path) -> Result<Child, Box<dyn std::error::Error>> {
     let file = fs::File::options().create(true).append(true).open(log)?;
     Ok(command.stdout(file.try_clone()?).stderr(file).spawn()?)
-}
-
-pub(crate) fn succeed(command: &mut Command) -> Outcome {
-    let output = command.stderr(Stdio::piped()).output()?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {error}").into()) }
 }
 
 /// Waits until a log has `text`. Returns the number of lines until then.
@@ -185,12 +180,11 @@ fn web_server(sandbox: Sandbox) -> Outcome {
     let _silent = web1.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)))?;
     let (folder, log) = (web1.run_folder(), web1.run_folder().join("nginx.log"));
     fs::write(folder.join("nginx.conf"), NGINX)?;
-    succeed(
-        Command::new("openssl")
-            .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"])
-            .args(["-subj", "/CN=db.example", "-keyout", "key.pem", "-out", "certificate.pem"])
-            .current_dir(folder),
-    )?;
+    Command::new("openssl")
+        .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"])
+        .args(["-subj", "/CN=db.example", "-keyout", "key.pem", "-out", "certificate.pem"])
+        .current_dir(folder)
+        .succeed()?;
     let mut nginx = web1.command("nginx");
     nginx.arg("-p").arg(folder).arg("-c").arg(folder.join("nginx.conf")).arg("-e").arg(&log);
     run(&mut nginx, &log)?;
@@ -210,7 +204,7 @@ fn web_server(sandbox: Sandbox) -> Outcome {
         let labels = [&format!("service=\"{service}\"")[..], &format!("result=\"{result}\"")];
         assert!(sum(node, "chinthe_backend_checks_total", &labels)? > 0.0, "{labels:?}");
     }
-    let shown = String::from_utf8(node.command().arg("status").output()?.stdout)?;
+    let shown = node.command().arg("status").exit_with(&[3])?;
     assert!(shown.contains("down (HTTP status 503)"), "{shown}");
     assert!(shown.contains("`replica/b` (192.168.56.11:8080) is down: HTTP status 503"), "{shown}");
     assert!(node.get("/")?.contains("HTTP status 503"), "the page has the reason");
@@ -267,7 +261,7 @@ fn mail_server(sandbox: Sandbox) -> Outcome {
     let web1 = lab.machine("web1")?;
     let folder = web1.run_folder().join("exim");
     fs::create_dir(&folder)?;
-    succeed(Command::new("chown").arg("Debian-exim").arg(&folder))?;
+    Command::new("chown").arg("Debian-exim").arg(&folder).succeed()?;
     let config = folder.join("exim.conf");
     fs::write(&config, EXIM.replace("FOLDER", &folder.display().to_string()))?;
     let mut server = web1.command("exim4");
@@ -324,11 +318,11 @@ fn postgres(sandbox: Sandbox) -> Outcome {
     let web1 = lab.machine("web1")?;
     let folder = web1.run_folder().join("postgres");
     fs::create_dir(&folder)?;
-    succeed(Command::new("chown").arg("postgres").arg(&folder))?;
+    Command::new("chown").arg("postgres").arg(&folder).succeed()?;
     let data = folder.join("data");
     let mut create = as_postgres(web1, &programs.join("initdb"));
     create.args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust", "-D"]).arg(&data);
-    succeed(create.current_dir(&folder))?;
+    create.current_dir(&folder).succeed()?;
     let access = "local all all trust\nhost postgres open all trust\nhost postgres closed all scram-sha-256\n\
                   host postgres missing all trust\n";
     fs::write(data.join("pg_hba.conf"), access)?;
@@ -342,7 +336,7 @@ fn postgres(sandbox: Sandbox) -> Outcome {
         .arg("-h")
         .arg(&folder)
         .args(["-c", "CREATE ROLE open LOGIN; CREATE ROLE closed LOGIN PASSWORD 'x'"]);
-    succeed(users.current_dir(&folder))?;
+    users.current_dir(&folder).succeed()?;
     let known = new_lines(&log, 0)?.len();
     await_verdicts(&lab, &cases, 10.0)?;
     let is_expected = |line: &String| {
@@ -372,12 +366,12 @@ fn mariadb(sandbox: Sandbox) -> Outcome {
     let (folder, socket) = (web1.run_folder(), web1.run_folder().join("mariadb.sock"));
     // The server only blocks machines whose name it knows.
     fs::write(folder.join("hosts"), "127.0.0.1 localhost\n192.168.56.21 balancer\n")?;
-    succeed(web1.command("mount").arg("--bind").arg(folder.join("hosts")).arg("/etc/hosts"))?;
+    web1.command("mount").arg("--bind").arg(folder.join("hosts")).arg("/etc/hosts").succeed()?;
     let data = format!("--datadir={}", folder.join("mariadb").display());
     let small = ["--innodb-log-file-size=4M", "--innodb-buffer-pool-size=8M", "--user=root"];
     let mut create = web1.command("mariadb-install-db");
     create.args(["--no-defaults", "--auth-root-authentication-method=normal", &data]).args(small);
-    succeed(&mut create)?;
+    create.succeed()?;
     let log = folder.join("mariadb.log");
     let mut server = web1.command("mariadbd");
     server.args(["--no-defaults", "--max-connect-errors=5", "--socket"]).arg(&socket).arg(&data).args(small);
@@ -385,7 +379,7 @@ fn mariadb(sandbox: Sandbox) -> Outcome {
     await_line(&lab, &log, "ready for connections")?;
     let mut users = web1.command("mariadb");
     users.args(["--no-defaults", "-uroot", "-S"]).arg(&socket).args(["-e", "CREATE USER monitor@'%'"]);
-    succeed(&mut users)?;
+    users.succeed()?;
     let known = new_lines(&log, 0)?.len();
     await_verdicts(&lab, &cases, 20.0)?;
     let lines = new_lines(&log, known)?;

@@ -7,6 +7,7 @@ use std::process::Command;
 use chinthe::lab::{LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -42,9 +43,7 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
     };
     let write_all = |weight| nodes.iter().try_for_each(|node| fs::write(node.config(), file(weight)));
     let assert_refused = |reason: &str| -> Outcome {
-        let output = reload(ha1).output()?;
-        let errors = String::from_utf8(output.stderr)?;
-        assert_eq!(output.status.code(), Some(1), "{errors}");
+        let errors = reload(ha1).exit_with(&[1])?;
         assert!(errors.starts_with("error: node `ha3`: ") && errors.contains(reason), "{errors}");
         assert!(errors.contains("\nhint: no node has reloaded"), "{errors}");
         Ok(())
@@ -64,7 +63,7 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
 
     // All nodes have reloaded when the command ends.
     write_all(2)?;
-    assert!(reload(ha1).status()?.success());
+    reload(ha1).succeed()?;
     assert_weight(nodes, 2)?;
 
     // Configuration management runs the command on all nodes at the same time.
@@ -77,7 +76,7 @@ fn all_or_none(sandbox: Sandbox) -> Outcome {
 
     // A node may have its own listeners.
     fs::write(ha3.config(), file(3) + "[admin]\nlisten = '127.0.0.1:7799'\n")?;
-    let printed = crate::command_line::output(&mut reload(ha1))?;
+    let printed = reload(ha1).succeed()?;
     let found: Vec<&str> = printed.lines().filter(|line| line.starts_with("note: ")).collect();
     assert_eq!(found, ["note: the file of `ha3` differs in `admin.listen` or `admin.socket`"]);
 
@@ -92,13 +91,13 @@ fn missing(sandbox: Sandbox) -> Outcome {
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     ha1.start()?;
     lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
-    let output = reload(ha1).output()?;
-    assert!(!output.status.success() && output.stderr.starts_with(b"error: node `ha2`: "), "{output:?}");
+    let errors = reload(ha1).exit_with(&[1])?;
+    assert!(errors.starts_with("error: node `ha2`: "), "{errors}");
     ha2.start()?;
     lab.wait_for("ha2 to be ready", PATIENCE, || is_ready(ha2))?;
     ha2.terminate()?;
     ha2.wait_exit(PATIENCE)?;
-    assert!(ha1.command().arg("upgrade").status()?.success());
-    assert!(reload(ha1).status()?.success());
+    ha1.command().arg("upgrade").succeed()?;
+    reload(ha1).succeed()?;
     Ok(())
 }

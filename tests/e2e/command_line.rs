@@ -1,6 +1,5 @@
 //! The command line with the programs around it: a terminal, a shell, `man`, a validator of schemas, an HTTP client.
 
-use std::error::Error;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::{Program, WELL_OR_DEGRADED};
 use crate::scene::{self, CHINTHE, POST};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -27,13 +27,6 @@ pub(crate) const TESTS: &[Test] = &[
     Test::outside("command_line::the_demo_observes_six_steps_and_counts_the_requests", demo),
 ];
 
-/// The standard output of a command that has to succeed.
-pub(crate) fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
-    let output = command.output()?;
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 fn fits(text: &str) -> bool {
     text.lines().all(|line| line.chars().count() <= 80)
 }
@@ -41,10 +34,15 @@ fn fits(text: &str) -> bool {
 fn terminal(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
+    let statuses = |arguments: &str| if arguments.contains("nonexistent") { &[1] } else { WELL_OR_DEGRADED };
     let on_terminal = |arguments: &str, no_colour: &str| {
         let line = format!("stty cols 80; '{CHINTHE}' {arguments}");
         let mut script = ha1.machine().command("script");
-        output(script.args(["-qc", &line, "/dev/null"]).env("TERM", "xterm").env("NO_COLOR", no_colour))
+        script
+            .args(["-qec", &line, "/dev/null"])
+            .env("TERM", "xterm")
+            .env("NO_COLOR", no_colour)
+            .exit_with(statuses(arguments))
     };
     for arguments in ["status", "explain vi_1", "status --socket /nonexistent"] {
         let text = on_terminal(arguments, "1")?;
@@ -52,8 +50,8 @@ fn terminal(sandbox: Sandbox) -> Outcome {
     }
     for arguments in ["events", "--help", "status --socket /nonexistent"] {
         assert!(on_terminal(arguments, "")?.contains("\x1b["), "{arguments}");
-        let piped = ha1.command().args(arguments.split(' ')).output()?;
-        assert!(![piped.stdout, piped.stderr].concat().contains(&0x1b), "{arguments}");
+        let piped = ha1.command().args(arguments.split(' ')).exit_with(statuses(arguments))?;
+        assert!(!piped.contains('\x1b'), "{arguments}");
     }
     Ok(())
 }
@@ -74,7 +72,7 @@ fn watch_and_since(sandbox: Sandbox) -> Outcome {
     drop(shown);
     assert!(watch.wait()?.success(), "it ends with its reader");
 
-    let events = |since: &str| output(ha2.command().args(["events", "--since", since]));
+    let events = |since: &str| ha2.command().args(["events", "--since", since]).succeed();
     assert!(events("1h")?.contains("node.started"));
     assert!(!events("1ms")?.contains("node.started"));
     let later = events(&began)?;
@@ -90,20 +88,20 @@ fn reference(sandbox: Sandbox) -> Outcome {
     let complete = |words: &[&str]| {
         let script = r#"source <("$0" completions bash); COMP_WORDS=(chinthe "$@"); COMP_CWORD=$#
             _chinthe chinthe "${COMP_WORDS[-1]}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[@]}""#;
-        output(Command::new("bash").args(["-c", script, CHINTHE]).args(words))
+        Command::new("bash").args(["-c", script, CHINTHE]).args(words).succeed()
     };
     assert_eq!(complete(&["status", "--wa"])?, "--watch\n");
     let commands = complete(&[""])?;
     assert!(commands.contains(" status ") && !commands.contains("guard"), "{commands}");
-    output(Command::new(CHINTHE).arg("man").arg(sandbox.folder()))?;
+    Command::new(CHINTHE).arg("man").arg(sandbox.folder()).succeed()?;
     for command in commands.split_whitespace() {
-        let help = output(Command::new(CHINTHE).args([command, "--help"]))?;
+        let help = Command::new(CHINTHE).args([command, "--help"]).succeed()?;
         assert!(fits(&help), "{help}");
         assert!(
             command.starts_with('-') || sandbox.folder().join(format!("man1/chinthe-{command}.1")).exists()
         );
     }
-    let page = |name: &str| output(Command::new("man").arg("-M").arg(sandbox.folder()).arg(name));
+    let page = |name: &str| Command::new("man").arg("-M").arg(sandbox.folder()).arg(name).succeed();
     assert!(page("chinthe-events")?.contains("--since"));
     assert!(page("chinthe.toml")?.contains("vip.priority (default: 100)"));
     Ok(())
@@ -129,7 +127,7 @@ fn schema(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let (schema, file) = (sandbox.folder().join("schema.json"), sandbox.folder().join("file.json"));
-    fs::write(&schema, output(Command::new(CHINTHE).arg("schema"))?)?;
+    fs::write(&schema, Command::new(CHINTHE).arg("schema").succeed()?)?;
     for (text, is_valid) in [
         (POST.to_owned(), true),
         (chinthe::config::example(), true),
@@ -140,8 +138,9 @@ fn schema(sandbox: Sandbox) -> Outcome {
         (POST.replace("interface = \"eth1\"", ""), false),
     ] {
         fs::write(&file, to_json(&DeValue::Table(DeTable::parse(&text)?.into_inner())).to_string())?;
-        let result = Command::new(VALIDATOR).arg("-i").args([&file, &schema]).output()?;
-        assert_eq!(result.status.success(), is_valid, "{result:?}\n{text}");
+        let mut validator = Command::new(VALIDATOR);
+        let result = validator.arg("-i").args([&file, &schema]).exit_with(&[i32::from(!is_valid)]);
+        assert!(result.is_ok(), "{result:?}\n{text}");
     }
     Ok(())
 }
@@ -163,7 +162,7 @@ fn lab() -> Outcome {
         .find_map(|line| line.strip_prefix("Its status page is ").map(str::to_owned))
         .ok_or("no page")?;
     let get =
-        |path: &str| output(Command::new("curl").args(["-sf", "--noproxy", "*", &format!("{url}{path}")]));
+        |path: &str| Command::new("curl").args(["-sf", "--noproxy", "*", &format!("{url}{path}")]).succeed();
     for (action, holder) in [
         ("", "ha1"),
         ("drain holder", "ha2"),
@@ -183,7 +182,7 @@ fn lab() -> Outcome {
 }
 
 fn demo() -> Outcome {
-    let printed = output(Command::new(CHINTHE).args(["lab", "--script", "demo"]))?;
+    let printed = Command::new(CHINTHE).args(["lab", "--script", "demo"]).succeed()?;
     let steps = printed.lines().filter_map(|line| line.split_once(". ")?.0.parse::<u8>().ok());
     assert!(steps.eq(1..=6) && fits(&printed) && printed.contains("web1 web2 web1 web2"), "{printed}");
     let last = printed.lines().last().unwrap_or_default();

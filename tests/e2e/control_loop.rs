@@ -7,6 +7,7 @@ use std::time::Duration;
 use chinthe::lab::{Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[Test::inside(
@@ -63,11 +64,9 @@ fn health_endpoints_and_status_report_a_hang(sandbox: Sandbox) -> Outcome {
     let thread = StoppedThread::attach(driver_thread(ha1)?)?;
     let fails = |path: &str| ha1.get(path).is_err_and(|error| error.to_string().contains("status 503"));
     scene.lab.wait_for("all health endpoints to fail", DETECTION, || paths.into_iter().all(fails))?;
-    let output = ha1.command().arg("status").output()?;
-    let text = String::from_utf8(output.stdout)?;
+    let text = ha1.command().arg("status").exit_with(&[3])?;
     let first = text.lines().find(|line| line.starts_with("degraded: ")).unwrap_or_default();
     assert!(first.starts_with("degraded: the control loop of `ha1` has not run for "), "{text}");
-    assert_eq!(output.status.code(), Some(3));
 
     drop(thread);
     scene.lab.wait_for("the control loop to run again", PATIENCE, || ha1.get("/livez").is_ok())?;

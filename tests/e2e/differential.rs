@@ -16,6 +16,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::checks::run;
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
 use crate::scene::{CHINTHE, PATIENCE, is_ready, sum};
 
 pub(crate) const TESTS: &[Test] =
@@ -380,7 +381,13 @@ fn drain(stage: &Stage<'_>) -> Seen {
     if stage.is_haproxy {
         ask_haproxy("set server drain/a state drain")?;
     } else {
-        stage.command.lock().expect("no other scenario uses it").args(["drain", "drain/a"]).output()?;
+        stage
+            .command
+            .lock()
+            .expect("no other scenario uses it")
+            .args(["drain", "drain/a"])
+            .succeed()
+            .map_err(io::Error::other)?;
     }
     wait_until(|| Ok(stage.backends(2)? == "b b"))?;
     Ok(format!("{}, {}", stage.backends(4)?, half_close(&client, &backend)?))

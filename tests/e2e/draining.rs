@@ -10,6 +10,7 @@ use chinthe::lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, T
 use crate::clients_network;
 use crate::handover::tell;
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::reload::{change, file};
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
@@ -63,10 +64,8 @@ fn kept(node: &Node) -> f64 {
 
 /// The VIP's addresses on the loopback interface, and the rules and routes for moved connections.
 fn leftovers(machine: &Machine) -> String {
-    let run = |program: &str, words: &[&str]| {
-        let output = machine.command(program).args(words).output().expect("the program starts");
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    };
+    let run =
+        |program: &str, words: &[&str]| machine.command(program).args(words).succeed().expect("it works");
     let addresses = run("ip", &["-oneline", "address", "show", "dev", "lo"]);
     let addresses = addresses.lines().filter(|line| line.contains(&VIP.to_string()));
     let tables = run("nft", &["list", "tables"]);
@@ -172,7 +171,7 @@ fn three_nodes(sandbox: Sandbox) -> Outcome {
     let reload = |text: &str| -> Outcome {
         for node in scene.lab.nodes() {
             fs::write(node.config(), text)?;
-            assert!(node.command().arg("reload").status()?.success());
+            node.command().arg("reload").succeed()?;
         }
         Ok(())
     };
@@ -186,7 +185,7 @@ fn three_nodes(sandbox: Sandbox) -> Outcome {
         scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
     for machine in scene.lab.machines() {
-        assert!(machine.command("ip").args(["neighbour", "flush", "all"]).status()?.success());
+        machine.command("ip").args(["neighbour", "flush", "all"]).succeed()?;
     }
     await_progress(&scene, &all)?;
     all.into_iter().for_each(assert_all_survive);
@@ -262,11 +261,7 @@ fn a_reused_forwarded_port(sandbox: Sandbox) -> Outcome {
 
 /// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't begin the connection again.
 fn move_while_half_open(scene: &Scene) -> Outcome {
-    let nft = |name: &str, rules: &str| -> Result<String, Box<dyn std::error::Error>> {
-        let output = scene.lab.machine(name)?.command("nft").arg(rules).output()?;
-        assert!(output.status.success(), "{output:?}");
-        Ok(String::from_utf8(output.stdout)?)
-    };
+    let nft = |name: &str, rules: &str| scene.lab.machine(name)?.command("nft").arg(rules).succeed();
     let drop_syn = "table ip test { chain input { type filter hook prerouting priority -400; \
                     ip daddr 192.168.56.69 tcp flags == FLAGS counter drop; }; }";
     nft("ha1", &drop_syn.replace("FLAGS", "syn | ack ip ttl 64"))?;

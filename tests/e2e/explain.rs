@@ -5,6 +5,7 @@ use std::error::Error;
 use chinthe::lab::{Lab, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -14,9 +15,7 @@ pub(crate) const TESTS: &[Test] = &[
 
 /// The output of `chinthe explain vi_1`, which must succeed.
 fn explain(node: &Node, arguments: &[&str]) -> Result<String, Box<dyn Error>> {
-    let output = node.command().args(["explain", "vi_1"]).args(arguments).output()?;
-    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
-    if output.status.success() { Ok(text) } else { Err(text.into()) }
+    Ok(node.command().args(["explain", "vi_1"]).args(arguments).succeed()?)
 }
 
 /// Waits until a line of the explanation contains all these words.
@@ -38,11 +37,11 @@ fn every_node_knows_the_reasons(sandbox: Sandbox) -> Outcome {
             &["ha2", "candidate", "102 = 100 + 2 (myweb)", "lower than that of `ha1`"],
         )?;
     }
-    ha1.command().args(["drain", "--node", "ha1"]).output()?;
+    ha1.command().args(["drain", "--node", "ha1"]).succeed()?;
     for node in [ha1, ha2] {
         await_reason(&scene.lab, node, &["ha1", "no candidate", "an operator drains it"])?;
     }
-    ha1.command().args(["ready", "--node", "ha1"]).output()?;
+    ha1.command().args(["ready", "--node", "ha1"]).succeed()?;
     scene.await_home()?;
     ha1.machine().unplug()?;
     await_reason(&scene.lab, ha2, &["ha1", "no candidate", "dead since 20"])?;

@@ -8,6 +8,7 @@ use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
 
 use crate::harness::{self, Outcome, Test};
 use crate::nftables::{delete_table, has_table};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, VIP, has_vip};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -135,21 +136,15 @@ fn a_stubborn_flusher(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_firewall_that_stops_the_beacons(sandbox: Sandbox) -> Outcome {
+    if !harness::is_installed("nft", "nftables") {
+        return Ok(());
+    }
     let lab = scene::post(sandbox).without_daemons().start()?;
     let rules = "add table ip strict; \
         add chain ip strict output { type filter hook output priority 0; }; \
         add rule ip strict output udp dport 7781 drop";
     for node in lab.nodes() {
-        match node.machine().command("nft").arg(rules).status() {
-            Ok(status) => assert!(status.success(), "nft refused the rules"),
-            Err(e) if harness::peers_are_required() => {
-                return Err(format!("nft: {e}").into());
-            }
-            Err(e) => {
-                println!("skipped: nft: {e}; to install it: sudo apt-get install nftables");
-                return Ok(());
-            }
-        }
+        node.machine().command("nft").arg(rules).succeed()?;
         node.start()?;
     }
     let arp_monitor = lab.arp_monitor(VIP)?;

@@ -8,6 +8,7 @@ use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::await_listed;
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, has_address, has_vip};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -122,8 +123,8 @@ fn a_vip_of_another_subnet(sandbox: Sandbox) -> Outcome {
     let scene = Scene::watch_at(lab, (vip, 80).into())?;
     let has_route = |node: &str| -> Result<bool, Box<dyn Error>> {
         let output =
-            scene.lab.machine(node)?.command("ip").args(["route", "show", "203.0.113.0/24"]).output()?;
-        Ok(!output.stdout.is_empty())
+            scene.lab.machine(node)?.command("ip").args(["route", "show", "203.0.113.0/24"]).succeed()?;
+        Ok(!output.is_empty())
     };
     assert!(has_route("ha1")? && !has_route("ha2")?);
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;

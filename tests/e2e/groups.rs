@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use chinthe::lab::{ConfigSource, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address};
 
 pub(crate) const TESTS: &[Test] =
@@ -36,7 +37,7 @@ fn move_together(sandbox: Sandbox) -> Outcome {
         both_on(holder)?;
     }
     for (target, holder) in [("ha2", "ha2"), ("--home", "ha1")] {
-        assert!(ha1.command().args(["move", "vi_2", target]).output()?.status.success());
+        ha1.command().args(["move", "vi_2", target]).succeed()?;
         both_on(holder)?;
     }
     scene.moves_to("ha2", FAILOVER, |_| ha1.power_off())?;

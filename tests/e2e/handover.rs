@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -32,9 +33,7 @@ fn with(sandbox: Sandbox, line: &str) -> Result<Scene, LabError> {
 
 /// Runs a command on ha1, which must succeed.
 pub(crate) fn tell(lab: &Lab, words: &[&str]) -> Result<(), LabError> {
-    let (status, said) = say(lab.node("ha1")?, words)
-        .map_err(|e| LabError::Answer { node: "ha1".into(), problem: e.to_string() })?;
-    if status == Some(0) { Ok(()) } else { Err(LabError::Answer { node: "ha1".into(), problem: said }) }
+    lab.node("ha1")?.command().args(words).succeed().map(drop)
 }
 
 fn say(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Error>> {

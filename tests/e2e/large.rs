@@ -45,7 +45,7 @@ const TOKEN: &str = "0123456789abcdef-of-a-large-one";
 const PORT: u16 = 7781;
 
 fn updates_fast_enough(sandbox: Sandbox) -> Outcome {
-    if !is_installed()? {
+    if !is_installed() {
         return Ok(());
     }
     // Only for its hub, where the browser runs.

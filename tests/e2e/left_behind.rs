@@ -11,6 +11,7 @@ use chinthe::lab::{EnterError, enter, holds_within};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 
 pub(crate) const TESTS: &[Test] = &[
     Test::outside("left_behind::ctrl_c_ends_a_lab_with_success", ctrl_c_ends_a_lab_with_success),
@@ -205,17 +206,15 @@ fn two_labs_run_side_by_side() -> Outcome {
 fn a_port_in_use_is_an_error_with_a_hint() -> Outcome {
     let taken = listen(0)?;
     let port = taken.local_addr()?.port().to_string();
-    let output = command(&["lab", "--port", &port]).output()?;
-    let said = String::from_utf8(output.stderr)?;
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let said = command(&["lab", "--port", &port]).exit_with(&[1])?;
+
     assert!(said.contains(&port) && said.contains("--port"), "{said}");
     Ok(())
 }
 
 fn a_wrong_script_is_told_by_its_line() -> Outcome {
-    let output = command(&["lab", "--script", "/proc/self/cmdline"]).output()?;
-    let said = String::from_utf8(output.stderr)?;
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let said = command(&["lab", "--script", "/proc/self/cmdline"]).exit_with(&[1])?;
+
     assert!(said.contains("line 1: there is no action"), "{said}");
     Ok(())
 }

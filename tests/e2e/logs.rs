@@ -14,6 +14,7 @@ use chinthe::lab::{LabError, Node, Sandbox};
 use serde_json::Value;
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, sum};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -152,8 +153,6 @@ fn events_can_be_followed(sandbox: Sandbox) -> Outcome {
     follow.kill()?;
     follow.wait()?;
 
-    let listed = ha2.command().arg("events").output()?;
-    assert!(listed.status.success());
-    assert!(String::from_utf8(listed.stdout)?.contains(" vip.acquired vip=\"vi_1\""));
+    assert!(ha2.command().arg("events").succeed()?.contains(" vip.acquired vip=\"vi_1\""));
     Ok(())
 }

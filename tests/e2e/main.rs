@@ -50,6 +50,7 @@ mod pair;
 mod primary;
 mod privileges;
 mod problems;
+mod program;
 mod prometheus;
 mod public_boards;
 mod quorum;

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use chinthe::lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, holds_within}
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, has_address, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -65,7 +67,12 @@ impl OldPair {
     fn stop(self) -> Outcome {
         for mut program in self.0 {
             kill_process(Pid::from_child(&program), Signal::TERM)?;
-            program.wait()?;
+            let status = program.wait()?;
+            // haproxy ends by the signal, or with 128 and its number.
+            assert!(
+                matches!(status.code(), Some(0 | 143)) || status.signal() == Some(libc::SIGTERM),
+                "{status}"
+            );
         }
         Ok(())
     }
@@ -116,9 +123,8 @@ fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
 
 /// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
 fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
-    let output = scene.node(node)?.command().args(["adopt", "vi_1"]).args(options).output()?;
-    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
-    assert!(output.status.code() == Some(status) && text.contains(part), "{text}");
+    let text = scene.node(node)?.command().args(["adopt", "vi_1"]).args(options).exit_with(&[status])?;
+    assert!(text.contains(part), "{text}");
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::harness::{Outcome, Test, peers_are_required};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene, backend};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -75,7 +76,7 @@ fn start(
         let file = node.machine().run_folder().join("resolv.conf");
         fs::write(&file, format!("nameserver {}\n", lab.machine(SERVER)?.address()))?;
         let mut mount = node.machine().command("mount");
-        assert!(mount.arg("--bind").arg(&file).arg("/etc/resolv.conf").status()?.success());
+        mount.arg("--bind").arg(&file).arg("/etc/resolv.conf").succeed()?;
         node.start()?;
     }
     Ok(Some((Scene::watch(lab)?, server)))

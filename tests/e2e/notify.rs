@@ -9,6 +9,7 @@ use chinthe::lab::{ConfigSource, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::{await_none, await_problem};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -53,7 +54,7 @@ fn arguments(sandbox: Sandbox) -> Outcome {
     await_last_call(&scene, "ha2", "INSTANCE vi_1 BACKUP 102 ha2 192.168.56.69")?;
     let ha1 = scene.node("ha1")?;
     fs::write(file(ha1, "calls"), "")?;
-    assert!(ha1.command().arg("upgrade").output()?.status.success());
+    ha1.command().arg("upgrade").succeed()?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
     await_last_call(&scene, "ha2", "INSTANCE vi_1 MASTER 102 ha2 192.168.56.69")?;
     await_last_call(&scene, "ha1", "INSTANCE vi_1 FAULT 103 ha1 192.168.56.69")?;
@@ -66,14 +67,14 @@ fn hanging(sandbox: Sandbox) -> Outcome {
     let options = "notify_timeout = '1h'";
     let scene = start(sandbox, options, "echo $3; [ $3 = MASTER ] || sleep 100", 0o755)?;
     await_last_call(&scene, "ha2", "BACKUP")?;
-    let upgrade = scene.node("ha2")?.command().arg("upgrade").output()?;
-    assert!(upgrade.stderr.starts_with(b"error: a command of `notify` still runs"), "{upgrade:?}");
+    let upgrade = scene.node("ha2")?.command().arg("upgrade").exit_with(&[1])?;
+    assert!(upgrade.starts_with("error: a command of `notify` still runs"), "{upgrade:?}");
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
     await_last_call(&scene, "ha2", "MASTER")?;
 
     let ha2 = scene.node("ha2")?;
     fs::write(ha2.config(), fs::read_to_string(ha2.config())?.replace("'1h'", "'200ms'"))?;
-    assert!(ha2.command().arg("reload").output()?.status.success());
+    ha2.command().arg("reload").succeed()?;
     scene.node("ha1")?.power_on()?;
     await_problem(&scene.lab, "ha2", "notify_failed", &["killed after 200ms"])
 }
@@ -82,7 +83,7 @@ fn writable(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "", "echo $3", 0o757)?;
     for node in scene.lab.nodes() {
         await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
-        assert!(node.command().arg("upgrade").output()?.status.success());
+        node.command().arg("upgrade").succeed()?;
         await_problem(&scene.lab, node.name(), "notify_failed", &[node.name(), "others can write"])?;
         assert_eq!(fs::read_to_string(file(node, "calls"))?, "");
         fs::set_permissions(file(node, "script"), Permissions::from_mode(0o755))?;

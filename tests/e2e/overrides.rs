@@ -10,6 +10,7 @@ use chinthe::lab::{ConfigSource, Lab, Node, Sandbox, TARGET};
 
 use crate::cluster::{SEED, file, members};
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{CHINTHE, PATIENCE, backend, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -44,9 +45,8 @@ fn await_all(lab: &Lab) -> Outcome {
 }
 
 fn well(node: &Node, words: &[&str]) -> Outcome {
-    let output = node.command().args(words).output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    if output.status.success() { Ok(()) } else { Err(format!("{words:?}: {said}").into()) }
+    node.command().args(words).succeed()?;
+    Ok(())
 }
 
 fn all_show(lab: &Lab, web: &str, admin: &str) -> bool {
@@ -156,7 +156,7 @@ fn opposite_words_end_the_same(sandbox: Sandbox) -> Outcome {
     thread::scope(|scope| {
         let said: Vec<_> = commands
             .iter_mut()
-            .map(|command| scope.spawn(|| command.as_mut().map(|c| c.output().is_ok())))
+            .map(|command| scope.spawn(|| command.as_mut().map(|c| c.succeed().is_ok())))
             .collect();
         said.into_iter().all(|said| matches!(said.join(), Ok(Ok(true))))
     })

@@ -5,10 +5,9 @@ use std::error::Error;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use chinthe::lab::{Lab, LabError, Sandbox};
+use chinthe::lab::{Lab, Sandbox};
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, PROGRAMS};
@@ -45,24 +44,8 @@ const PICTURES: &str = "CHINTHE_PICTURES";
 const HOLDER: &str = "document.querySelector('.vip .holder strong').textContent";
 
 /// Whether the browser is installed. Otherwise the test is skipped, or fails if all programs are required.
-pub(crate) fn is_installed() -> Result<bool, LabError> {
-    for program in PROGRAMS {
-        let mut version = Command::new(program);
-        version.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        match version.status() {
-            Ok(_) => {}
-            Err(source) if harness::peers_are_required() => {
-                return Err(LabError::System { doing: format!("start {program}"), source });
-            }
-            Err(e) => {
-                println!(
-                    "skipped: {program}: {e}; to install it: sudo apt-get install chromium chromium-driver"
-                );
-                return Ok(false);
-            }
-        }
-    }
-    Ok(true)
+pub(crate) fn is_installed() -> bool {
+    PROGRAMS.into_iter().all(|program| harness::is_installed(program, "chromium chromium-driver"))
 }
 
 /// Two nodes with a token, and a browser that shows the page of ha2.
@@ -108,7 +91,7 @@ fn acquired(lab: &Lab) -> Result<u64, Box<dyn Error>> {
 }
 
 fn a_failover_shows(sandbox: Sandbox) -> Outcome {
-    if !is_installed()? {
+    if !is_installed() {
         return Ok(());
     }
     let (scene, browser) = start(sandbox)?;
@@ -137,7 +120,7 @@ fn a_failover_shows(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_drain_needs_the_token(sandbox: Sandbox) -> Outcome {
-    if !is_installed()? {
+    if !is_installed() {
         return Ok(());
     }
     let (scene, browser) = start(sandbox)?;
@@ -179,7 +162,7 @@ fn a_drain_needs_the_token(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_move(sandbox: Sandbox) -> Outcome {
-    if !is_installed()? {
+    if !is_installed() {
         return Ok(());
     }
     let (_scene, browser) = start(sandbox)?;
@@ -222,7 +205,7 @@ fn a_move(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_node_that_does_not_answer(sandbox: Sandbox) -> Outcome {
-    if !is_installed()? {
+    if !is_installed() {
         return Ok(());
     }
     let (scene, browser) = start(sandbox)?;
@@ -237,7 +220,7 @@ fn a_node_that_does_not_answer(sandbox: Sandbox) -> Outcome {
 }
 
 fn without_scripts(sandbox: Sandbox) -> Outcome {
-    if !is_installed()? {
+    if !is_installed() {
         return Ok(());
     }
     let (_scene, browser) = start(sandbox)?;

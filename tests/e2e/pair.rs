@@ -7,6 +7,7 @@ use std::net::TcpStream;
 use chinthe::lab::{ConfigSource, Lab, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, VIP, backend, has_vip, holder, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -213,12 +214,12 @@ fn status_prints_a_table(sandbox: Sandbox) -> Outcome {
     for word in ["vi_1", "ha1", "ha2", "myweb", "web1", "web2", "192.168.56.69", "103"] {
         assert!(said.contains(word), "{word} is missing in:\n{said}");
     }
-    let json = ha2.command().args(["status", "--json"]).output()?;
-    let json: serde_json::Value = serde_json::from_slice(&json.stdout)?;
+    let json = ha2.command().args(["status", "--json"]).succeed()?;
+    let json: serde_json::Value = serde_json::from_str(&json)?;
     assert_eq!(json["vips"][0]["holder"], "ha1");
     scene.node("ha1")?.power_off()?;
     scene.lab.wait_for("status 3 of a cluster that misses a node", PATIENCE, || {
-        ha2.command().arg("status").output().is_ok_and(|output| output.status.code() == Some(3))
+        ha2.command().arg("status").exit_with(&[3]).is_ok()
     })?;
     Ok(())
 }

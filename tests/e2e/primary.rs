@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
 
-use crate::checks::{as_postgres, postgres_programs, run, succeed};
+use crate::checks::{as_postgres, postgres_programs, run};
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
 use crate::scene::{CHINTHE, PATIENCE};
 
 pub(crate) const TESTS: &[Test] =
@@ -70,7 +71,7 @@ impl<'a> Server<'a> {
     fn new(machine: &'a Machine, programs: &Path) -> Result<Self, Box<dyn Error>> {
         let folder = machine.run_folder().join("postgres");
         fs::create_dir(&folder)?;
-        succeed(Command::new("chown").arg("postgres").arg(&folder))?;
+        Command::new("chown").arg("postgres").arg(&folder).succeed()?;
         let data = folder.join("data");
         let listener = machine.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8008)))?;
         let own = data.clone();
@@ -85,7 +86,9 @@ impl<'a> Server<'a> {
     }
 
     fn create(&self) -> Outcome {
-        succeed(self.program("initdb").args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust"]))?;
+        self.program("initdb")
+            .args(["--no-sync", "--wal-segsize=1", "--locale=C", "--auth=trust"])
+            .succeed()?;
         fs::write(
             self.data.join("pg_hba.conf"),
             "local all all trust\nhost all all all trust\nhost replication all all trust\n",
@@ -97,11 +100,11 @@ impl<'a> Server<'a> {
 
     fn copy(&self, primary: &Server<'_>) -> Outcome {
         let host = primary.machine.address().to_string();
-        succeed(
-            self.program("pg_basebackup")
-                .args(["-R", "-N", "-c", "fast", "-U", "postgres", "-h", &host, "-D"])
-                .arg(&self.data),
-        )
+        self.program("pg_basebackup")
+            .args(["-R", "-N", "-c", "fast", "-U", "postgres", "-h", &host, "-D"])
+            .arg(&self.data)
+            .succeed()?;
+        Ok(())
     }
 
     /// Makes a stopped primary follow another one.
@@ -124,8 +127,7 @@ impl<'a> Server<'a> {
 
     /// The numbers in the table, in order.
     fn numbers(&self) -> Result<Vec<u32>, Box<dyn Error>> {
-        let output = psql(self.machine, "SELECT n FROM numbers ORDER BY n").output()?;
-        let text = String::from_utf8(output.stdout)?;
+        let text = psql(self.machine, "SELECT n FROM numbers ORDER BY n").succeed()?;
         Ok(text.lines().map(str::parse).collect::<Result<_, _>>()?)
     }
 }
@@ -212,7 +214,7 @@ fn switchover(sandbox: Sandbox) -> Outcome {
         (Server::new(lab.machine("web1")?, &programs)?, Server::new(lab.machine("web2")?, &programs)?);
     pg1.create()?;
     pg1.start(&lab, "primary")?;
-    succeed(&mut psql(pg1.machine, "CREATE TABLE numbers (n integer)"))?;
+    psql(pg1.machine, "CREATE TABLE numbers (n integer)").succeed()?;
     pg2.copy(&pg1)?;
     pg2.start(&lab, "replica")?;
     let node = lab.node("ha1")?;
@@ -232,8 +234,8 @@ fn switchover(sandbox: Sandbox) -> Outcome {
     lab.wait_for("some writes", PATIENCE, || pg1.numbers().is_ok_and(|numbers| numbers.len() > 5))?;
 
     // As Patroni does it: the old primary stops after the replica has received everything, and follows it afterwards.
-    succeed(pg1.program("pg_ctl").args(["stop", "-m", "fast"]))?;
-    succeed(pg2.program("pg_ctl").arg("promote"))?;
+    pg1.program("pg_ctl").args(["stop", "-m", "fast"]).succeed()?;
+    pg2.program("pg_ctl").arg("promote").succeed()?;
     pg1.follow(&pg2)?;
     pg1.start(&lab, "replica")?;
     lab.wait_for("pg2 to be the primary", PATIENCE, || is_served(1))?;

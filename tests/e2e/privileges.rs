@@ -8,8 +8,8 @@ use std::time::Instant;
 use chinthe::lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::command_line::output;
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, is_ready};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -87,8 +87,7 @@ fn reload_as_root_would(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     fs::write(ha1.config(), POST.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""))?;
     fs::set_permissions(ha1.config(), std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
-    let output = ha1.command().args(["reload", "--config"]).arg(ha1.config()).output()?;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    ha1.command().args(["reload", "--config"]).arg(ha1.config()).succeed()?;
     let address = (ha1.machine().address(), 81);
     let client = scene.lab.machine("client")?.namespace();
     let connect = || client.within(|| std::net::TcpStream::connect(address)).is_ok();
@@ -140,7 +139,7 @@ fn no_port_is_free(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     // A socket that keeps its inode was never closed. The beacons' port is open to all users anyway.
     let sockets = || -> Result<BTreeSet<String>, Box<dyn std::error::Error>> {
-        let listing = output(ha1.machine().command("ss").arg("-Hltune"))?;
+        let listing = ha1.machine().command("ss").arg("-Hltune").succeed()?;
         let own = listing.lines().filter(|line| {
             [":80 ", ":7780 ", ":7782 ", "127.0.0.1:7781 "].iter().any(|port| line.contains(port))
         });
@@ -153,11 +152,12 @@ fn no_port_is_free(sandbox: Sandbox) -> Outcome {
     assert!(before.len() >= 4, "{before:?}");
     for (command, access) in [("upgrade", "read"), ("reload", "metrics"), ("upgrade", "read")] {
         fs::write(ha1.config(), file(access))?;
-        output(ha1.command().arg(command))?;
+        ha1.command().arg(command).succeed()?;
         assert_eq!(sockets()?, before, "{command}");
     }
     let address = format!("{}:7782", ha1.machine().address());
-    output(ha1.command().args(["events", "--admin", &address])).map(drop)
+    ha1.command().args(["events", "--admin", &address]).succeed()?;
+    Ok(())
 }
 
 fn stop_and_continue(sandbox: Sandbox) -> Outcome {

@@ -14,6 +14,7 @@ use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, prlimit};
 use rustix::thread::{set_thread_gid, set_thread_uid};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -41,7 +42,7 @@ pub(crate) fn problems(node: &Node) -> Result<Vec<(String, String)>, LabError> {
 /// Waits until a node reports a problem of this kind whose message contains all `parts`, and exits with 3.
 pub(crate) fn await_problem(lab: &Lab, node: &str, kind: &str, parts: &[&str]) -> Outcome {
     await_listed(lab, node, kind, parts)?;
-    assert_eq!(lab.node(node)?.command().arg("status").output()?.status.code(), Some(3));
+    lab.node(node)?.command().arg("status").exit_with(&[3])?;
     Ok(())
 }
 
@@ -77,8 +78,7 @@ pub(crate) fn await_none(lab: &Lab, nodes: &[&str]) -> Outcome {
 }
 
 fn operate(node: &Node, words: &[&str]) -> Outcome {
-    let output = node.command().args(words).output()?;
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    node.command().args(words).succeed()?;
     Ok(())
 }
 

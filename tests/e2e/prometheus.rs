@@ -7,11 +7,12 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox};
+use chinthe::lab::{ConfigSource, Lab, Sandbox};
 use serde_json::Value;
 
 use crate::cluster::{SEED, file};
-use crate::harness::{self, Outcome, Test};
+use crate::harness::{Outcome, Test, is_installed};
+use crate::program::Program;
 use crate::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -102,23 +103,8 @@ fn encoded(query: &str) -> String {
         .collect()
 }
 
-/// Whether a program of Prometheus is installed. Otherwise the test is skipped, or fails if all programs are required.
-pub(crate) fn is_here(program: &str) -> Result<bool, LabError> {
-    let found = Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
-    match found {
-        Ok(_) => Ok(true),
-        Err(source) if harness::peers_are_required() => {
-            Err(LabError::System { doing: format!("start {program}"), source })
-        }
-        Err(e) => {
-            println!("skipped: {program}: {e}; to install it: sudo apt-get install prometheus");
-            Ok(false)
-        }
-    }
-}
-
 fn one_active_node_of_five(sandbox: Sandbox) -> Outcome {
-    if !is_here("prometheus")? {
+    if !is_installed("prometheus", "prometheus") {
         return Ok(());
     }
     let text = file(&[SEED], "2s", ADMIN);
@@ -163,7 +149,7 @@ fn one_active_node_of_five(sandbox: Sandbox) -> Outcome {
 }
 
 fn promtool_is_content(sandbox: Sandbox) -> Outcome {
-    if !is_here("promtool")? {
+    if !is_installed("promtool", "prometheus") {
         return Ok(());
     }
     let scene = crate::scene::start(sandbox)?;
@@ -185,14 +171,12 @@ fn promtool_is_content(sandbox: Sandbox) -> Outcome {
 }
 
 fn rules_pass() -> Outcome {
-    if !is_here("promtool")? {
+    if !is_installed("promtool", "prometheus") {
         return Ok(());
     }
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards");
     for arguments in [["check", "rules", "rules.yml"], ["test", "rules", "rules-test.yml"]] {
-        let output = Command::new("promtool").args(arguments).current_dir(&folder).output()?;
-        let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success(), "{arguments:?}:\n{said}");
+        Command::new("promtool").args(arguments).current_dir(&folder).succeed()?;
     }
     Ok(())
 }

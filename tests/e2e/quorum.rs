@@ -6,6 +6,7 @@ use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::cluster::{SEED, file};
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, has_vip, holder};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -85,12 +86,9 @@ fn without_a_majority(sandbox: Sandbox) -> Outcome {
     scene.node("ha3")?.power_off()?;
     scene.lab.wait_for("the last node to let go", PATIENCE, || !has_vip(ha1.machine()))?;
     scene.lab.wait_for("status to say so", PATIENCE, || {
-        let output = ha1.command().arg("status").output();
-        output.is_ok_and(|output| {
-            let text = String::from_utf8_lossy(&output.stdout).into_owned();
-            output.status.code() == Some(3)
-                && text
-                    .contains("degraded: no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP")
+        let output = ha1.command().arg("status").exit_with(&[3]);
+        output.is_ok_and(|text| {
+            text.contains("degraded: no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP")
                 && text.contains("degraded: no node holds `vi_1`")
         })
     })?;

@@ -12,6 +12,7 @@ use chinthe::lab::{Lab, Sandbox};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, has_vip};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -136,9 +137,7 @@ fn an_address_that_is_late(sandbox: Sandbox) -> Outcome {
     ha1.machine().remove_address(ha1.machine().address())?;
     assert_refused(&lab, HOST, &["192.168.56.21 is not an address of this machine", "DHCP"], |_| {})?;
     // Without `--node` the name and the address of the node follow from its addresses.
-    let output = ha1.command().args(["run", "--config"]).arg(ha1.config()).output()?;
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(HOST), "{text}");
+    let text = ha1.command().args(["run", "--config"]).arg(ha1.config()).exit_with(&[HOST])?;
     assert!(text.contains("no address from which it reaches the other nodes") && text.contains("hint: "));
     ha1.machine().add_address(ha1.machine().address(), 24)?;
     ha1.start()?;
@@ -206,9 +205,8 @@ fn a_second_daemon(sandbox: Sandbox) -> Outcome {
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()))?;
-    let output = ha1.command().args(["run", "--node", "ha1", "--config"]).arg(ha1.config()).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(HOST), "{said}");
+    let said =
+        ha1.command().args(["run", "--node", "ha1", "--config"]).arg(ha1.config()).exit_with(&[HOST])?;
     assert!(said.contains("in use") && said.contains("hint: "), "{said}");
     assert!(has_vip(ha1.machine()), "the first one's address stays");
     assert_eq!(ha1.get("/active?vip=vi_1")?, "active\n", "and its socket");

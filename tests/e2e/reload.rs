@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{ConfigSource, LabError, Node, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, backend};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -266,9 +267,7 @@ fn a_mistake_changes_nothing(sandbox: Sandbox) -> Outcome {
     fs::write(ha1.config(), with(&original, "name = \"web1\"", "nam = \"web1\""))?;
     // Without a readable configuration the command uses the default socket.
     let socket = node_socket(&original);
-    let output = ha1.command().args(["reload", "--socket", &socket]).output()?;
-    let said = String::from_utf8(output.stderr)?;
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let said = ha1.command().args(["reload", "--socket", &socket]).exit_with(&[1])?;
     assert!(said.starts_with("error: ") && said.contains(": unknown key `nam`"), "{said}");
     assert!(said.contains("\nhint: did you mean `name`?"), "{said}");
     scene.lab.wait_for("the log to have it", PATIENCE, || {
@@ -278,9 +277,7 @@ fn a_mistake_changes_nothing(sandbox: Sandbox) -> Outcome {
     assert_eq!(ha1.metric("chinthe_config_last_reload_successful")?, Some(0.0));
 
     fs::remove_file(ha1.config())?;
-    let output = ha1.command().args(["reload", "--socket", &socket]).output()?;
-    let said = String::from_utf8(output.stderr)?;
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let said = ha1.command().args(["reload", "--socket", &socket]).exit_with(&[1])?;
     assert!(said.contains("the file doesn't exist\nhint: "), "{said}");
 
     answers(&scene, began, 50)?;
@@ -328,10 +325,8 @@ fn what_operators_said_holds(sandbox: Sandbox) -> Outcome {
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
-    let drained = ha1.command().args(["drain", "myweb/web1"]).output()?;
-    assert!(drained.status.success(), "{drained:?}");
-    let maint = ha1.command().args(["maint", "myweb/web2"]).output()?;
-    assert!(maint.status.success(), "{maint:?}");
+    ha1.command().args(["drain", "myweb/web1"]).succeed()?;
+    ha1.command().args(["maint", "myweb/web2"]).succeed()?;
     let is = |web: &str, admin: &str, health: &str| {
         backend(ha1, web).is_ok_and(|backend| backend["admin"] == admin && backend["health"] == health)
     };
@@ -342,8 +337,7 @@ fn what_operators_said_holds(sandbox: Sandbox) -> Outcome {
     assert!(is("web1", "drain", "up") && is("web2", "maint", "unknown"), "{:?}", ha1.status()?);
     let ready = ha1.command().args(["ready", "*/web2"]).output()?;
     assert!(!ready.status.success() || !is("web2", "maint", "unknown"), "{ready:?}");
-    let ready = ha1.command().args(["ready", "myweb/web2"]).output()?;
-    assert!(ready.status.success(), "{ready:?}");
+    ha1.command().args(["ready", "myweb/web2"]).succeed()?;
     scene.lab.wait_for("web2 to be up by a new probe", PATIENCE, || is("web2", "ready", "up"))?;
     let [web1, web2] = answers(&scene, Instant::now(), 30)?;
     assert!(web1 == 0 && web2 > 0, "{web1} and {web2}");

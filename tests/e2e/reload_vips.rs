@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{ClientPlan, ConfigSource, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::reload::{answers, change, file, ready, reload, term, with};
 use crate::scene::{self, PATIENCE, Scene, has_address};
 
@@ -113,8 +114,8 @@ fn addresses_and_interface(sandbox: Sandbox) -> Outcome {
     ha1.machine().add_second_network("eth2", Ipv4Addr::new(10, 9, 0, 21))?;
     change(ha1, &config)?;
     let is_on = |interface: &str| {
-        let output = ha1.machine().command("ip").args(["address", "show", "dev", interface]).output();
-        String::from_utf8_lossy(&output.expect("ip starts").stdout).contains(&THIRD.to_string())
+        let output = ha1.machine().command("ip").args(["address", "show", "dev", interface]).succeed();
+        output.expect("ip works").contains(&THIRD.to_string())
     };
     scene.lab.wait_for("the other interface", PATIENCE, || is_on("eth2"))?;
     assert!(!is_on("eth1"));

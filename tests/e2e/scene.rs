@@ -8,6 +8,8 @@ use chinthe::lab::{ArpMonitor, Sandbox, TARGET};
 use chinthe::lab::{Builder, Client, ClientPlan, ConfigSource, Failure, Lab, LabError, Machine, Node};
 use serde_json::Value;
 
+use crate::program::Program;
+
 /// The time limit for conditions whose duration isn't tested.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -70,8 +72,8 @@ impl Scene {
     pub(crate) fn await_drained(&self) -> Result<(), LabError> {
         let is_drained = |node: &Node| {
             let leased =
-                node.machine().command("ip").args(["address", "show", "dev", "lo", "dynamic"]).output();
-            leased.is_ok_and(|leased| leased.stdout.is_empty())
+                node.machine().command("ip").args(["address", "show", "dev", "lo", "dynamic"]).succeed();
+            leased.expect("ip works").is_empty()
         };
         self.lab.wait_for("the end of the draining", PATIENCE, || self.lab.nodes().iter().all(is_drained))
     }

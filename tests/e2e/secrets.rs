@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use chinthe::config::next_secret_path;
@@ -10,17 +10,12 @@ use chinthe::lab::{Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::problems;
+use crate::program::Program;
 use crate::reload::answers;
 use crate::scene::{self, PATIENCE, Scene, transitions};
 
 pub(crate) const TESTS: &[Test] =
     &[Test::inside("secrets::a_rotation_waits_for_all_nodes_and_causes_no_transition", change)];
-
-fn run(command: &mut Command) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
-    let output = command.output()?;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(output.stdout)
-}
 
 /// Starts `chinthe secret rotate`.
 fn rotate(node: &Node, secret: &[u8]) -> Result<Child, Box<dyn std::error::Error>> {
@@ -61,14 +56,14 @@ fn change(sandbox: Sandbox) -> Outcome {
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     await_change(&scene, 0)?;
     let (before, began) = (transitions(ha1)? + transitions(ha2)?, Instant::now());
-    let (old, new) = (fs::read(ha1.secret())?, run(ha1.command().arg("secret"))?);
+    let (old, new) = (fs::read(ha1.secret())?, ha1.command().arg("secret").succeed()?.into_bytes());
     assert_eq!(rotate(ha1, b"too short")?.wait()?.code(), Some(1));
     assert!(!next_secret_path(ha1.secret()).exists());
 
     // By mistake the nodes get different secrets.
     interrupt(rotate(ha1, &new)?, "ha2")?;
     await_change(&scene, 1)?;
-    interrupt(rotate(ha2, &run(ha2.command().arg("secret"))?)?, "ha1")?;
+    interrupt(rotate(ha2, ha2.command().arg("secret").succeed()?.as_bytes())?, "ha1")?;
     await_change(&scene, 2)?;
     assert!(fs::read(ha1.secret())? == old && fs::read(ha2.secret())? == old);
 
@@ -78,7 +73,7 @@ fn change(sandbox: Sandbox) -> Outcome {
     first.kill()?;
     first.wait()?;
     for _ in 0..2 {
-        run(ha2.command().arg("reload"))?;
+        ha2.command().arg("reload").succeed()?;
     }
     answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
     await_change(&scene, 2)?;

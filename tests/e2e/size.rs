@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::harness::{Outcome, Test};
 use crate::nftables::has_table;
+use crate::program::{Program, WELL_OR_DEGRADED};
 use crate::scene::{self, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -50,8 +51,7 @@ fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
     }
     let file = machine.run_folder().join("interfaces");
     fs::write(&file, commands)?;
-    let status = machine.command("ip").arg("-batch").arg(&file).status()?;
-    assert!(status.success(), "ip: {status}");
+    machine.command("ip").arg("-batch").arg(&file).succeed()?;
     Ok(())
 }
 
@@ -90,9 +90,8 @@ fn many_vips(sandbox: Sandbox) -> Outcome {
     }
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
     let held = |node: &str| {
-        let output =
-            scene.lab.machine(node).ok()?.command("ip").args(["-o", "-4", "address"]).output().ok()?;
-        Some(String::from_utf8(output.stdout).ok()?.lines().filter(|line| line.contains("/32")).count())
+        let output = scene.lab.machine(node).ok()?.command("ip").args(["-o", "-4", "address"]).succeed();
+        Some(output.expect("ip works").lines().filter(|line| line.contains("/32")).count())
     };
     scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || held("ha1") == Some(MANY))?;
     scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
@@ -124,8 +123,11 @@ fn two_daemons_on_one_machine(sandbox: Sandbox) -> Outcome {
         .spawn()?;
     let fence = || {
         let mut command = ha1.command();
-        let output = command.args(["status", "--json", "--admin", "http://127.0.0.1:7791"]).output().ok()?;
-        let status: Value = serde_json::from_slice(&output.stdout).ok()?;
+        let output = command
+            .args(["status", "--json", "--admin", "http://127.0.0.1:7791"])
+            .exit_with(WELL_OR_DEGRADED)
+            .ok()?;
+        let status: Value = serde_json::from_str(&output).ok()?;
         (status["vips"][0]["state"] == "active").then(|| status["vips"][0]["fence"].clone())
     };
     scene

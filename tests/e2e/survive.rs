@@ -13,6 +13,7 @@ use chinthe::lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessi
 use socket2::{Domain, Socket, Type};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::program::{Program, WELL_OR_DEGRADED};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, sum};
 use crate::session_process::SessionProcess;
 
@@ -90,7 +91,7 @@ fn lose_datagrams(lab: &Lab) -> Outcome {
     for node in lab.nodes() {
         let rules = "table inet loss { chain input { type filter hook input priority -10; }; }; flush table inet loss; \
                      add rule inet loss input udp dport 7780 numgen random mod 100 < 5 drop";
-        assert!(node.machine().command("nft").arg(rules).status()?.success(), "nft refuses the rules");
+        node.machine().command("nft").arg(rules).succeed()?;
     }
     Ok(())
 }
@@ -110,7 +111,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     lose_datagrams(lab)?;
     let mut all = vec![SessionProcess::start(lab, count)?];
     await_copies(lab, "ha2", count)?;
-    assert!(ha1.command().args(["drain", "sessions/web1"]).status()?.success());
+    ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     // Only its web server dies, and no health check has noticed that when the holder fails.
     lab.web("web2")?.stop()?;
     let faults: [(Action, Action); 4] = [
@@ -122,7 +123,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     for (fault, repair) in faults {
         scene.moves_to("ha2", PATIENCE, |_| fault(ha1))?;
         for machine in lab.machines() {
-            machine.command("ip").args(["neighbour", "flush", "all"]).status()?;
+            machine.command("ip").args(["neighbour", "flush", "all"]).succeed()?;
         }
         // The failed node misses these connections.
         all.push(SessionProcess::start(lab, 20)?);
@@ -143,8 +144,8 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
 
 /// The number of connections in a node's kernel whose description has this text.
 fn count_entries(node: &Node, text: &str) -> usize {
-    let list = node.machine().command("conntrack").arg("--dump").output().expect("conntrack starts");
-    String::from_utf8_lossy(&list.stdout).lines().filter(|line| line.contains(text)).count()
+    let list = node.machine().command("conntrack").arg("--dump").succeed().expect("conntrack works");
+    list.lines().filter(|line| line.contains(text)).count()
 }
 
 fn stop_and_start(sandbox: Sandbox) -> Outcome {
@@ -160,7 +161,7 @@ fn stop_and_start(sandbox: Sandbox) -> Outcome {
     ha2.wait_exit(PATIENCE)?;
     assert_eq!(copies(), 0);
     let rules = "table ip docker { chain forward { type filter hook forward priority 0; policy drop; }; }";
-    assert!(ha2.machine().command("nft").arg(rules).status()?.success());
+    ha2.machine().command("nft").arg(rules).succeed()?;
     ha2.start()?;
     scene
         .lab
@@ -173,10 +174,9 @@ fn flowtable(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
     scene.client.finish();
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
-    let doctor = ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).output()?;
-    let doctor = String::from_utf8(doctor.stdout)?;
+    let doctor = ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).succeed()?;
     let trial = "table inet trial { flowtable trial { hook ingress priority 0; }; }";
-    if !ha1.machine().command("nft").args(["--check", trial]).output()?.status.success() {
+    if !ha1.machine().command("nft").args(["--check", trial]).exit_with(&[0, 1])?.is_empty() {
         assert!(doctor.contains("the kernel has no flowtables"), "{doctor}");
         println!("skipped: this kernel has no flowtables");
         return Ok(());
@@ -188,12 +188,12 @@ fn flowtable(sandbox: Sandbox) -> Outcome {
     let mut sessions = SessionProcess::start(lab, 10)?;
     for (holder, next) in [(ha1, "ha2"), (ha2, "ha1")] {
         lab.wait_for("connections in the flowtable", PATIENCE, || count_entries(holder, "OFFLOAD") > 2)?;
-        assert!(holder.command().args(["move", "vi_1", next]).status()?.success());
+        holder.command().args(["move", "vi_1", next]).succeed()?;
         lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some(next))?;
         sessions.await_progress()?;
     }
     // This replaces the rules.
-    assert!(ha1.command().args(["drain", "sessions/web1"]).status()?.success());
+    ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     sessions.await_progress()?;
     ha1.power_off()?;
     lab.wait_for("the takeover", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
@@ -218,7 +218,7 @@ fn three_nodes_with_loss(sandbox: Sandbox) -> Outcome {
 fn without_a_copy(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
-    assert!(ha1.command().args(["drain", "myweb/web1"]).status()?.success());
+    ha1.command().args(["drain", "myweb/web1"]).succeed()?;
     let drained = Instant::now();
     lab.wait_for("web2 to get all connections", PATIENCE, || {
         let tally = scene.client.tally(drained);
@@ -277,8 +277,7 @@ fn a_backend_goes_down(sandbox: Sandbox) -> Outcome {
     let up = Instant::now();
     scene.lab.wait_for("web1 to answer", PATIENCE, || scene.client.tally(up).answers.contains_key("web1"))?;
     // Drained backends keep their connections.
-    let drain = ha1.command().args(["drain", "sessions/web1"]).status()?;
-    assert!(drain.success());
+    ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     let drained = Instant::now();
     scene
         .lab
@@ -393,12 +392,10 @@ fn datagrams(sandbox: Sandbox) -> Outcome {
 fn a_host_that_forwards_nothing(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
     let ha1 = scene.node("ha1")?;
-    let doctor = || -> Result<String, Box<dyn std::error::Error>> {
-        let output =
-            ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).output()?;
-        Ok(String::from_utf8(output.stdout)?)
+    let doctor = |status| {
+        ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).exit_with(&[status])
     };
-    let text = doctor()?;
+    let text = doctor(0)?;
     assert!(text.contains("the kernel forwards packets"), "{text}");
     scene.moves_to("ha2", 2 * FAILOVER, |lab| {
         let setting = "/proc/sys/net/ipv4/conf/eth1/forwarding";
@@ -406,14 +403,12 @@ fn a_host_that_forwards_nothing(sandbox: Sandbox) -> Outcome {
         set.expect("the setting can be changed");
         Ok(())
     })?;
-    let status = || -> Result<String, Box<dyn std::error::Error>> {
-        Ok(String::from_utf8(scene.node("ha2")?.command().arg("status").output()?.stdout)?)
-    };
+    let status = || scene.node("ha2")?.command().arg("status").exit_with(WELL_OR_DEGRADED);
     let what = "`net.ipv4.conf.eth1.forwarding` is 0";
     scene
         .lab
         .wait_for("the status to say why", PATIENCE, || status().is_ok_and(|status| status.contains(what)))?;
-    let text = doctor()?;
+    let text = doctor(1)?;
     assert!(text.contains(what), "{text}");
     Ok(())
 }

@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::cluster::{SEED, file};
 use crate::harness::{self, Outcome, Test};
+use crate::program::Program;
 use crate::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -197,8 +198,7 @@ fn one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     await_trace(&scene.lab, &collector, term_of(&scene, "ha2")?, &crash)?;
 
     // An override is a span of the receiving node, with the driver's work as a child.
-    let drain = scene.node("ha4")?.command().args(["drain", "myweb/web1"]).output()?;
-    assert!(drain.status.success(), "{drain:?}");
+    scene.node("ha4")?.command().args(["drain", "myweb/web1"]).succeed()?;
     let seen = scene.lab.wait_for("the operator's span", PATIENCE, || {
         let spans = collector.spans();
         let of = |name: &str| spans.iter().find(|span| span.get("Name").is_some_and(|it| it == name));
@@ -235,10 +235,7 @@ fn a_silent_collector(sandbox: Sandbox) -> Outcome {
     let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
     let scene = Scene::watch(traced(sandbox, 2)?)?;
     let say = |word: &'static str| {
-        move |lab: &Lab| {
-            let output = lab.node("ha1")?.command().args([word, "--node", "ha1"]).output();
-            output.map(drop).map_err(|source| LabError::System { doing: word.into(), source })
-        }
+        move |lab: &Lab| lab.node("ha1")?.command().args([word, "--node", "ha1"]).succeed().map(drop)
     };
     let memory = |node: &Node| node.metric("process_resident_memory_bytes").map(Option::unwrap_or_default);
     let (mut longest, mut before) = (Duration::ZERO, [0.0; 2]);

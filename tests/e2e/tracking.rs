@@ -6,6 +6,7 @@ use chinthe::lab::{ConfigSource, LabError, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::{await_none, await_problem, problems};
+use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -77,11 +78,11 @@ fn file(sandbox: Sandbox) -> Outcome {
         expect(&scene, holder, priorities)?;
     }
     let ha1 = scene.node("ha1")?;
-    assert!(ha1.command().arg("upgrade").output()?.status.success());
+    ha1.command().arg("upgrade").succeed()?;
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
     scene.lab.wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
-        let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).output();
-        output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("60 = 100 - 40 (it)"))
+        let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).succeed();
+        output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
     })?;
     await_none(&scene.lab, &["ha1", "ha2"])
 }

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::reload::{answers, change, digest, file, ready, term, with};
 use crate::reload_vips::with_second_vip;
 use crate::scene::{self, CHINTHE, FAILOVER, PATIENCE, POST, Scene, backend};
@@ -54,6 +55,7 @@ fn install(program: impl AsRef<Path>) -> std::io::Result<()> {
 fn run(node: &Node, words: &[&str]) -> Result<String, String> {
     let output = node.machine().command(CHINTHE).args(words).output().expect("the program starts");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(matches!(output.status.code(), Some(0 | 1 | 3)), "{words:?}: {}\n{text}", output.status);
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
@@ -218,7 +220,7 @@ fn programs(sandbox: Sandbox) -> Outcome {
     // Another name of the same file: a copy would not fit into the sandbox.
     let next = PathBuf::from("/run/next");
     fs::write(&next, "")?;
-    assert!(ha1.machine().command("mount").args(["--bind", CHINTHE]).arg(&next).status()?.success());
+    ha1.machine().command("mount").args(["--bind", CHINTHE]).arg(&next).succeed()?;
     install(&next)?;
     fs::write(ha1.config(), "[cluster")?;
     assert!(run(ha1, &["upgrade"]).is_err_and(|error| error.starts_with("error: ")));

@@ -11,6 +11,7 @@ use chinthe::lab::{LabError, Machine, Node, Sandbox, holds_within};
 
 use crate::harness::{self, Outcome, Test};
 use crate::problems::await_problem;
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, backend, sum, transitions};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -81,7 +82,7 @@ fn an_override_ends(sandbox: Sandbox) -> Outcome {
     await_problem(&scene.lab, "ha2", "clocks_differ", &parts)?;
     for node in scene.lab.nodes() {
         let drain = ["drain", "myweb/web1", "--for", "4s"];
-        assert!(node.command().args(drain).output()?.status.success());
+        node.command().args(drain).succeed()?;
         for (state, node) in
             ["drain", "ready"].iter().flat_map(|state| scene.lab.nodes().iter().map(move |n| (state, n)))
         {

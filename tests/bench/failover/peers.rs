@@ -98,6 +98,7 @@ fn refused(contender: &Contender) -> Option<String> {
 fn version(program: &str, argument: &str) -> String {
     let output = Command::new(program).env("PATH", path()).arg(argument).stdin(Stdio::null()).output();
     let Ok(output) = output else { return String::new() };
+    assert!(output.status.success(), "{program} {argument}: {output:?}");
     let said = [output.stdout, output.stderr].concat();
     String::from_utf8_lossy(&said).lines().next().unwrap_or_default().into()
 }

@@ -213,6 +213,10 @@ fn perform(trial: &Trial, logs: Option<&Path>) -> Result<Run, String> {
     if !ended {
         return Err(format!("{output}\nkilled, since it didn't end"));
     }
+    let status = child.wait().map_err(|e| e.to_string())?;
+    if !status.success() {
+        return Err(format!("{output}\n{status}"));
+    }
     let run = output.lines().find_map(|line| serde_json::from_str(line).ok());
     run.ok_or(output)
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -69,7 +70,10 @@ impl Family {
         let done = deed();
         let id = rustix::process::Pid::from_child(&strace);
         rustix::process::kill_process(id, rustix::process::Signal::INT)?;
-        strace.wait()?;
+        let status = strace.wait()?;
+        if !status.success() && status.signal() != Some(libc::SIGINT) {
+            bail!("strace: {status}");
+        }
         done?;
         let text = fs::read_to_string(&file)?;
         let counted = text.lines().filter_map(|line| {
