@@ -149,6 +149,7 @@ impl Builder {
                 config,
                 secret,
                 environment: self.environment.clone(),
+                prepare_host: self.sandbox.prepare_host,
             };
             let log = Log::new(&logs_folder(folder), &name);
             nodes.push(Node::new(machine(&name, address.octets()[3])?, launch, log));
@@ -160,6 +161,8 @@ impl Builder {
             arp_monitor: machine("monitor", MONITOR)?,
             sandbox: self.sandbox,
         };
+        // All hosts first, so that the daemons start together.
+        lab.nodes.iter().try_for_each(lab.sandbox.prepare_host)?;
         if self.daemons {
             lab.nodes.iter().try_for_each(Node::start)?;
         }

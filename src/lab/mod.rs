@@ -47,7 +47,7 @@ pub use command::{Options, run};
 pub use machine::{INTERFACE, Machine};
 pub use namespace::Namespace;
 pub use net::Mac;
-pub use node::Node;
+pub use node::{Node, PrepareHost};
 pub use preflight::Step;
 pub use sandbox::{EnterError, Sandbox, enter};
 pub use script::ScriptError;

@@ -27,6 +27,9 @@ const PROCESS_NAME: &str = "chinthe";
 /// The time limit for a daemon that waits for open connections before it stops.
 const DRAINED: Duration = Duration::from_secs(15);
 
+/// A function that prepares a node's host. It runs at the start of the lab, and before each start of the daemon.
+pub type PrepareHost = fn(&Node) -> Result<(), LabError>;
+
 /// The settings for starting a daemon.
 #[derive(Debug, Clone)]
 pub(super) struct Launch {
@@ -38,6 +41,7 @@ pub(super) struct Launch {
     pub(super) secret: PathBuf,
     /// Additional environment variables.
     pub(super) environment: Vec<(String, String)>,
+    pub(super) prepare_host: PrepareHost,
 }
 
 /// A node.
@@ -104,6 +108,7 @@ impl Node {
             return Err(LabError::Running { node: self.name().into() });
         }
         let failed = |source: io::Error| LabError::System { doing: format!("start {}", self.name()), source };
+        (self.launch.prepare_host)(self)?;
         self.allow_forwarding().map_err(failed)?;
         let (reader, writer) = io::pipe().map_err(failed)?;
         let mut command = self.command();

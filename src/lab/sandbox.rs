@@ -22,6 +22,7 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
 use rustix::thread::UnshareFlags;
 
+use super::node::PrepareHost;
 use super::preflight::{self, Step};
 use super::signals::Signals;
 
@@ -40,6 +41,7 @@ pub struct Sandbox {
     listener: Option<TcpListener>,
     host_pid: Option<u32>,
     user_namespace: bool,
+    pub(super) prepare_host: PrepareHost,
 }
 
 /// Why a sandbox can't be created.
@@ -104,13 +106,18 @@ pub fn enter(
         let status = run_as_pid_1(&signals, &outer_pipe.into(), || {
             let host_pid = rustix::fs::readlinkat(&host_proc, "self", Vec::new());
             let host_pid = host_pid.ok().and_then(|link| link.to_str().ok()?.parse().ok());
-            inside(Sandbox { listener, host_pid, user_namespace })
+            inside(Sandbox { listener, host_pid, user_namespace, prepare_host: |_| Ok(()) })
         });
         std::process::exit(status.into());
     }
 }
 
 impl Sandbox {
+    /// Sets the function that prepares a node's host, for example with a firewall. Without one, hosts have the kernel's defaults.
+    pub fn prepare_hosts_with(&mut self, prepare: PrepareHost) {
+        self.prepare_host = prepare;
+    }
+
     /// Takes the listener that [`enter`] was given.
     pub fn take_listener(&mut self) -> Option<TcpListener> {
         self.listener.take()

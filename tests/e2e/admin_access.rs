@@ -9,6 +9,7 @@ use std::process::Command;
 use chinthe::lab::{ConfigSource, Node, Sandbox};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::host;
 use crate::program::Program;
 use crate::prometheus::{Prometheus, QUICK};
 use crate::scene::{self, PATIENCE, POST, Scene};
@@ -76,6 +77,7 @@ fn levels(sandbox: Sandbox) -> Outcome {
         ("", [0; 4]),
     ] {
         fs::write(ha1.config(), file(options))?;
+        host::prepare(ha1)?;
         ha1.command().arg("reload").succeed()?;
         assert_eq!(
             requests.map(|(method, path)| status_of(method, &format!("http://{HA1}{path}"))),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{Client, ClientPlan, ConfigSource, Exchange, Failure, Lab, LabError, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
+use crate::host;
 use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene, backend, sum};
 use crate::sniffer::Sniffer;
@@ -245,6 +246,7 @@ fn clients_wait_for_the_first_health_checks(sandbox: Sandbox) -> Outcome {
     let lab = builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let address = ha1.machine().address();
+    host::open(ha1, &["tcp dport 81".into()])?;
     let began = Instant::now();
     let mut client = patient(&lab, (address, 80), PACE)?;
     let mut other = patient(&lab, (address, 81), PACE)?;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
 
 use crate::harness::{self, Outcome, Test};
+use crate::host;
 use crate::nftables::{delete_table, has_table};
 use crate::program::Program;
 use crate::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, VIP, has_vip};
@@ -199,6 +200,8 @@ fn an_orphaned_table_becomes_inert(sandbox: Sandbox) -> Outcome {
 fn another_interface(sandbox: Sandbox) -> Outcome {
     let scene = fenced(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
+    // The strict filter would prevent the answers without the fence.
+    host::set(ha1, "ipv4/conf/all/rp_filter", "0")?;
     ha1.add_interface("eth2")?;
     // By default, Linux answers ARP for all its addresses on all interfaces.
     let asked = scene.arp_monitor.requests();

@@ -8,6 +8,7 @@ use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::await_listed;
+use crate::host;
 use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, has_address, has_vip};
 
@@ -93,6 +94,7 @@ fn a_vip_left_on_the_next_holder(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).without_daemons().start()?;
     let ha1 = lab.machine("ha1")?;
     add_vip(ha1)?;
+    host::open(lab.node("ha1")?, &["tcp dport 9000".into()])?;
     let address = SocketAddr::from((VIP, 9000));
     let listener = ha1.namespace().within(move || TcpListener::bind(address))?;
     let mut client =

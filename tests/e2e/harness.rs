@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{Sandbox, enter, holds_within, show_logs};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use crate::host;
+
 /// The result of a test. An error fails it, like a panic.
 pub(crate) type Outcome = Result<(), Box<dyn Error>>;
 
@@ -161,7 +163,8 @@ fn run_one(tests: &[Test], name: &str) -> ExitCode {
     match body {
         Body::Outside(body) => verdict(body),
         Body::Inside(body) => {
-            let inside = |sandbox| {
+            let inside = |mut sandbox: Sandbox| {
+                sandbox.prepare_hosts_with(host::prepare);
                 let status = verdict(|| body(sandbox));
                 if status == ExitCode::SUCCESS {
                     return 0;

@@ -31,6 +31,7 @@ mod groups;
 mod guard;
 mod handover;
 mod harness;
+mod host;
 mod import;
 mod interfaces;
 mod ipv6;

@@ -9,6 +9,7 @@ use chinthe::lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Outcome, Test};
+use crate::host;
 use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, is_ready};
 
@@ -87,6 +88,7 @@ fn reload_as_root_would(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     fs::write(ha1.config(), POST.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""))?;
     fs::set_permissions(ha1.config(), std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+    host::prepare(ha1)?;
     ha1.command().args(["reload", "--config"]).arg(ha1.config()).succeed()?;
     let address = (ha1.machine().address(), 81);
     let client = scene.lab.machine("client")?.namespace();

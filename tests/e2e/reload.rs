@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe::lab::{ConfigSource, LabError, Node, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
+use crate::host;
 use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, backend};
 
@@ -44,6 +45,7 @@ pub(crate) fn reload(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error
 /// Replaces the file of `node` and reloads it. Returns the output.
 pub(crate) fn change(node: &Node, config: &str) -> Result<String, Box<dyn Error>> {
     fs::write(node.config(), config)?;
+    host::prepare(node)?;
     match reload(node)? {
         (Some(0), said) => Ok(said),
         (status, said) => Err(format!("{status:?}: {said}").into()),
@@ -432,6 +434,7 @@ fn services_come_and_go(sandbox: Sandbox) -> Outcome {
         stream.read_to_string(&mut answer)?;
         Ok(answer.trim().rsplit('\n').next().unwrap_or_default().to_owned())
     };
+    host::open(ha1, &["tcp dport 8080".into()])?;
     assert!(ask(8080).is_err());
 
     // Before the existing service, so that the order changes.
