@@ -163,6 +163,12 @@ impl Node {
         self.child("forwarder")
     }
 
+    /// All processes on the machine with this role (`run`, `daemon`, `guard`, `forwarder`), also those without a launcher.
+    pub fn processes(&self, role: &str) -> Vec<Pid> {
+        let all = processes::in_network(&self.machine.namespace());
+        all.into_iter().filter(|process| processes::has_argument(*process, role)).collect()
+    }
+
     /// The launcher's youngest child process with this role. It can take a moment until it is started.
     fn child(&self, role: &str) -> Result<Pid, LabError> {
         let launcher = self.launcher()?;

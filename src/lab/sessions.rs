@@ -4,7 +4,7 @@
 //! are repeated until they find a way. A client that only receives, or is silent, notices nothing. So there are all kinds.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
+use std::net::{Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
@@ -81,9 +81,17 @@ pub struct Survivors {
 impl Sessions {
     /// Opens connections from this thread's network namespace to the lab's VIP, over IPv4 and IPv6 in turn.
     pub fn open(count: usize) -> io::Result<Self> {
-        let vips = [IpAddr::V4(*TARGET.ip()), TARGET_IPV6.into()];
-        let connect = |vip: &IpAddr| BlockingStream::connect((*vip, SESSIONS_PORT));
-        let streams = vips.iter().cycle().take(count).map(connect).collect::<io::Result<Vec<_>>>()?;
+        Self::open_to(&[(*TARGET.ip(), SESSIONS_PORT).into(), (TARGET_IPV6, SESSIONS_PORT).into()], count)
+    }
+
+    /// Opens connections from this thread's network namespace to these addresses in turn.
+    pub fn open_to(targets: &[SocketAddr], count: usize) -> io::Result<Self> {
+        let streams = targets
+            .iter()
+            .cycle()
+            .take(count)
+            .map(BlockingStream::connect)
+            .collect::<io::Result<Vec<_>>>()?;
         let idle = |index| KINDS[index % KINDS.len()] == Kind::Idle;
         let progress = (0..count).map(|index| AtomicU64::new(if idle(index) { u64::MAX } else { 0 }));
         let shared = Arc::new(Shared {

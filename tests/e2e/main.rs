@@ -55,6 +55,10 @@ mod program;
 mod prometheus;
 mod public_boards;
 mod quorum;
+mod random;
+#[allow(dead_code, reason = "the simulator uses the other functions")]
+#[path = "../sim/random.rs"]
+mod random_numbers;
 mod refusals;
 mod reload;
 mod reload_vips;
@@ -88,6 +92,7 @@ fn main() -> ExitCode {
     }
     harness::main(
         &[
+            random::TESTS,
             lab::TESTS,
             node::TESTS,
             left_behind::TESTS,

@@ -44,9 +44,9 @@ pub(crate) const TESTS: &[Test] = &[
 ];
 
 /// The path by which the nodes are started: a link in the sandbox.
-const INSTALLED: &str = "/run/installed";
+pub(crate) const INSTALLED: &str = "/run/installed";
 
-fn install(program: impl AsRef<Path>) -> std::io::Result<()> {
+pub(crate) fn install(program: impl AsRef<Path>) -> std::io::Result<()> {
     symlink(program, "/run/installed.new")?;
     fs::rename("/run/installed.new", INSTALLED)
 }
