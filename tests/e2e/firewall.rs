@@ -12,6 +12,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::reload::{change, file, with};
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
@@ -213,7 +214,7 @@ fn late_packets(sandbox: Sandbox) -> Outcome {
     // This machine misses the announcements of the new holder.
     let mac = ha1.mac().map(|byte| format!("{byte:02x}")).join(":");
     let entry = ["neighbour", "replace", &VIP.to_string(), "lladdr", &mac, "dev", "eth1"];
-    assert!(sender.command("ip").args(entry).status()?.success());
+    sender.command("ip").args(entry).succeed()?;
     let socket = sender.namespace().within(|| UdpSocket::bind("0.0.0.0:0"))?;
     let counters = || -> Result<_, Box<dyn Error>> {
         Ok([

@@ -7,8 +7,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
-use crate::problems::await_listed;
 use crate::host;
+use crate::problems::await_listed;
 use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, has_address, has_vip};
 

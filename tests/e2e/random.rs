@@ -43,6 +43,7 @@ const STEPS: usize = 8;
 
 /// What can happen to a node: name, kind, beginning, and end. A new row changes the steps of every seed.
 #[rustfmt::skip]
+#[allow(clippy::redundant_closure_for_method_calls, reason = "a method is not general enough over the lifetime of `Cluster`")]
 const ACTIONS: &[Action] = &[
     Action("move", Kind::Command, |c, n| c.spawn(n, &["move", "v1", n.name()]), |c, _| c.insist(&["move", "v1", "--home"])),
     Action("drain node", Kind::Command, |c, n| c.spawn(n, &["drain", "--node", n.name()]), |c, n| c.insist(&["ready", "--node", n.name()])),

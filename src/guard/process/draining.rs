@@ -114,7 +114,7 @@ impl GuardProcess {
 
     /// Ends all draining, and removes the rules when no more copies arrive.
     pub(super) async fn remove_move_rules(&mut self) {
-        self.end_draining(&Vec::from_iter(0..self.vips.len())).await;
+        self.end_draining(&(0..self.vips.len()).collect::<Vec<_>>()).await;
         if let Some(left_at) = self.vips.iter_mut().filter_map(|vip| vip.left_at.take()).max() {
             tokio::time::sleep((left_at + LAST_COPIES).since(now())).await;
         }
