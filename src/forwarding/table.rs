@@ -199,10 +199,7 @@ impl Table {
         for (name, kind, Place(hook, priority)) in
             chains.into_iter().filter(|(name, ..)| self.has_chain(name))
         {
-            // A spare table comes second, so it only translates what the ordinary one has left.
-            let priority = priority + i32::from(self.0.is_spare());
-            let hook = Attributes::new().number(1, hook).number(2, priority.cast_unsigned());
-            batch.add_base_chain(name, kind, &hook);
+            batch.add_base_chain(name, kind, &batch.hook(hook, priority));
         }
         for version in VERSIONS {
             if self.has_chain("timeouts") {

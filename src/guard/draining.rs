@@ -280,7 +280,7 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
     add_set(&mut batch, "draining", address, None, draining.iter().map(|(vip, _)| element(&vip.octets())));
     let senders = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
     add_set(&mut batch, "senders", address, Some(address), senders);
-    batch.add_base_chain("output", "filter", &place(ARP_OUTPUT, 0));
+    batch.add_base_chain("output", "filter", &batch.hook(ARP_OUTPUT, 0));
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").verdict(Verdict::Drop));
@@ -351,7 +351,7 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
     // This node has no such connection, so a transparent socket is the listener of a proxied service.
     batch.add_rule("classify", &from_client().only_to_transparent_socket().verdict(Verdict::Jump("pass_on")));
 
-    batch.add_base_chain("arrival", "filter", &place(ARRIVAL, BEFORE_TRACKING));
+    batch.add_base_chain("arrival", "filter", &batch.hook(ARRIVAL, BEFORE_TRACKING));
     // A packet with SYN begins a connection, which belongs to this node.
     let to_vip = target().in_set("moved").meta_is(Meta::IpProtocol, &TCP);
     batch.add_rule(
@@ -367,7 +367,7 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
     let to_forward = || target().in_set("moved").bytes_are(Header::Network, ttl_offset, &[TO_FORWARD]);
     batch.add_rule("unknown", &to_forward().verdict(Verdict::Drop));
 
-    batch.add_base_chain("forwarded", "filter", &place(ARRIVAL, AFTER_TRACKING));
+    batch.add_base_chain("forwarded", "filter", &batch.hook(ARRIVAL, AFTER_TRACKING));
     batch
         .add_rule("forwarded", &target().in_set("moved").only_if_unknown().verdict(Verdict::Jump("unknown")));
     let known = to_forward().load_bytes(&[USUAL_TTL]);
@@ -379,7 +379,7 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
     batch.add_rule("forwarded", &known);
 
     // Packets from other networks pass: this node may be their router.
-    batch.add_base_chain("late", "filter", &place(ARRIVAL, AFTER_TRANSLATION));
+    batch.add_base_chain("late", "filter", &batch.hook(ARRIVAL, AFTER_TRANSLATION));
     let from_its_network = target().load_meta(Meta::InputInterface, interface).in_set("places");
     batch.add_rule("late", &from_its_network.only_to_another_host().verdict(Verdict::Drop));
     batch
@@ -416,8 +416,4 @@ pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
                 .into()
         }
     }
-}
-
-fn place(hook: u32, priority: i32) -> Attributes {
-    Attributes::new().number(1, hook).number(2, priority.cast_unsigned())
 }

@@ -243,6 +243,12 @@ impl Batch {
         self.add(Operation::AddChain, &Attributes::new().name(3, name).nested(4, hook).name(7, kind));
     }
 
+    /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its rules can be outdated for a moment.
+    pub(crate) fn hook(&self, place: u32, priority: i32) -> Attributes {
+        let priority = priority + i32::from(self.table.is_spare);
+        Attributes::new().number(1, place).number(2, priority.cast_unsigned())
+    }
+
     /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below 100 come before it.
     pub(crate) fn add_flowtable(&mut self, name: &str, interfaces: &BTreeSet<String>) {
         let devices = interfaces.iter().fold(Attributes::new(), |all, interface| all.name(1, interface));
