@@ -21,12 +21,15 @@ mod table;
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use rustix::net::netlink::NETFILTER;
+
 use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, log};
+use crate::netlink::open_socket;
 
 use self::protocol::Order;
 
@@ -61,13 +64,27 @@ pub(crate) fn fuzz(bytes: &[u8]) {
     let _ = conntrack::read_entry(bytes);
 }
 
+/// The socket that owns the spare table. The daemon keeps it and passes it to the next daemon, so that the table outlasts a forwarder.
+///
+/// The socket gives the daemon no rights: the kernel checks the capabilities of the process that sends a request.
+pub(crate) struct SpareOwner(pub(crate) OwnedFd);
+
+impl SpareOwner {
+    pub(crate) fn open() -> io::Result<Self> {
+        open_socket(Some(NETFILTER), 0).map(Self)
+    }
+}
+
 /// The daemon's handle on its forwarder process.
 pub(crate) struct Forwarder(Channel);
 
 impl Forwarder {
-    /// Starts a forwarder.
-    pub(crate) fn start(launcher: &Launcher) -> io::Result<Self> {
+    /// Starts a forwarder. Without an `owner` it has no spare table.
+    pub(crate) fn start(launcher: &Launcher, owner: Option<&SpareOwner>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
+        if let Some(SpareOwner(owner)) = owner {
+            channel.send(&Order::UseSpareOwner, Some(owner.as_fd()))?;
+        }
         launcher.start(Role::Forwarder, socket.as_fd())?;
         Ok(Self(channel))
     }

@@ -19,7 +19,7 @@ use crate::launcher::channel::{Channel, Received, decode, encode};
 use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::{ignore_signals, log};
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
-use crate::netlink::{MAX_PACKET, messages, open_socket, port, request};
+use crate::netlink::{MAX_PACKET, adopt_socket, messages, open_socket, port, request};
 use crate::wire::random;
 
 use super::conntrack::{self, Entry, EntryState};
@@ -63,6 +63,12 @@ pub(super) fn main(socket: OwnedFd) -> ExitCode {
     }
 }
 
+/// Rewrites a table, or replaces it if the kernel refuses that.
+fn write(socket: &OwnedFd, table: Batch) -> io::Result<()> {
+    let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
+    send(&table).or_else(|_| send(&table.after_removal()))
+}
+
 struct Forwarder {
     channel: Channel,
     /// For requests to the kernel.
@@ -76,7 +82,9 @@ struct Forwarder {
     task: Task,
     replica: Replica,
     are_installed: bool,
-    /// The forwarder before this one has not ended yet, and still has the spare table.
+    /// The socket for the spare table, from the daemon.
+    spare_owner: Option<OwnedFd>,
+    /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
     is_spare_due: bool,
     /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
     is_flowtable_due: bool,
@@ -110,6 +118,7 @@ impl Forwarder {
             reports,
             rule_changes: Changes::open()?,
             are_installed: false,
+            spare_owner: None,
             is_spare_due: false,
             is_flowtable_due: false,
             has_flowtables: None,
@@ -158,7 +167,7 @@ impl Forwarder {
         self.clean_up()
     }
 
-    /// Removes the rules and the connections from the kernel. The spare table ends with its socket.
+    /// Removes the rules and the connections from the kernel. The spare table ends with the last copy of its socket.
     fn clean_up(mut self) -> io::Result<()> {
         request(&self.requests, &self.table().remove().encode())?;
         self.replica.remove_all();
@@ -188,7 +197,10 @@ impl Forwarder {
     fn read_orders(&mut self) -> io::Result<bool> {
         loop {
             match self.channel.receive()? {
-                Received::Messages(orders, _) => {
+                Received::Messages(orders, attached) => {
+                    if let Some(socket) = attached {
+                        self.spare_owner = adopt_socket(socket).ok();
+                    }
                     for order in orders {
                         self.carry_out(order);
                         // Before the next order: another node may ask for all connections.
@@ -219,6 +231,7 @@ impl Forwarder {
                 self.has_closed_connections |= !before.held.is_subset(&self.task.held);
             }
             Order::Stop => self.is_stopped = true,
+            Order::UseSpareOwner => {}
             Order::Deliver { from, message } => {
                 // A node with another version can send something else.
                 for message in decode::<Message>(&message).unwrap_or_default() {
@@ -301,9 +314,9 @@ impl Forwarder {
         } else if is_due {
             self.check_settings();
             self.install_flowtable();
-            if self.is_spare_due {
-                self.install_spare();
-            }
+        }
+        if self.is_spare_due {
+            self.install_spare();
         }
     }
 
@@ -317,7 +330,7 @@ impl Forwarder {
     }
 
     fn install_rules(&mut self) {
-        let installed = self.write(self.table().install(&self.task.entrances));
+        let installed = write(&self.requests, self.table().install(&self.task.entrances));
         self.install_spare();
         self.are_installed = installed.is_ok();
         self.is_flowtable_due = self.are_installed;
@@ -332,14 +345,9 @@ impl Forwarder {
 
     /// The rules work without the spare table, which an old kernel refuses.
     fn install_spare(&mut self) {
-        let installed = self.write(self.table().spare().install(&self.task.entrances));
+        let Some(owner) = &self.spare_owner else { return };
+        let installed = write(owner, self.table().spare().install(&self.task.entrances));
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
-    }
-
-    /// Rewrites a table, or replaces it if the kernel refuses that.
-    fn write(&self, table: Batch) -> io::Result<()> {
-        let send = |batch: &Batch| request(&self.requests, &batch.encode())?.accepted().map(drop);
-        send(&table).or_else(|_| send(&table.after_removal()))
     }
 
     fn check_settings(&mut self) {

@@ -47,6 +47,8 @@ pub(super) enum Order {
     Deliver { from: IpAddr, message: Vec<u8> },
     /// Remove the rules and end. The VIPs have left this node.
     Stop,
+    /// The socket of the [`SpareOwner`](super::SpareOwner) is attached.
+    UseSpareOwner,
 }
 
 /// A message from the forwarder.

@@ -14,9 +14,10 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
-use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{
     set_socket_recv_buffer_size, set_socket_send_buffer_size, set_socket_send_buffer_size_force,
+    socket_domain, socket_protocol,
 };
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, getsockname, recv, sendto,
@@ -97,6 +98,18 @@ pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Answer> {
     } else {
         Err(io::Error::other("the kernel did not answer"))
     }
+}
+
+/// Prepares a socket of another process for [`request`]. Fails if it belongs to another part of the kernel than the firewall.
+pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
+    if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)? != Some(NETFILTER) {
+        return Err(Errno::PROTOTYPE.into());
+    }
+    // The other process may lack the privilege for this.
+    let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
+    // A killed process may have left an answer unread.
+    while recv(&socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC).is_ok() {}
+    Ok(socket)
 }
 
 /// An address as in a packet.

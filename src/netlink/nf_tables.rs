@@ -102,7 +102,7 @@ impl TableName {
     /// The name of the *spare table*, which does the work of this one after `nft flush ruleset`, until it is installed again.
     ///
     /// An ordinary table outlives its process, but not a flush. A spare table has the flag `owner` (Linux 5.12), so it outlives a flush,
-    /// but not its process.
+    /// but not its socket.
     ///
     /// The kernel refuses a whole firewall file that names a table with an owner, and operators save `nft list ruleset` as such a file.
     /// So the name ends with a space, which nft(8) prints but does not read. The saved copy is another table then. Its owner is

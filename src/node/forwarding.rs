@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::pools::pools;
 use crate::config::{Config, Forward, Service};
 use crate::core::{self, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict};
-use crate::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
+use crate::forwarding::{Entrance, Forwarder, Missing, Report, SpareOwner, State, Task};
 use crate::launcher::{Launcher, Role};
 use crate::proxy::{Forwarded, Pool};
 use crate::status;
@@ -27,6 +27,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Forwarding {
     launcher: Arc<Launcher>,
     forwarder: Option<Forwarder>,
+    /// `None` while no service needs the rules, or if the kernel has no firewall.
+    pub(super) spare_owner: Option<SpareOwner>,
     /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
     stopping: Option<(Forwarder, Time)>,
     /// When the next forwarder can be started.
@@ -48,6 +50,7 @@ impl Forwarding {
         Self {
             launcher,
             forwarder: None,
+            spare_owner: None,
             stopping: None,
             start_at: Time::ZERO,
             task: Task { instance, ..Task::default() },
@@ -98,6 +101,8 @@ impl Forwarding {
     pub(super) fn update(&mut self, core: &Core, config: &Config, now: Time) {
         self.supervise_stop(now);
         if !self.is_needed() {
+            // First, so that the forwarder closes the last copy. That waits for the kernel.
+            self.spare_owner = None;
             if let Some(forwarder) = self.forwarder.take() {
                 forwarder.begin_stop();
                 self.stopping = Some((forwarder, now + STOP_TIMEOUT));
@@ -111,7 +116,8 @@ impl Forwarding {
         self.task.held = held.map(|address| address.ip).collect();
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
             self.start_at = now + RESTART_INTERVAL;
-            match Forwarder::start(&self.launcher) {
+            self.spare_owner = self.spare_owner.take().or_else(|| SpareOwner::open().ok());
+            match Forwarder::start(&self.launcher, self.spare_owner.as_ref()) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
                 Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),
             }
@@ -223,6 +229,7 @@ impl Forwarding {
 
     /// Ends the forwarder, and waits until it has removed its rules.
     pub(super) fn stop(self) {
+        drop(self.spare_owner);
         if let Some(forwarder) = self.forwarder {
             forwarder.stop();
         }

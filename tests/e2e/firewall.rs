@@ -103,8 +103,19 @@ fn forwarded(sandbox: Sandbox) -> Outcome {
     let (sessions, began) = (scene.lab.sessions(CONNECTIONS)?, Instant::now());
     reload_firewalls(&scene, &sessions)?;
 
+    // The number of a table shows that it was never removed.
+    let spare = || {
+        let listing = nft(ha1.machine(), &["--handle", "list", "ruleset", "inet"])?;
+        let line = listing.lines().find(|line| line.contains("chinthe_spare")).ok_or("no spare table")?;
+        Ok::<_, Box<dyn Error>>(
+            line.split_once("# handle").ok_or("no handle")?.1.replace(|c: char| !c.is_ascii_digit(), ""),
+        )
+    };
+    let before = spare()?;
+    ha1.command().arg("upgrade").succeed()?;
+    assert_eq!(spare()?, before, "after an upgrade");
     replace(&scene, || ha1.forwarder().ok())?;
-    await_table(&scene, ha1, "inet chinthe_spare")?;
+    assert_eq!(spare()?, before, "after a killed forwarder");
     // A stopped forwarder can't install its rules again, so the time without them is as long as the test needs.
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     nft(ha1.machine(), &["flush", "ruleset"])?;

@@ -16,6 +16,7 @@ use tokio::sync::{oneshot, watch};
 use super::Driver;
 use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
 use crate::core::{self, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId};
+use crate::forwarding::SpareOwner;
 use crate::guard::clock;
 use crate::launcher::Role;
 use crate::launcher::files::FilesDigest;
@@ -159,6 +160,9 @@ impl Driver {
         sockets.add_copy(Purpose::Peers(self.identity.address), self.peers.own_socket())?;
         if let Some(socket) = self.guard.instance_socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
+        }
+        if let Some(SpareOwner(socket)) = &self.forwarding.spare_owner {
+            sockets.add_copy(Purpose::SpareOwner, socket)?;
         }
         self.upgrades.old_daemons.copy_links(&mut sockets)?;
         let inherited = Inherited {
@@ -326,6 +330,7 @@ impl Driver {
         let has_forwarder = self.forwarding.status().is_some();
         if has_forwarder {
             // Its rules stay until the new forwarder replaces them.
+            self.forwarding.spare_owner = sockets.take(&Purpose::SpareOwner).map(SpareOwner);
             self.launcher.kill(Role::Forwarder)?;
             self.read_forwarder();
         }

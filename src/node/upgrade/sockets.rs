@@ -22,6 +22,8 @@ pub(in crate::node) enum Purpose {
     Instance,
     /// The connection to a still older daemon.
     OldDaemon,
+    /// Owns the spare table of the forwarding rules.
+    SpareOwner,
 }
 
 /// Sockets that are not taken are closed with this.
