@@ -23,6 +23,11 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long the rules of a removed entrance stay, without backends for new connections. Requests that are on their way can finish.
+const RETIREMENT: Duration = Duration::from_secs(1);
+/// How long a forwarder that runs may need to install changed rules.
+const INSTALL_TIME: Duration = Duration::from_millis(100);
+
 /// The forwarder process, and the state that it has reported.
 pub(super) struct Forwarding {
     launcher: Arc<Launcher>,
@@ -35,6 +40,13 @@ pub(super) struct Forwarding {
     start_at: Time,
     /// What the forwarder has to do.
     task: Task,
+    /// The number of the task's entrances that the configuration has. Those after them are retired.
+    configured: usize,
+    /// When the retired entrances are removed.
+    remove_retired_at: Option<Time>,
+    /// The proxy's listeners of services that have changed to the kernel, and the earliest time to close them. They serve the clients
+    /// until the rules are installed.
+    replaced_listeners: (Vec<(ServiceId, SocketAddr)>, Time),
     /// The last task that it has received.
     sent: Option<Task>,
     state: State,
@@ -54,6 +66,9 @@ impl Forwarding {
             stopping: None,
             start_at: Time::ZERO,
             task: Task { instance, ..Task::default() },
+            configured: 0,
+            remove_retired_at: None,
+            replaced_listeners: (Vec::new(), Time::ZERO),
             sent: None,
             state: Self::initial_state(),
             reported: None,
@@ -63,16 +78,26 @@ impl Forwarding {
 
     /// Sets what the kernel forwards, after a change of the configuration or of the backends.
     pub(super) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
+        let mut retired = std::mem::take(&mut self.task.entrances);
+        self.add_entrances(core, config, node);
+        self.configured = self.task.entrances.len();
+        let place = |entrance: &Entrance| (entrance.transport, entrance.address);
+        let places: BTreeSet<_> = self.task.entrances.iter().map(place).collect();
+        retired.retain(|entrance| !places.contains(&place(entrance)));
+        self.task
+            .entrances
+            .extend(retired.into_iter().map(|entrance| Entrance { backends: Vec::new(), ..entrance }));
+    }
+
+    fn add_entrances(&mut self, core: &Core, config: &Config, node: &str) {
         let services: Vec<&Service> =
             config.services.iter().filter(|service| service.forward == Forward::Kernel).collect();
         if services.is_empty() {
-            self.task = Task { instance: self.task.instance, ..Task::default() };
             return;
         }
         let pools = pools(core, config);
         let nowhere = Pool::default();
         self.task.interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
-        self.task.entrances.clear();
         for service in services {
             let id = service_id(&service.name);
             let pool = pools.get(&id).unwrap_or(&nowhere);
@@ -93,14 +118,51 @@ impl Forwarding {
     }
 
     /// Whether a service has `forward = "kernel"`.
-    pub(super) fn is_needed(&self) -> bool {
+    fn is_needed(&self) -> bool {
+        self.configured > 0
+    }
+
+    /// Whether the kernel needs rules, also if only for retired entrances.
+    pub(super) fn has_rules(&self) -> bool {
         !self.task.entrances.is_empty()
+    }
+
+    /// Takes the listeners of services that `config` gives to the kernel out of `closed`.
+    pub(super) fn delay_closing(
+        &mut self,
+        closed: &mut Vec<(ServiceId, SocketAddr)>,
+        config: &Config,
+        now: Time,
+    ) {
+        let is_forwarded = |(id, _): &mut (ServiceId, SocketAddr)| {
+            config
+                .services
+                .iter()
+                .any(|service| service.forward == Forward::Kernel && service_id(&service.name) == *id)
+        };
+        self.replaced_listeners.0.extend(closed.extract_if(.., is_forwarded));
+        self.replaced_listeners.1 = now + INSTALL_TIME;
+    }
+
+    /// The listeners from [`delay_closing`](Self::delay_closing) that can be closed now.
+    pub(super) fn take_replaced_listeners(&mut self, now: Time) -> Vec<(ServiceId, SocketAddr)> {
+        let is_due = now >= self.replaced_listeners.1 && (self.is_working().is_some() || !self.is_needed());
+        if is_due { std::mem::take(&mut self.replaced_listeners.0) } else { Vec::new() }
+    }
+
+    fn remove_retired(&mut self, now: Time) {
+        let has_retired = self.task.entrances.len() > self.configured;
+        if !has_retired || now >= *self.remove_retired_at.get_or_insert(now + RETIREMENT) {
+            self.task.entrances.truncate(self.configured);
+            self.remove_retired_at = None;
+        }
     }
 
     /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
     pub(super) fn update(&mut self, core: &Core, config: &Config, now: Time) {
         self.supervise_stop(now);
-        if !self.is_needed() {
+        self.remove_retired(now);
+        if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;
             if let Some(forwarder) = self.forwarder.take() {

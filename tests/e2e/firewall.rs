@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Instant;
 
-use chinthe::lab::{ConfigSource, Machine, Node, Sandbox, Sessions};
+use chinthe::lab::{ConfigSource, Exchange, Failure, Machine, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;
@@ -20,6 +20,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("firewall::forwarded_connections_continue_while_saved_listings_are_loaded", forwarded),
     Test::inside("firewall::draining_connections_continue_while_saved_listings_are_loaded", draining),
     Test::inside("firewall::rules_for_a_service_that_is_not_forwarded_any_more_are_removed", unused_rules),
+    Test::inside("firewall::no_client_is_refused_while_a_service_changes_its_forwarding", changed_forwarding),
     Test::inside("firewall::an_old_holder_whose_rules_are_refused_ends_the_draining", refused_rules),
     Test::inside("firewall::an_old_holder_neither_forwards_nor_answers_late_packets", late_packets),
 ];
@@ -148,6 +149,19 @@ fn draining(sandbox: Sandbox) -> Outcome {
     await_progress(&scene, &sessions)?;
     assert_all_survive(sessions);
     scene.assert_one_answerer();
+    Ok(())
+}
+
+fn changed_forwarding(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
+    let (ha1, began) = (scene.node("ha1")?, Instant::now());
+    change(ha1, &with(&file(ha1)?, "\"kernel\"", "'proxy'"))?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
+    change(ha1, &with(&file(ha1)?, "'proxy'", "\"kernel\""))?;
+    await_table(&scene, ha1, "inet chinthe_spare")?;
+    scene.await_home()?;
+    let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(Failure::Refused));
+    assert_eq!(scene.client.exchanges(began).iter().filter(is_refused).count(), 0);
     Ok(())
 }
 

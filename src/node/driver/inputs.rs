@@ -144,8 +144,13 @@ impl Driver {
                 }
             }
         }
-        self.guard.update_forwarding(self.forwarding.is_needed());
+        self.guard.update_forwarding(self.forwarding.has_rules());
         self.forwarding.update(&self.core, &self.config, clock::now());
+        let closed = self.forwarding.take_replaced_listeners(clock::now());
+        if !closed.is_empty() {
+            let listeners = Listeners { opened: Vec::new(), closed };
+            self.proxy.replan(Plan::new(&self.config.services), pools(&self.core, &self.config), listeners);
+        }
         if let Some(input) = self.forwarding.take_transfers() {
             self.handle(input);
         }
@@ -431,7 +436,7 @@ impl Driver {
         let _ = answer.map(|answer| answer.send(outcome));
     }
 
-    fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Listeners) -> Reloaded {
+    fn apply_config(&mut self, valid: Valid, changed: Vec<String>, mut listeners: Listeners) -> Reloaded {
         let Valid { config, digest, files, secrets, certificate, interfaces, .. } = valid;
         self.launcher.keep_files(files);
         self.node_port.reload(&config.admin, self.identity.address, certificate);
@@ -453,6 +458,7 @@ impl Driver {
         self.apply_vips(&before, interfaces);
         self.incidents.retain(&self.core);
         let pools = pools(&self.core, &self.config);
+        self.forwarding.delay_closing(&mut listeners.closed, &self.config, clock::now());
         self.proxy.replan(Plan::new(&self.config.services), pools, listeners);
         self.forwarding.set_services(&self.core, &self.config, &self.identity.name);
         // A service can have changed from one to the other. A forwarder that has just been started reports soon.
