@@ -325,7 +325,8 @@ async fn send(
     let unreachable = |error| ClientError::Unreachable(target.clone(), error);
     let (host, stream): (&str, Box<dyn Connection>) = match target {
         Target::Socket(path) => {
-            ("localhost", Box::new(UnixStream::connect(path).await.map_err(unreachable)?))
+            let socket = crate::config::files::Handle::of(path).map_err(unreachable)?;
+            ("localhost", Box::new(UnixStream::connect(socket.path()).await.map_err(unreachable)?))
         }
         Target::Tcp(host, port) => {
             (host, Box::new(TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?))
@@ -361,7 +362,7 @@ fn connect_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-        io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
+        io::ErrorKind::PermissionDenied if error.raw_os_error().is_some() => "permission denied".to_owned(),
         _ => error.to_string(),
     }
 }

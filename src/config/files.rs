@@ -41,10 +41,15 @@ pub fn open(path: &Path) -> io::Result<File> {
 }
 
 impl Handle {
+    /// The file or folder at `path`.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        Ok(resolve(path, |_, _| Err(Errno::NOENT.into()))?.0)
+    }
+
     /// The folder that contains `file`, and the name of `file` in it.
     pub fn folder_of(file: &Path) -> io::Result<(Self, &OsStr)> {
         let (folder, name) = split(file)?;
-        Ok((resolve(folder, |_, _| Err(Errno::NOENT.into()))?.0, name))
+        Ok((Self::of(folder)?, name))
     }
 
     /// Like [`folder_of`](Self::folder_of), but creates missing folders. If the last one is new, `owner` gets it.
