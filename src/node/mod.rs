@@ -174,7 +174,7 @@ fn run_daemon(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
         );
     }
-    let mut prepared = start::prepare(valid, &launcher, &user, &mut inherited)?;
+    let mut prepared = start::prepare(valid, &launcher, &user, &mut inherited, has_crashed)?;
     // The workers of a new daemon get their listeners when it takes over.
     let listeners = old_daemon.is_some().then(|| prepared.listeners.iter_mut().map(std::mem::take).collect());
     if let Err(error) = clock::lock_memory() {

@@ -21,13 +21,14 @@ impl NodePort {
         node: IpAddr,
         certificate: Option<Certificate>,
         inherited: &mut Inherited,
+        has_crashed: bool,
     ) -> Result<Self, RunError> {
         let mut listener = NodeListener::new(admin, node, certificate);
         if let Some(NodeListener { address, socket, .. }) = &mut listener {
             match inherited.admin_listener(*address) {
                 Ok(opened) => *socket = Arc::new(opened.into()),
-                // The old daemon has not passed this socket on. The admin server tries until the port is free.
-                Err(_) if inherited.node_port == Some(address.port()) => {}
+                // The node has worked with this port before. The admin server tries until it is free again.
+                Err(_) if has_crashed || inherited.node_port == Some(address.port()) => {}
                 Err(error) => return Err(listener_error(*address, &error)),
             }
         }

@@ -95,6 +95,7 @@ pub(super) fn prepare(
     launcher: &Arc<Launcher>,
     user: &User,
     inherited: &mut Inherited,
+    has_crashed: bool,
 ) -> Result<Prepared, RunError> {
     let Valid { config, digest, identity, secrets, token, certificate, interfaces, .. } = valid;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
@@ -122,8 +123,8 @@ pub(super) fn prepare(
         incarnation,
         cookies,
     };
-    let (mut admin, admin_sockets) = open_admin(&config, user, inherited)?;
-    let node_port = NodePort::open(&config.admin, identity.address, certificate, inherited)?;
+    let (mut admin, admin_sockets) = open_admin(&config, user, inherited, has_crashed)?;
+    let node_port = NodePort::open(&config.admin, identity.address, certificate, inherited, has_crashed)?;
     admin.node = Some(node_port.subscribe());
 
     let mut core = Core::new(core_settings(&config, &identity, &digest), clock::now());

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
@@ -18,7 +19,27 @@ pub(crate) const TESTS: &[Test] = &[
         broken_log,
     ),
     Test::inside("accidents::requests_whose_clients_have_gone_and_stray_signals_change_nothing", abandoned),
+    Test::inside("accidents::a_crashed_node_returns_although_its_admin_port_was_taken", taken_admin_port),
 ];
+
+fn taken_admin_port(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let ha1 = scene.node("ha1")?;
+    let (launcher, daemon) = (ha1.launcher()?, ha1.daemon()?);
+    kill_process(launcher, Signal::STOP)?;
+    kill_process(daemon, Signal::KILL)?;
+    let mut other_program = None;
+    scene.lab.wait_for("the port to be free", PATIENCE, || {
+        other_program = ha1.machine().namespace().within(|| TcpListener::bind("127.0.0.1:7781")).ok();
+        other_program.is_some()
+    })?;
+    kill_process(launcher, Signal::CONT)?;
+    scene.lab.wait_for("another daemon", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
+    scene
+        .lab
+        .wait_for("a warning", PATIENCE, || ha1.log_text().contains("port 7781 of 127.0.0.1 is in use"))?;
+    Ok(scene.await_home()?)
+}
 
 fn broken_log(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;

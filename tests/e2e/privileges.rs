@@ -132,7 +132,8 @@ fn no_link_is_followed(sandbox: Sandbox) -> Outcome {
         assert_refused("upgrade")?;
     }
     symlink(ha1.machine().run_folder().join("admin.sock"), theirs.join("admin.sock"))?;
-    let refusal = ha1.command().args(["status", "--socket"]).arg(theirs.join("admin.sock")).exit_with(&[1])?;
+    let refusal =
+        ha1.command().args(["status", "--socket"]).arg(theirs.join("admin.sock")).exit_with(&[1])?;
     assert!(refusal.contains("root does not follow"), "{refusal}");
     assert_eq!(fs::read_dir(&private)?.count(), 1, "root has created a file behind the link");
     Ok(())

@@ -97,18 +97,30 @@ impl Inherited {
     }
 }
 
-/// Returns the admin server's listeners, and copies of them for the next daemon.
+/// Returns the admin server's listeners, and copies of them for the next daemon. After a crash the node runs without those that it
+/// can't open: another user may have taken one in the meantime.
 pub(in crate::node) fn open_admin(
     config: &Config,
     user: &User,
     inherited: &mut Inherited,
+    has_crashed: bool,
 ) -> Result<(admin::Listeners, Sockets), RunError> {
     let (mut listeners, mut copies) = (admin::Listeners::default(), Sockets::default());
-    let refused = |error: admin::BindError| RunError::new(&error, error.hint());
+    let refuse_or_warn = |error: BindError| {
+        if !has_crashed && !matches!(error, BindError::SocketInUse(_)) {
+            return Err(RunError::new(&error, error.hint()));
+        }
+        tracing::warn!("{error}");
+        Ok(())
+    };
     if let Some(address) = config.admin.listen {
-        let listener = inherited.admin_listener(address).map_err(|error| BindError::of_tcp(address, error));
-        let listener = listeners.tcp.insert(listener.map_err(refused)?);
-        copies.add_copy(Purpose::Admin(address), listener).map_err(|error| thread_error(&error))?;
+        match inherited.admin_listener(address) {
+            Ok(listener) => {
+                let listener = listeners.tcp.insert(listener);
+                copies.add_copy(Purpose::Admin(address), listener).map_err(|error| thread_error(&error))?;
+            }
+            Err(error) => refuse_or_warn(BindError::of_tcp(address, error))?,
+        }
     }
     if let Some(path) = &config.admin.socket {
         let purpose = Purpose::AdminSocket(path.clone());
@@ -118,11 +130,11 @@ pub(in crate::node) fn open_admin(
             .take(&purpose)
             .and_then(|old| admin::SocketListener::inherit(old, path, owner).ok());
         match old.map_or_else(|| admin::bind_socket(path, user.ids()), Ok) {
-            Err(error @ admin::BindError::SocketInUse { .. }) => tracing::warn!("{error}"),
-            socket => {
-                let listener = listeners.socket.insert(socket.map_err(refused)?);
+            Ok(socket) => {
+                let listener = listeners.socket.insert(socket);
                 copies.add_copy(purpose, listener).map_err(|error| thread_error(&error))?;
             }
+            Err(error) => refuse_or_warn(error)?,
         }
     }
     Ok((listeners, copies))
