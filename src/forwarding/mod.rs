@@ -21,15 +21,13 @@ mod table;
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::process::ExitCode;
 use std::time::Instant;
 
-use rustix::net::netlink::NETFILTER;
-
 use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, log};
-use crate::netlink::open_socket;
+use crate::netlink::SpareOwner;
 
 use self::protocol::Order;
 
@@ -62,17 +60,6 @@ pub(crate) fn fuzz(bytes: &[u8]) {
         let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes()));
     }
     let _ = conntrack::read_entry(bytes);
-}
-
-/// The socket that owns the spare table. The daemon keeps it and passes it to the next daemon, so that the table outlasts a forwarder.
-///
-/// The socket gives the daemon no rights: the kernel checks the capabilities of the process that sends a request.
-pub(crate) struct SpareOwner(pub(crate) OwnedFd);
-
-impl SpareOwner {
-    pub(crate) fn open() -> io::Result<Self> {
-        open_socket(Some(NETFILTER), 0).map(Self)
-    }
 }
 
 /// The daemon's handle on its forwarder process.

@@ -47,7 +47,7 @@ pub(super) enum Order {
     Deliver { from: IpAddr, message: Vec<u8> },
     /// Remove the rules and end. The VIPs have left this node.
     Stop,
-    /// The socket of the [`SpareOwner`](super::SpareOwner) is attached.
+    /// The socket of the [`SpareOwner`](crate::netlink::SpareOwner) is attached.
     UseSpareOwner,
 }
 

@@ -29,6 +29,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
@@ -42,7 +43,7 @@ use crate::netlink::nf_tables::{
     element, encode_together, list_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
-use crate::netlink::{Answer, Attributes, octets};
+use crate::netlink::{Answer, Attributes, adopt_socket, octets};
 
 /// How long the kernel follows the rules without a renewal.
 const LIFETIME: Duration = Duration::from_secs(5);
@@ -165,9 +166,10 @@ pub(super) struct MoveRules {
 }
 
 impl MoveRules {
-    /// Opens the connection to the kernel.
-    pub(super) fn open(table: TableName) -> io::Result<Self> {
-        let requests = Requests::start("moves", Some(NETFILTER))?;
+    /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
+    pub(super) fn open(table: TableName, spare_owner: Option<OwnedFd>) -> io::Result<Self> {
+        let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok());
+        let requests = Requests::start_with_spare("moves", Some(NETFILTER), spare_owner)?;
         Ok(Self { table, requests, installed: None, renewals: Vec::new(), is_supported: true })
     }
 
@@ -259,7 +261,7 @@ impl MoveRules {
         });
         let send = |table: &TableName, families: &[Family]| {
             let tables: Vec<Batch> = families.iter().map(|family| moves.table(table, *family)).collect();
-            (!tables.is_empty()).then(|| self.requests.send(encode_together(&tables)))
+            (!tables.is_empty()).then(|| self.requests.send_on(table.is_spare(), encode_together(&tables)))
         };
         let answer = send(&self.table, &needed);
         // The rules work without spare tables, which an old kernel refuses.

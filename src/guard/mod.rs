@@ -48,6 +48,8 @@ use crate::wire::seal::Sealer;
 
 use self::protocol::{Order, VipOrder};
 
+pub(crate) use crate::netlink::SpareOwner;
+
 pub(crate) use self::instance::Instance;
 pub(crate) use self::protocol::{GuardConfig, GuardVip, InheritedHold, OldHolders, Report, VipReport};
 
@@ -97,8 +99,12 @@ pub(crate) enum GuardError {
 
 impl Guard {
     /// Starts a guard, and waits until it has removed the addresses that an earlier process left behind.
-    pub(crate) fn start(launcher: Arc<Launcher>, config: GuardConfig) -> Result<Self, GuardError> {
-        let mut guard = Self::start_in_background(launcher, config)?;
+    pub(crate) fn start(
+        launcher: Arc<Launcher>,
+        config: GuardConfig,
+        owner: Option<&SpareOwner>,
+    ) -> Result<Self, GuardError> {
+        let mut guard = Self::start_in_background(launcher, config, owner)?;
         let is_answer = |report: &Report| matches!(report, Report::Started | Report::Refused { .. });
         match guard.wait_for(is_answer)? {
             Report::Refused { error, hint } => Err(GuardError::Refused { error, hint }),
@@ -111,11 +117,12 @@ impl Guard {
     pub(crate) fn start_in_background(
         launcher: Arc<Launcher>,
         config: GuardConfig,
+        owner: Option<&SpareOwner>,
     ) -> Result<Self, GuardError> {
         let (channel, socket) = Channel::pair()?;
         launcher.start(Role::Guard, socket.as_fd())?;
         let guard = Self { launcher, channel, early: Vec::new() };
-        guard.channel.send(&Order::Start(config), None)?;
+        guard.channel.send(&Order::Start(config), owner.map(|owner| owner.0.as_fd()))?;
         Ok(guard)
     }
 

@@ -25,6 +25,7 @@ pub(super) struct Requests {
 
 struct Request {
     bytes: Vec<u8>,
+    is_spare: bool,
     answer: oneshot::Sender<io::Result<Answer>>,
 }
 
@@ -34,10 +35,21 @@ pub(super) struct PendingAnswer(oneshot::Receiver<io::Result<Answer>>);
 impl Requests {
     /// Starts a thread with this name. Without a `protocol` it changes addresses and routes.
     pub(super) fn start(name: &str, protocol: Option<Protocol>) -> io::Result<Self> {
+        Self::start_with_spare(name, protocol, None)
+    }
+
+    /// Starts a thread that has a second socket, for spare tables.
+    pub(super) fn start_with_spare(
+        name: &str,
+        protocol: Option<Protocol>,
+        spare: Option<OwnedFd>,
+    ) -> io::Result<Self> {
         let socket = open_socket(protocol, 0)?;
         let port = port(&socket)?;
         let (queue, requests) = sync_channel(QUEUE);
-        std::thread::Builder::new().name(name.into()).spawn(move || send_requests(&socket, &requests))?;
+        std::thread::Builder::new()
+            .name(name.into())
+            .spawn(move || send_requests(&socket, spare.as_ref(), &requests))?;
         Ok(Self { queue, port })
     }
 
@@ -48,9 +60,14 @@ impl Requests {
 
     /// Sends a request. The kernel has to acknowledge it, or refuse it.
     pub(super) fn send(&self, bytes: Vec<u8>) -> PendingAnswer {
+        self.send_on(false, bytes)
+    }
+
+    /// Sends a request on the socket for spare tables if `is_spare`, else on the ordinary one. All requests keep their order.
+    pub(super) fn send_on(&self, is_spare: bool, bytes: Vec<u8>) -> PendingAnswer {
         let (answer, pending) = oneshot::channel();
         // This fails if too many requests wait. Then `pending` reports it.
-        let _ = self.queue.try_send(Request { bytes, answer });
+        let _ = self.queue.try_send(Request { bytes, is_spare, answer });
         PendingAnswer(pending)
     }
 }
@@ -75,12 +92,12 @@ fn not_sent() -> io::Error {
 }
 
 /// Runs the thread.
-fn send_requests(socket: &OwnedFd, requests: &Receiver<Request>) {
+fn send_requests(socket: &OwnedFd, spare: Option<&OwnedFd>, requests: &Receiver<Request>) {
     // A lease that is renewed late ends, and a VIP can't be reached before its fence is open. So this thread is as urgent as
     // the guard itself.
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
-    while let Ok(Request { bytes, answer }) = requests.recv() {
+    while let Ok(Request { bytes, is_spare, answer }) = requests.recv() {
         // Some callers don't wait for the answer.
-        let _ = answer.send(request(socket, &bytes));
+        let _ = answer.send(request(spare.filter(|_| is_spare).unwrap_or(socket), &bytes));
     }
 }

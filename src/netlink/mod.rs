@@ -100,6 +100,19 @@ pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Answer> {
     }
 }
 
+/// The socket that owns the spare tables of the guard, or that of the forwarder. The daemon keeps it and passes it to the next daemon, so
+/// that the tables outlast those processes.
+///
+/// The socket gives the daemon no rights: the kernel checks the capabilities of the process that sends a request.
+pub(crate) struct SpareOwner(pub(crate) OwnedFd);
+
+impl SpareOwner {
+    /// `None` if the kernel has no firewall.
+    pub(crate) fn open() -> Option<Self> {
+        open_socket(Some(NETFILTER), 0).ok().map(Self)
+    }
+}
+
 /// Prepares a socket of another process for [`request`]. Fails if it belongs to another part of the kernel than the firewall.
 pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)? != Some(NETFILTER) {

@@ -11,7 +11,8 @@ use std::time::Duration;
 use super::pools::pools;
 use crate::config::{Config, Forward, Service};
 use crate::core::{self, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict};
-use crate::forwarding::{Entrance, Forwarder, Missing, Report, SpareOwner, State, Task};
+use crate::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
+use crate::guard::SpareOwner;
 use crate::launcher::{Launcher, Role};
 use crate::proxy::{Forwarded, Pool};
 use crate::status;
@@ -178,7 +179,7 @@ impl Forwarding {
         self.task.held = held.map(|address| address.ip).collect();
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
             self.start_at = now + RESTART_INTERVAL;
-            self.spare_owner = self.spare_owner.take().or_else(|| SpareOwner::open().ok());
+            self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
             match Forwarder::start(&self.launcher, self.spare_owner.as_ref()) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
                 Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),

@@ -15,7 +15,8 @@ use self::replacement::{Replacement, guarded_vips};
 use crate::config::{Config, Identity, Secret};
 use crate::core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId};
 use crate::guard::{
-    Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, VipReport, clock,
+    Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, SpareOwner,
+    VipReport, clock,
 };
 use crate::launcher::Launcher;
 use crate::telemetry::{Event, Metrics};
@@ -59,6 +60,8 @@ pub(super) struct GuardSupervisor {
     node: Identity,
     keyring: Keyring,
     instance: Instance,
+    /// For the tables of planned moves.
+    pub(super) spare_owner: Option<SpareOwner>,
     fence_timeout: Duration,
 }
 
@@ -97,7 +100,7 @@ impl GuardSupervisor {
     /// Starts the first guard, and waits until it has removed the addresses that an earlier process left behind.
     pub(super) fn start(&mut self, core: &mut Core) -> Result<(), GuardError> {
         let (config, incarnation) = self.next_config(&BTreeMap::new());
-        self.guard = Some(Guard::start(Arc::clone(&self.launcher), config)?);
+        self.guard = Some(Guard::start(Arc::clone(&self.launcher), config, self.spare_owner.as_ref())?);
         core.set_guard(incarnation);
         Ok(())
     }
@@ -129,6 +132,7 @@ impl GuardSupervisor {
             node: node.clone(),
             keyring,
             instance,
+            spare_owner: SpareOwner::open(),
             fence_timeout: core.fence_time(),
         }
     }
@@ -412,7 +416,7 @@ impl GuardSupervisor {
         let holds = self.inherited_holds(core, now);
         let (config, incarnation) = self.next_config(&holds);
         self.restarted_at = (!self.replacement.begin()).then_some(now);
-        match Guard::start_in_background(Arc::clone(&self.launcher), config) {
+        match Guard::start_in_background(Arc::clone(&self.launcher), config, self.spare_owner.as_ref()) {
             Ok(guard) => {
                 self.guard = Some(guard);
                 self.answer_due = Some(now + START_TIMEOUT);

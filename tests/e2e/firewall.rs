@@ -92,6 +92,14 @@ fn replace(scene: &Scene, process: impl Fn() -> Option<Pid>) -> Outcome {
     Ok(scene.lab.wait_for("another process", PATIENCE, is_replaced)?)
 }
 
+/// The kernel's number for a spare table. It changes if the table is removed and added again.
+fn spare_handle(node: &Node, family: &str) -> Result<String, Box<dyn Error>> {
+    let listing = nft(node.machine(), &["--handle", "list", "ruleset", family])?;
+    let line = listing.lines().find(|line| line.contains("chinthe_spare")).ok_or("no spare table")?;
+    let (_, rest) = line.split_once("# handle ").ok_or("no handle")?;
+    Ok(rest.chars().take_while(char::is_ascii_digit).collect())
+}
+
 fn assert_all_survive(sessions: Sessions) {
     let survivors = sessions.finish();
     assert_eq!(survivors.survived, survivors.all, "{survivors:?}");
@@ -104,14 +112,7 @@ fn forwarded(sandbox: Sandbox) -> Outcome {
     let (sessions, began) = (scene.lab.sessions(CONNECTIONS)?, Instant::now());
     reload_firewalls(&scene, &sessions)?;
 
-    // The number of a table shows that it was never removed.
-    let spare = || {
-        let listing = nft(ha1.machine(), &["--handle", "list", "ruleset", "inet"])?;
-        let line = listing.lines().find(|line| line.contains("chinthe_spare")).ok_or("no spare table")?;
-        Ok::<_, Box<dyn Error>>(
-            line.split_once("# handle").ok_or("no handle")?.1.replace(|c: char| !c.is_ascii_digit(), ""),
-        )
-    };
+    let spare = || spare_handle(ha1, "inet");
     let before = spare()?;
     ha1.command().arg("upgrade").succeed()?;
     assert_eq!(spare()?, before, "after an upgrade");
@@ -143,8 +144,10 @@ fn draining(sandbox: Sandbox) -> Outcome {
     await_table(&scene, ha2, "ip6 chinthe_spare")?;
     reload_firewalls(&scene, &sessions)?;
 
+    let before = spare_handle(ha2, "ip6")?;
+    ha2.command().arg("upgrade").succeed()?;
     replace(&scene, || ha2.guard().ok())?;
-    await_table(&scene, ha2, "ip6 chinthe_spare")?;
+    assert_eq!(spare_handle(ha2, "ip6")?, before, "after an upgrade and a killed guard");
     nft(ha2.machine(), &["flush", "ruleset"])?;
     await_progress(&scene, &sessions)?;
     assert_all_survive(sessions);

@@ -51,7 +51,7 @@ pub(in crate::guard) fn main(socket: OwnedFd) -> ExitCode {
 
 async fn run(channel: Channel) -> io::Result<()> {
     let mut channel = async_socket(channel)?;
-    let Some(config) = receive_config(&mut channel).await? else { return Ok(()) };
+    let Some((config, spare_owner)) = receive_config(&mut channel).await? else { return Ok(()) };
     let (kernel, changes) = Kernel::open()?;
     let (interfaces, vips) = match prepare(&kernel, &config).await {
         Ok(prepared) => prepared,
@@ -81,7 +81,7 @@ async fn run(channel: Channel) -> io::Result<()> {
         renewal: None,
         fence,
         last_fence_report: None,
-        move_rules: MoveRules::open(table.clone()).ok(),
+        move_rules: MoveRules::open(table.clone(), spare_owner).ok(),
         table,
         rule_changes: Changes::open().and_then(async_socket).ok(),
         has_forwarder: None,
@@ -116,13 +116,15 @@ pub(super) fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Waits for the first order. `None` if the daemon ends before it.
-async fn receive_config(channel: &mut AsyncFd<Channel>) -> io::Result<Option<GuardConfig>> {
+/// Waits for the first order, which comes with the socket for the spare tables. `None` if the daemon ends before it.
+async fn receive_config(
+    channel: &mut AsyncFd<Channel>,
+) -> io::Result<Option<(GuardConfig, Option<OwnedFd>)>> {
     loop {
         match channel.get_mut().receive()? {
             // This order has a packet of its own.
-            Received::Messages(mut orders, _) => match orders.pop() {
-                Some(Order::Start(config)) => return Ok(Some(config)),
+            Received::Messages(mut orders, attached) => match orders.pop() {
+                Some(Order::Start(config)) => return Ok(Some((config, attached))),
                 _ => return Err(io::Error::other("the first order is not `Start`")),
             },
             Received::Nothing => channel.readable().await?.clear_ready(),

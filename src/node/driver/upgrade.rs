@@ -16,8 +16,7 @@ use tokio::sync::{oneshot, watch};
 use super::Driver;
 use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
 use crate::core::{self, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId};
-use crate::forwarding::SpareOwner;
-use crate::guard::clock;
+use crate::guard::{SpareOwner, clock};
 use crate::launcher::Role;
 use crate::launcher::files::FilesDigest;
 use crate::node::RunError;
@@ -161,8 +160,12 @@ impl Driver {
         if let Some(socket) = self.guard.instance_socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
         }
-        if let Some(SpareOwner(socket)) = &self.forwarding.spare_owner {
-            sockets.add_copy(Purpose::SpareOwner, socket)?;
+        for (role, owner) in
+            [(Role::Guard, &self.guard.spare_owner), (Role::Forwarder, &self.forwarding.spare_owner)]
+        {
+            if let Some(SpareOwner(socket)) = owner {
+                sockets.add_copy(Purpose::SpareOwner(role), socket)?;
+            }
         }
         self.upgrades.old_daemons.copy_links(&mut sockets)?;
         let inherited = Inherited {
@@ -313,6 +316,9 @@ impl Driver {
         link.send(&Message::Ready { version: VERSION.into(), config: self.digest.clone() })?;
         let state: State = link.accept_state(clock::now() + PREPARE_TIMEOUT * 2)?;
         self.launcher.take_over()?;
+        if let Some(socket) = sockets.take(&Purpose::SpareOwner(Role::Guard)) {
+            self.guard.spare_owner = Some(SpareOwner(socket));
+        }
         self.launcher.kill(Role::Guard)?;
         self.restore(&state, clock::now());
         self.supervise_guard(clock::now());
@@ -330,7 +336,7 @@ impl Driver {
         let has_forwarder = self.forwarding.status().is_some();
         if has_forwarder {
             // Its rules stay until the new forwarder replaces them.
-            self.forwarding.spare_owner = sockets.take(&Purpose::SpareOwner).map(SpareOwner);
+            self.forwarding.spare_owner = sockets.take(&Purpose::SpareOwner(Role::Forwarder)).map(SpareOwner);
             self.launcher.kill(Role::Forwarder)?;
             self.read_forwarder();
         }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::config::Transport;
+use crate::launcher::Role;
 
 /// What a socket is for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,8 +23,8 @@ pub(in crate::node) enum Purpose {
     Instance,
     /// The connection to a still older daemon.
     OldDaemon,
-    /// Owns the spare table of the forwarding rules.
-    SpareOwner,
+    /// Owns the spare tables of the guard or of the forwarder.
+    SpareOwner(Role),
 }
 
 /// Sockets that are not taken are closed with this.
