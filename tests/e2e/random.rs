@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -502,6 +503,7 @@ impl<'a> Cluster<'a> {
     fn rotate_secret(&mut self) -> Outcome {
         let file = self.lab.logs().with_file_name("next.secret");
         fs::write(&file, new_secret()?)?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
         self.spawn_everywhere(&["secret", "rotate", &file.to_string_lossy()])
     }
 
