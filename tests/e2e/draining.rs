@@ -185,7 +185,7 @@ fn three_nodes(sandbox: Sandbox) -> Outcome {
         scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
     for machine in scene.lab.machines() {
-        machine.command("ip").args(["neighbour", "flush", "all"]).succeed()?;
+        crate::host::flush_neighbours(machine)?;
     }
     await_progress(&scene, &all)?;
     all.into_iter().for_each(assert_all_survive);

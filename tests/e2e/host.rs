@@ -83,6 +83,14 @@ pub(crate) fn set(machine: &Machine, name: &str, value: &str) -> io::Result<()> 
     machine.namespace().within(|| fs::write(format!("/proc/sys/net/{name}"), value))
 }
 
+/// Removes all entries of the machine's ARP and ND caches.
+pub(crate) fn flush_neighbours(machine: &Machine) -> Result<(), LabError> {
+    // ip(8) repeats the removal until the caches are empty. It gives up with 255 if traffic keeps adding new entries.
+    let output = machine.command("ip").args(["neighbour", "flush", "all"]).exit_with(&[0, 255])?;
+    assert!(output.is_empty() || output.contains("Flush not complete"), "{output}");
+    Ok(())
+}
+
 fn firewall_file(node: &Node) -> PathBuf {
     node.machine().run_folder().join("firewall.nft")
 }

@@ -123,7 +123,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     for (fault, repair) in faults {
         scene.moves_to("ha2", PATIENCE, |_| fault(ha1))?;
         for machine in lab.machines() {
-            machine.command("ip").args(["neighbour", "flush", "all"]).succeed()?;
+            crate::host::flush_neighbours(machine)?;
         }
         // The failed node misses these connections.
         all.push(SessionProcess::start(lab, 20)?);
