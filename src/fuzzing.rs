@@ -7,12 +7,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::config::{self, Config, Identity};
-use crate::core::{Cause, Core, Incarnation, Input, LinkState, Mac, MemberId, Settings, Time};
-use crate::wire::proxy_header::{self, Header};
-use crate::wire::seal::{Channel, Envelope, Keyring, Route};
-use crate::wire::{arp, member_id, message, ndp, vrrp};
-use crate::{admin, forwarding, health, import, node, peers};
+use chinthe_config::{self as config, Config, Identity};
+use chinthe_core::{Cause, Core, Incarnation, Input, LinkState, Mac, MemberId, Settings, Time};
+use chinthe_health as health;
+use chinthe_import as import;
+use chinthe_node as node;
+use chinthe_peers as peers;
+use chinthe_privileged::forwarding;
+use chinthe_report::admin;
+use chinthe_wire::proxy_header::{self, Header};
+use chinthe_wire::seal::{Channel, Envelope, Keyring, Route};
+use chinthe_wire::{arp, member_id, message, ndp, vrrp};
 
 /// The names of the targets.
 pub const TARGETS: &[&str] = &[
@@ -66,7 +71,7 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
         "message" | "core" => {
             let mut core = example_core();
             let advertisement = core.introduce(START);
-            let encoded = message::encode(&crate::core::Message::Advertisement(advertisement));
+            let encoded = message::encode(&chinthe_core::Message::Advertisement(advertisement));
             vec![[&[0][..], &encoded].concat(), encoded]
         }
         "envelope" => vec![example_envelope(1).seal(b"a message", ROUTE)],

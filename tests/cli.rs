@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::thread;
 
-use chinthe::admin::{
+use chinthe_report::admin::{
     Daemon, ForecastResult, HostNames, Listeners, MetricsFormat, Operator, OverrideEntry, OverrideList,
     OverrideRefused, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded, RequestCounts,
     Sources, bind_socket, parse_backend, serve,
 };
-use chinthe::status::Status;
+use chinthe_report::status::Status;
 use futures_util::stream;
 use serde_json::json;
 use tokio::sync::oneshot;
@@ -144,9 +144,9 @@ impl Daemon for TestDaemon {
 
     fn adopt(
         &self,
-        _: chinthe::admin::AdoptRequest,
+        _: chinthe_report::admin::AdoptRequest,
         _: Operator,
-    ) -> oneshot::Receiver<chinthe::admin::AdoptResult> {
+    ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
         oneshot::channel().1
     }
 

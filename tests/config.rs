@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe::config::options::{Absent, SETTINGS, Setting};
-use chinthe::config::{
-    self, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, Quorum,
-    Track, Tracked, example, parse, warnings,
+use chinthe_config::options::{Absent, SETTINGS, Setting};
+use chinthe_config::{
+    self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode,
+    Quorum, Track, Tracked, example, parse, warnings,
 };
 use proptest::prelude::*;
 

@@ -5,13 +5,13 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use chinthe::config;
-use chinthe::core::Cause;
-use chinthe::status::{
+use chinthe_config as config;
+use chinthe_core::Cause;
+use chinthe_report::status::{
     Backend, BackendTraffic, Check, DaemonCounters, Member, MemberState, ProblemKind, Service,
     ServiceTraffic, Status, Track, Verdict, Vip,
 };
-use chinthe::telemetry::{Exposition, Metrics, VOCABULARY};
+use chinthe_report::telemetry::{Exposition, Metrics, VOCABULARY};
 
 const README: &str = include_str!("../README.md");
 const GUIDE: &str = include_str!("../config/README.md");

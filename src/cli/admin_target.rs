@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::arguments::TargetArguments;
 use super::output::{FAILED, Failure};
-use crate::admin::{InvalidUrl, Target, read_token_text};
-use crate::config::{self, Admin, Config};
+use chinthe_config::{self as config, Admin, Config};
+use chinthe_report::admin::{InvalidUrl, Target, read_token_text};
 
 /// The socket of a node without a readable configuration.
 const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";

@@ -8,7 +8,7 @@ use clap::Args;
 use super::admin_target;
 use super::arguments::TargetArguments;
 use super::output::{FAILED, Failure, print, print_error};
-use crate::admin::{self, AdoptRequest};
+use chinthe_report::admin::{self, AdoptRequest};
 
 #[derive(Debug, Args)]
 pub(super) struct AdoptArguments {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand};
 
-use crate::telemetry::log::Format;
+use chinthe_report::telemetry::log::Format;
 
 const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use super::arguments::CheckArguments;
 use super::output::{FAILED, Failure, print, print_error};
-use crate::config;
+use chinthe_config as config;
 
 pub(super) fn run(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
     let name = arguments.file.display().to_string();

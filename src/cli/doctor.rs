@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use super::arguments::DoctorArguments;
 use super::output::{FAILED, Failure, print_error, print_report};
-use crate::config;
 use crate::doctor::{self, Finding, Level};
+use chinthe_config as config;
 
 pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, Failure> {
     let (config, lints) = match config::load(&arguments.config) {

@@ -10,9 +10,9 @@ use super::admin_target;
 use super::arguments::EventsArguments;
 use super::output::{Failure, print, print_error};
 use super::terminal::Screen;
-use crate::admin::{Event, Target, fetch_events, follow_events};
-use crate::config::{self, options::NEVER};
-use crate::telemetry::Record;
+use chinthe_config::{self as config, options::NEVER};
+use chinthe_report::admin::{Event, Target, fetch_events, follow_events};
+use chinthe_report::telemetry::Record;
 
 /// The pause before connecting again.
 const RETRY: Duration = Duration::from_secs(1);

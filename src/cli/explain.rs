@@ -6,8 +6,8 @@ use super::admin_target;
 use super::arguments::ExplainArguments;
 use super::output::{FAILED, Failure, print_report};
 use super::terminal::Screen;
-use crate::admin::{ClientError, fetch_forecast, fetch_status};
-use crate::status::{Vip, explanation};
+use chinthe_report::admin::{ClientError, fetch_forecast, fetch_status};
+use chinthe_report::status::{Vip, explanation};
 
 pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
     let target = admin_target::target(&arguments.target)?;

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use super::arguments::ImportArguments;
 use super::output::{Failure, print, print_error};
-use crate::config::identity::{Host as _, ThisHost};
-use crate::import;
+use chinthe_config::identity::{Host as _, ThisHost};
+use chinthe_import as import;
 
 /// The exit status if nothing was written.
 const NOTHING_WRITTEN: u8 = 2;

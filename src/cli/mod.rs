@@ -24,9 +24,12 @@ use clap::Parser;
 
 use self::arguments::{Arguments, Command, LabArguments, RunArguments, SecretCommand};
 use self::output::{Failure, print_error};
-use crate::core::AdminState;
-use crate::node::{self, RunError, RunOptions};
-use crate::{forwarding, guard, lab, launcher};
+use chinthe_core::AdminState;
+use chinthe_lab as lab;
+use chinthe_node::{self as node, RunError, RunOptions};
+use chinthe_privileged::forwarding;
+use chinthe_privileged::guard;
+use chinthe_privileged::launcher;
 
 /// The name of daemon, guard and lab in `ps`, even if the binary has another name.
 const PROCESS_NAME: &std::ffi::CStr = c"chinthe";

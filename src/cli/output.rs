@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use super::terminal::Screen;
-use crate::admin::{ClientError, TokenError};
-use crate::launcher::log::with_priorities;
+use chinthe_privileged::launcher::log::with_priorities;
+use chinthe_report::admin::{ClientError, TokenError};
 
 /// The exit status of most commands that fail.
 pub(super) const FAILED: u8 = 1;

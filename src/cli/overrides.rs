@@ -6,11 +6,11 @@ use super::admin_target;
 use super::arguments::{MoveArguments, OverrideArguments, StateArguments, WeightArguments};
 use super::output::{FAILED, Failure, print};
 use super::vip_move::Goal;
-use crate::admin::{
+use chinthe_core::{AdminState, OverrideTarget};
+use chinthe_report::admin::{
     self, InvalidOverride, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
     parse_override_duration, parse_vip, target_text,
 };
-use crate::core::{AdminState, OverrideTarget};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use super::arguments::PrometheusArguments;
 use super::output::{FAILED, Failure, print, print_error};
-use crate::config::{self, Config, Endpoint};
+use chinthe_config::{self as config, Config, Endpoint};
 
 /// Each node lists all others, so Prometheus needs only one that answers.
 const MAX_URLS: usize = 5;

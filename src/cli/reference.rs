@@ -10,8 +10,8 @@ use clap_mangen::roff::{Roff, bold, roman};
 
 use super::arguments::Arguments;
 use super::output::{FAILED, Failure, print};
-use crate::config;
-use crate::config::options::{Absent, Kind, SETTINGS};
+use chinthe_config as config;
+use chinthe_config::options::{Absent, Kind, SETTINGS};
 
 pub(super) fn print_completions(shell: Shell) -> Result<ExitCode, Failure> {
     // The library would also offer the hidden commands.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use super::admin_target;
 use super::arguments::{ReloadArguments, UpgradeArguments};
 use super::output::{FAILED, Failure, print, print_error};
-use crate::admin::{self, ClientError, Reloaded};
+use chinthe_report::admin::{self, ClientError, Reloaded};
 
 pub(super) fn run(arguments: &ReloadArguments) -> Result<ExitCode, Failure> {
     let target = admin_target::target(&arguments.target)?;

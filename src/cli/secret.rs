@@ -23,11 +23,11 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::admin_target;
 use super::arguments::{RotateArguments, TargetArguments};
 use super::output::{FAILED, Failure, print};
-use crate::admin::{self, ClientError, Target};
-use crate::config::{self, Secret, files, read_secret_from};
-use crate::core::MemberState;
-use crate::status::Status;
-use crate::wire::secret_id;
+use chinthe_config::{self as config, Secret, files, read_secret_from};
+use chinthe_core::MemberState;
+use chinthe_report::admin::{self, ClientError, Target};
+use chinthe_report::status::Status;
+use chinthe_wire::secret_id;
 
 /// How long the command waits for the other nodes at each step.
 const TIMEOUT: Duration = Duration::from_secs(600);

@@ -8,8 +8,8 @@ use super::admin_target;
 use super::arguments::StatusArguments;
 use super::output::{Failure, print};
 use super::terminal::Screen;
-use crate::admin::{Target, fetch_status};
-use crate::status::text;
+use chinthe_report::admin::{Target, fetch_status};
+use chinthe_report::status::text;
 
 /// The exit status if the cluster has a problem.
 const DEGRADED: u8 = 3;

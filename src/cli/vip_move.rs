@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::output::{FAILED, Failure, print, print_report};
-use crate::admin::{self, OverrideSetting, Target};
-use crate::core::{AdminState, OverrideTarget};
-use crate::status::{Candidate, Explanation, Status, Vip};
+use chinthe_core::{AdminState, OverrideTarget};
+use chinthe_report::admin::{self, OverrideSetting, Target};
+use chinthe_report::status::{Candidate, Explanation, Status, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest interval is 40 s.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -243,7 +243,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::config::{example, parse};
+    use crate::{example, parse};
 
     const FILE: &str = r#"
 [cluster]

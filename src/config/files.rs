@@ -135,7 +135,7 @@ fn is_other_user(user: u32) -> bool {
 }
 
 /// Whether the user exists in this user namespace. In a rootless lab only root does.
-pub(crate) fn is_mapped(user: u32) -> bool {
+pub fn is_mapped(user: u32) -> bool {
     let Ok(map) = fs::read_to_string("/proc/self/uid_map") else { return true };
     map.lines().any(|line| {
         let numbers: Vec<u64> = line.split_whitespace().filter_map(|number| number.parse().ok()).collect();

@@ -363,7 +363,7 @@ fn user(options: &Options<'_>, findings: &mut Findings<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::parse;
+    use crate::parse;
 
     /// The health checks of the two backends of a service, or the mistakes.
     fn checks(service: &str, backend: &str) -> Result<Vec<HealthCheck>, String> {

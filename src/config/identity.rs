@@ -184,7 +184,7 @@ fn addresses(seed: &Endpoint, host: &impl Host) -> Vec<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::parse;
+    use crate::parse;
 
     struct Fake {
         local: Vec<IpAddr>,

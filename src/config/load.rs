@@ -30,7 +30,7 @@ pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), LoadError> {
 }
 
 /// Reads and validates the file `path`, which `file` is.
-pub(crate) fn load_opened(path: &Path, file: io::Result<File>) -> Result<(Config, Vec<Lint>), LoadError> {
+pub fn load_opened(path: &Path, file: io::Result<File>) -> Result<(Config, Vec<Lint>), LoadError> {
     let unreadable = |source| LoadError::Unreadable { path: path.to_owned(), source };
     let mut bytes = Vec::new();
     let file = file.map_err(unreadable)?;
@@ -77,7 +77,7 @@ fn hint(source: &io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::example;
+    use crate::example;
     use std::fs;
 
     /// A temporary file that is removed at the end of the test.

@@ -113,7 +113,7 @@ pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
 }
 
 /// Reads the secret that is in use, and the next one if there is one. `open` opens a file.
-pub(crate) fn read_secrets(
+pub fn read_secrets(
     path: &Path,
     open: impl Fn(&Path) -> io::Result<File>,
 ) -> Result<Vec<Secret>, SecretError> {
@@ -138,7 +138,7 @@ fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, SecretErro
 }
 
 /// Reads a secret without a check of permissions. Errors name `path`.
-pub(crate) fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, SecretError> {
+pub fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, SecretError> {
     let unreadable = |source| SecretError::Unreadable { path: path.to_owned(), source };
     let mut bytes = Vec::new();
     content.take(LONGEST_SECRET + 1).read_to_end(&mut bytes).map_err(unreadable)?;
@@ -162,7 +162,7 @@ fn unreadable_hint(source: &io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{example, parse};
+    use crate::{example, parse};
     use std::fs::{self, Permissions};
 
     struct Folder(PathBuf);

@@ -146,7 +146,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::core::{
+    use crate::{
         Incarnation, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation,
         Settings, VipAdvertisement, VipId, VipSettings,
     };

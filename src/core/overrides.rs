@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::ids::MemberId;
 use super::time::Time;
 
@@ -90,7 +92,8 @@ impl OverrideValue {
 }
 
 /// The state that operators set for a backend or node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum AdminState {
     /// In use while it is healthy.
     #[default]

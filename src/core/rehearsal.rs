@@ -160,7 +160,7 @@ impl Rehearsal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{LinkState, Mac, PreemptPolicy, ProbeMethod, VipSettings};
+    use crate::{LinkState, Mac, PreemptPolicy, ProbeMethod, VipSettings};
 
     const VIP: VipId = VipId(1);
 

@@ -98,7 +98,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::core::{
+    use crate::{
         AdminState, Backend, BackendAddress, BackendId, BackendSettings, CheckId, Incarnation, Input,
         LinkState, Mac, MemberId, Override, OverrideTarget, OverrideValue, PreemptPolicy, ProbeMethod,
         ServiceId, ServiceSettings, Stamp, Verdict, VipId, VipSettings, VipState, Weight,

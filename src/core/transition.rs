@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::ids::VipId;
 use super::time::Time;
 
@@ -27,7 +29,8 @@ pub struct Transition {
 }
 
 /// The state of a VIP on one node, with the names of RFC 9568.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum VipState {
     /// The node is not a candidate: it is starting, or something tracked with weight 0 is unhealthy (keepalived: FAULT).
     #[default]
@@ -169,7 +172,8 @@ pub struct Phases {
 }
 
 /// The result of a backend's health checks on one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// There is no result yet.
     #[default]

@@ -11,9 +11,9 @@ use rustix::process::geteuid;
 
 use super::unit::Unit;
 use super::{Case, Finding};
-use crate::config::{self, CheckKind, HealthCheckKind};
-use crate::health::{is_script, writable_file};
-use crate::launcher::privileges::User;
+use chinthe_config::{self as config, CheckKind, HealthCheckKind};
+use chinthe_health::{is_script, writable_file};
+use chinthe_privileged::launcher::privileges::User;
 
 /// The mode bit of a program that runs as its owner.
 const SET_USER_ID: u32 = 0o4000;

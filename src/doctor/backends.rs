@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::names::resolve;
 use super::{Case, Finding};
-use crate::config::{Backend, Endpoint, Service, Transport};
-use crate::health;
+use chinthe_config::{Backend, Endpoint, Service, Transport};
+use chinthe_health as health;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn a_backend_that_is_not_reachable_is_an_error_if_no_other_one_answers() {
         let text = include_str!("../../config/post.toml");
-        let (config, _) = crate::config::parse(text, "post.toml").expect("it is valid");
+        let (config, _) = chinthe_config::parse(text, "post.toml").expect("it is valid");
         let service = &config.services[0];
         let levels = |outcomes: &[bool]| -> Vec<Level> {
             let result = |ok: &bool| if *ok { Ok(()) } else { Err("connection refused".to_owned()) };

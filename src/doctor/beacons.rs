@@ -11,7 +11,7 @@ use socket2::{Domain, InterfaceIndexOrAddress, Socket, Type};
 
 use super::vips::holder;
 use super::{Case, Finding};
-use crate::wire::beacon;
+use chinthe_wire::beacon;
 
 /// The longest wait. With longer advertisement intervals a beacon may not arrive in this time.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -3,8 +3,8 @@
 use std::os::unix::fs::MetadataExt;
 
 use super::{Case, Finding};
-use crate::admin::{Certificate, read_token};
-use crate::config::{self, SecretError};
+use chinthe_config::{self as config, SecretError};
+use chinthe_report::admin::{Certificate, read_token};
 
 /// Group and others may write.
 const WRITABLE_BY_OTHERS: u32 = 0o022;

@@ -1,8 +1,8 @@
 //! Whether the kernel can forward connections, for services with `forward = "kernel"`.
 
 use super::{Case, Finding};
-use crate::config::Forward;
-use crate::forwarding::{dropping_chains, has_flowtables, missing_for};
+use chinthe_config::Forward;
+use chinthe_privileged::forwarding::{dropping_chains, has_flowtables, missing_for};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     if case.config.services.iter().all(|service| service.forward != Forward::Kernel) {

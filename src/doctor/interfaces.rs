@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ptr;
 
 use super::{Case, Finding};
-use crate::config::{Vip, VipAddress};
+use chinthe_config::{Vip, VipAddress};
 
 /// A network interface of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn level_of(address: &str, prefix: Option<u8>) -> Level {
-        let (config, _) = crate::config::parse(&crate::config::example(), "example").expect("it is valid");
+        let (config, _) = chinthe_config::parse(&chinthe_config::example(), "example").expect("it is valid");
         let address = VipAddress { ip: address.parse().expect("an address"), prefix };
         check_subnet(&config.vips[0], &address, &interface()).level
     }

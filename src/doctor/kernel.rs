@@ -6,9 +6,9 @@ use std::os::unix::net::UnixStream;
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::{Case, Finding};
-use crate::config::interface_setting;
-use crate::guard::clock::DRIVER_PRIORITY;
-use crate::status::Fence;
+use chinthe_config::interface_setting;
+use chinthe_privileged::guard::clock::DRIVER_PRIORITY;
+use chinthe_report::status::Fence;
 
 /// The first version with the egress hook of `nf_tables`.
 const EGRESS_HOOK: (u32, u32) = (5, 16);

@@ -38,10 +38,10 @@ use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use crate::admin::{Target, fetch_status};
-use crate::config::identity::IdentityError;
-use crate::config::{self, Config, Identity};
-use crate::status::Status;
+use chinthe_config::identity::IdentityError;
+use chinthe_config::{self as config, Config, Identity};
+use chinthe_report::admin::{Target, fetch_status};
+use chinthe_report::status::Status;
 
 use self::interfaces::Interface;
 use self::names::HostWithLimit;

@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use super::{Case, Finding};
-use crate::config::Endpoint;
-use crate::config::identity::{Host, ThisHost};
+use chinthe_config::Endpoint;
+use chinthe_config::identity::{Host, ThisHost};
 
 const PATIENCE: Duration = Duration::from_secs(1);
 

@@ -16,12 +16,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::names::resolve;
 use super::{Case, Finding};
-use crate::config::{Endpoint, Secret, duration_text};
-use crate::core::{Advertisement, Incarnation, MemberState, Message};
-use crate::guard::clock;
-use crate::peers::PORT;
-use crate::wire::seal::{Channel, Envelope, Keyring, MAX_DATAGRAM, Opened, Reject, Route};
-use crate::wire::{member_id, message, random};
+use chinthe_config::{Endpoint, Secret, duration_text};
+use chinthe_core::{Advertisement, Incarnation, MemberState, Message};
+use chinthe_peers::PORT;
+use chinthe_privileged::guard::clock;
+use chinthe_wire::seal::{Channel, Envelope, Keyring, MAX_DATAGRAM, Opened, Reject, Route};
+use chinthe_wire::{member_id, message, random};
 
 /// Messages take some time, and time servers need some to adjust a clock.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);

@@ -6,9 +6,9 @@ use std::net::{SocketAddr, SocketAddrV4, TcpListener, UdpSocket};
 use socket2::{Domain, Socket, Type};
 
 use super::{Case, Finding};
-use crate::peers;
-use crate::proxy;
-use crate::wire::beacon;
+use chinthe_peers as peers;
+use chinthe_proxy as proxy;
+use chinthe_wire::beacon;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let own = SocketAddr::new(case.identity.address, peers::PORT);

@@ -8,9 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use super::{Case, Finding};
-use crate::config::Vip;
-use crate::core::{Mac, VipState};
-use crate::wire::vip_id;
+use chinthe_config::Vip;
+use chinthe_core::{Mac, VipState};
+use chinthe_wire::vip_id;
 
 /// Nothing listens on the discard port (RFC 863), but a machine with the address refuses the connection.
 const DISCARD: u16 = 9;
@@ -113,7 +113,7 @@ fn member_with<'a>(case: &'a Case, vip: &Vip, mac: Mac) -> Option<&'a str> {
 fn advertised<'a>(
     case: &'a Case,
     vip: &Vip,
-) -> impl Iterator<Item = (&'a str, &'a crate::core::VipAdvertisement)> {
+) -> impl Iterator<Item = (&'a str, &'a chinthe_core::VipAdvertisement)> {
     let id = vip_id(&vip.name);
     let all = case.peers.iter().filter_map(|peer| peer.advertisement.as_ref());
     all.flat_map(move |sent| {

@@ -9,7 +9,7 @@ use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 use super::{Case, Finding};
-use crate::wire::vrrp::{Advertisement, GROUP, PROTOCOL};
+use chinthe_wire::vrrp::{Advertisement, GROUP, PROTOCOL};
 
 /// Two advertisement intervals of the default, 1 s, and a little more.
 const PATIENCE: Duration = Duration::from_millis(2200);

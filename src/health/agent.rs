@@ -8,16 +8,19 @@ use super::backends::Target;
 use super::connection;
 use super::conversation::Conversation;
 use super::{Report, Reporter};
-use crate::core::{Advice, BackendId};
+use chinthe_core::{Advice, BackendId};
 
 /// The state according to an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AgentReport {
-    pub(crate) backend: BackendId,
-    pub(crate) address: SocketAddr,
-    pub(crate) advice: Advice,
+pub struct AgentReport {
+    /// The backend that the agent reports on.
+    pub backend: BackendId,
+    /// The backend's address.
+    pub address: SocketAddr,
+    /// The state and weight that the agent asks for.
+    pub advice: Advice,
     /// Why the backend is down, if the agent reports that.
-    pub(crate) reason: Option<String>,
+    pub reason: Option<String>,
 }
 
 /// Asks the agent of one address again and again. If it can't be reached, nothing changes.

@@ -15,9 +15,9 @@ use super::{
     CommandFailure, HealthCheckFailure, Report, Reporter, Task, agent, commands, connection, datagrams, http,
     protocols,
 };
-use crate::config::{Endpoint, HealthCheck, HealthCheckKind, Service};
-use crate::core::{BackendId, Health, Verdict};
-use crate::wire::backend_id;
+use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
+use chinthe_core::{BackendId, Health, Verdict};
+use chinthe_wire::backend_id;
 
 /// The shortest time between the starts of two checks of an address, however often the driver requests one.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -52,12 +52,13 @@ pub(super) fn targets(services: &[Service]) -> Vec<Target> {
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct HealthCheckResult {
-    pub(crate) backend: BackendId,
+pub struct HealthCheckResult {
+    /// The backend that was checked.
+    pub backend: BackendId,
     /// The address that was checked; `None` if the backend's name has no address.
-    pub(crate) address: Option<SocketAddr>,
+    pub address: Option<SocketAddr>,
     /// How long the check took.
-    pub(crate) outcome: Result<Duration, HealthCheckFailure>,
+    pub outcome: Result<Duration, HealthCheckFailure>,
 }
 
 /// The running or paused health checks of one backend.

@@ -28,24 +28,32 @@ const SYSTEMD_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDO
 
 /// Why a command or another `[[check]]` failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CommandFailure {
+pub enum CommandFailure {
+    /// The command ended with a status other than 0.
     #[error("exit status {0}{1}")]
     Status(i32, LastLines),
+    /// A signal ended the command.
     #[error("killed by signal {0}{1}")]
     Signal(i32, LastLines),
+    /// The command was killed because it took too long.
     #[error("no result within the check's `timeout`{0}")]
     Timeout(LastLines),
+    /// The command did not start.
     #[error("the command can't be started: {}", start_error(*.0))]
     Start(io::ErrorKind),
     /// This node has no file descriptor, process or memory left. That says nothing about what is checked.
     #[error("resources")]
     Resources,
+    /// Other users can change this part of the command's path, so it is not run.
     #[error("others can write `{}`: `chmod go-w` on it allows the command", .0.display())]
     Writable(PathBuf),
+    /// The checked interface is not usable.
     #[error("the interface `{0}` is missing, is down, or has no carrier")]
     LinkDown(String),
+    /// The checked file has a number other than 0.
     #[error("the file has the number {0}")]
     Number(i16),
+    /// The checked file can't be read.
     #[error("the file can't be read: {0}")]
     Unreadable(io::ErrorKind),
 }
@@ -119,7 +127,7 @@ async fn find_writable_file(command: &[String]) -> io::Result<Option<PathBuf>> {
 
 /// A program or script of the command that others than its owner can replace. Its commands would run with the rights of the
 /// daemon's user.
-pub(crate) fn writable_file(command: &[String]) -> Option<PathBuf> {
+pub fn writable_file(command: &[String]) -> Option<PathBuf> {
     let (program, arguments) = command.split_first()?;
     let program = if program.contains('/') {
         PathBuf::from(program)
@@ -147,7 +155,7 @@ fn is_writable_by(path: &Path, permissions: u32) -> bool {
 }
 
 /// Whether the file begins with `#!`.
-pub(crate) fn is_script(file: &Path) -> bool {
+pub fn is_script(file: &Path) -> bool {
     let mut start = [0; 2];
     File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"#!"
 }
@@ -212,9 +220,9 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::config::{Check, CheckKind};
-    use crate::health::{HealthChecks, Report, Reporter};
-    use crate::wire::check_id;
+    use crate::{HealthChecks, Report, Reporter};
+    use chinthe_config::{Check, CheckKind};
+    use chinthe_wire::check_id;
 
     const LONG: Duration = Duration::from_secs(20);
 

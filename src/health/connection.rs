@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::HealthCheckFailure;
-use crate::config::ProxyHeader;
-use crate::wire::proxy_header;
+use chinthe_config::ProxyHeader;
+use chinthe_wire::proxy_header;
 
 /// A connection, encrypted or not.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -8,7 +8,7 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use super::HealthCheckFailure;
-use crate::config::Step;
+use chinthe_config::Step;
 
 /// The longest part of an answer that is compared, in bytes.
 const LONGEST_ANSWER: usize = 4096;

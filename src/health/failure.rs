@@ -8,7 +8,7 @@ use super::CommandFailure;
 
 /// Why a health check failed. The text is for the status and for events.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HealthCheckFailure {
+pub enum HealthCheckFailure {
     /// No program listens on the port.
     #[error("refused")]
     Refused,
@@ -49,7 +49,7 @@ pub(crate) enum HealthCheckFailure {
 
 impl HealthCheckFailure {
     /// The `reason` in the metrics.
-    pub(crate) const fn label(&self) -> &'static str {
+    pub const fn label(&self) -> &'static str {
         match self {
             Self::Refused => "refused",
             Self::Timeout | Self::Command(CommandFailure::Timeout(_)) => "timeout",

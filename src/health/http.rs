@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 
 use super::connection::{close_later, open};
 use super::{HealthCheckFailure, Task};
-use crate::config::{HttpCheck, ProxyHeader};
+use chinthe_config::{HttpCheck, ProxyHeader};
 
 /// The part of the body that is compared, in bytes.
 const LONGEST_BODY: usize = 64 * 1024;

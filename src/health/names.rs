@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use super::service_records::{self, ServiceRecord};
 use super::{Report, Reporter, Task};
-use crate::config::Endpoint;
-use crate::core::{BackendId, ResolvedAddress};
+use chinthe_config::Endpoint;
+use chinthe_core::{BackendId, ResolvedAddress};
 
 /// From the end of one lookup to the start of the next.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -27,16 +27,17 @@ pub(super) type Known = Option<BTreeSet<SocketAddr>>;
 
 /// The result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LookupResult {
-    pub(crate) backend: BackendId,
+pub struct LookupResult {
+    /// The backend with this name.
+    pub backend: BackendId,
     /// The configured name.
-    pub(crate) name: String,
+    pub name: String,
     /// The addresses, or the last known ones if the lookup failed.
-    pub(crate) addresses: Vec<ResolvedAddress>,
+    pub addresses: Vec<ResolvedAddress>,
     /// Why the lookup failed.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
     /// The lookup before had another result.
-    pub(crate) is_news: bool,
+    pub is_news: bool,
 }
 
 /// The addresses of a backend, and the task that keeps them up to date.

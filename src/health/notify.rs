@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use super::commands::{self, CommandFailure};
 use super::{Report, Reporter};
-use crate::config::{Vip, duration_text};
-use crate::core::{Cause, Transition, VipState};
+use chinthe_config::{Vip, duration_text};
+use chinthe_core::{Cause, Transition, VipState};
 
 /// How long a command may continue after the next transition.
 const OUTDATED_TIME: Duration = Duration::from_secs(2);
@@ -24,15 +24,18 @@ const STOP_TIME: Duration = Duration::from_secs(5);
 
 /// A transition of a VIP on this node, with everything that its commands get.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StateChange {
-    pub(crate) vip: Vip,
-    pub(crate) node: String,
-    pub(crate) transition: Transition,
+pub struct StateChange {
+    /// The VIP's configuration.
+    pub vip: Vip,
+    /// This node's name.
+    pub node: String,
+    /// The states before and after, and the cause.
+    pub transition: Transition,
 }
 
 impl StateChange {
     /// The new state as keepalived names it.
-    pub(crate) fn state(&self) -> &'static str {
+    pub fn state(&self) -> &'static str {
         match self.transition.to {
             VipState::Active => "MASTER",
             VipState::Backup => "BACKUP",

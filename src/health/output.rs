@@ -22,7 +22,7 @@ const MAX_LEFT_OPEN: usize = 64;
 
 /// The last lines of a command's output, as one short line without control characters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LastLines(String);
+pub struct LastLines(String);
 
 impl LastLines {
     pub(super) fn of(output: &[u8]) -> Self {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::HealthCheckFailure;
 use super::agent::Agent;
 use super::conversation::Conversation;
-use crate::config::{Protocol, Step};
+use chinthe_config::{Protocol, Step};
 
 type Outcome = Result<(), HealthCheckFailure>;
 
@@ -165,7 +165,7 @@ fn mysql_failure(conversation: &Conversation) -> HealthCheckFailure {
 }
 
 /// The fuzzing target: reads the bytes as the answer of a server in each protocol, and of an agent.
-pub(crate) fn fuzz(answer: &[u8]) {
+pub fn fuzz(answer: &[u8]) {
     Agent::default().apply(&String::from_utf8_lossy(answer));
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime starts");

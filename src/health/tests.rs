@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::backends::MIN_INTERVAL;
 use super::*;
-use crate::config::{Endpoint, HealthCheck, HealthCheckKind};
+use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::commands::{self, CommandFailure};
 use super::{Report, Reporter};
-use crate::config::{Check, CheckKind};
-use crate::core::CheckId;
+use chinthe_config::{Check, CheckKind};
+use chinthe_core::CheckId;
 
 pub(super) async fn run_repeatedly(id: CheckId, check: Check, report: Reporter) {
     let mut has_failed = false;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::IpAddr;
 use std::path::Path;
 
-use crate::config::is_name;
+use chinthe_config::is_name;
 
 use super::haproxy::Proxies;
 use super::keepalived::{Node, Script};

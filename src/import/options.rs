@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::config::{self, duration_text};
+use chinthe_config::{self as config, duration_text};
 
 use super::toml_text::{options_text, quoted};
 

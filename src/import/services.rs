@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::options::Options;
 use super::report::{FileReport, Report, Severity};
-use crate::config::options::NEVER;
+use chinthe_config::options::NEVER;
 
 /// The default port of chinthe's admin server.
 const ADMIN_PORT: u16 = 7781;

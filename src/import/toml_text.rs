@@ -3,8 +3,8 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use crate::config::options::{Kind, Setting};
-use crate::config::{MAX_RANGE_PORTS, duration_text};
+use chinthe_config::options::{Kind, Setting};
+use chinthe_config::{MAX_RANGE_PORTS, duration_text};
 
 use super::cluster::Cluster;
 use super::keepalived::{Script, without_prefix};

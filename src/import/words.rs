@@ -130,7 +130,7 @@ pub(super) fn quote(words: &[Word]) -> String {
 pub(super) fn valid_name(text: &str) -> String {
     let replace = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '_' | '.') { c } else { '-' };
     let name: String = text.chars().map(replace).take(63).collect();
-    if crate::config::is_name(&name) { name } else { "unnamed".to_owned() }
+    if chinthe_config::is_name(&name) { name } else { "unnamed".to_owned() }
 }
 
 /// `name`, or `name` with a number if it is taken.

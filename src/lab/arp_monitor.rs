@@ -354,7 +354,7 @@ fn link_address(index: u32, protocol: u16) -> SockAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::arp::REQUEST;
+    use crate::arp::REQUEST;
 
     const VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 69);
     const MONITOR: Mac = [2, 0, 0, 0, 0, 1];

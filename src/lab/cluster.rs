@@ -22,7 +22,7 @@ use super::sessions::Sessions;
 use super::settings;
 use super::wait::holds_within;
 use super::web::Web;
-use crate::config;
+use chinthe_config as config;
 
 /// The largest number of nodes: they have the addresses from .21 up to the VIP's.
 pub const MOST_NODES: usize = 48;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::config;
+use chinthe_config as config;
 
 use super::LabError;
 use super::arp_monitor::ArpMonitor;

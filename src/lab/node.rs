@@ -16,7 +16,7 @@ use super::logs::Log;
 use super::machine::Machine;
 use super::processes;
 use super::wait::holds_within;
-use crate::config::{self, Forward};
+use chinthe_config::{self as config, Forward};
 
 /// The daemon's Unix socket in the machine's run folder.
 const SOCKET: &str = "admin.sock";

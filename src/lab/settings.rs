@@ -93,7 +93,7 @@ pub(super) fn with_sessions(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::machine::address;
+    use crate::machine::address;
 
     #[test]
     fn the_default_has_two_nodes_and_two_backends() {

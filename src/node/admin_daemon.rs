@@ -8,15 +8,15 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use super::background::ReloadRequests;
 use super::driver_inbox::{InboxSender, Notification};
 use super::status_snapshot::Snapshot;
-use crate::admin::{
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy::{Counters, Proxy};
+use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, ForecastResult, MetricsFormat, Operator, OverrideList,
     OverrideRequest, OverrideResult, ReloadResult, RequestCounts,
 };
-use crate::guard::clock;
-use crate::launcher::Launcher;
-use crate::proxy::{Counters, Proxy};
-use crate::status::{DaemonCounters, Status};
-use crate::telemetry::{Event, Exposition, Tracing, log};
+use chinthe_report::status::{DaemonCounters, Status};
+use chinthe_report::telemetry::{Event, Exposition, Tracing, log};
 
 pub(super) struct AdminDaemon {
     pub(super) snapshots: watch::Receiver<Arc<Snapshot>>,

@@ -19,12 +19,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::admin::{AdoptRequest, AdoptResult};
-use crate::config::{Config, Vip, VipProbe};
-use crate::core::{Core, Time, VipId};
-use crate::launcher::Launcher;
-use crate::peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
-use crate::wire::vip_id;
+use chinthe_config::{Config, Vip, VipProbe};
+use chinthe_core::{Core, Time, VipId};
+use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_report::admin::{AdoptRequest, AdoptResult};
+use chinthe_wire::vip_id;
 
 /// keepalived has to answer this often. One answer could be a regular advertisement.
 const TESTS: u32 = 3;

@@ -17,10 +17,10 @@ use tokio::time::timeout;
 use super::cluster_reload::{ClusterReload, Requests};
 use super::driver_inbox::{InboxSender, Notification};
 use super::reload::Reloads;
-use crate::admin::{self, ReloadResult};
-use crate::config::{Config, Endpoint};
-use crate::launcher::Launcher;
-use crate::launcher::files::FilesDigest;
+use chinthe_config::{Config, Endpoint};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_report::admin::{self, ReloadResult};
 
 /// The addresses of a name can change, and a name may not have an address yet.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);

@@ -22,11 +22,11 @@ use tokio::time::{Instant, sleep};
 use super::driver_inbox::{InboxSender, Notification};
 use super::gossip_keys;
 use super::reload::{Reloads, no_answer};
-use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
-use crate::config::{Config, admin_listeners_digest};
-use crate::launcher::files::Files;
-use crate::telemetry::Event;
-use crate::wire::random;
+use chinthe_config::{Config, admin_listeners_digest};
+use chinthe_privileged::launcher::files::Files;
+use chinthe_report::admin::{ReloadRefused, ReloadResult, Reloaded};
+use chinthe_report::telemetry::Event;
+use chinthe_wire::random;
 
 /// How long the other nodes may need for a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);

@@ -9,11 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use super::cluster_reload::Requests;
 use super::gossip_keys::{self, Clocks, Failover};
 use super::scrape_targets::{ScrapeTargets, reachable_address};
-use crate::config::{Config, Identity};
-use crate::core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
-use crate::peers::gossip::{Directory, Entry, STATE};
-use crate::status::Problem;
-use crate::wire::{member_id, service_id};
+use chinthe_config::{Config, Identity};
+use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
+use chinthe_peers::gossip::{Directory, Entry, STATE};
+use chinthe_report::status::Problem;
+use chinthe_wire::{member_id, service_id};
 
 /// What this node published, and what it made of the others' values.
 pub(super) struct ClusterState {
@@ -243,7 +243,7 @@ fn admin_address(config: &Config, identity: &Identity) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::start::example;
+    use crate::start::example;
 
     const DIGEST: &str = "0123456789abcdef";
     const CLOCKS: Clocks<'static> =

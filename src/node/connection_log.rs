@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
-use crate::config::ConnectionLog;
-use crate::proxy::{ConnectionRecord, End, Rejection, Served};
-use crate::telemetry::lines::{Field, Lines};
-use crate::telemetry::log::LineWriter;
-use crate::telemetry::milliseconds;
-use crate::telemetry::syslog::Syslog;
-use crate::wire;
+use chinthe_config::ConnectionLog;
+use chinthe_proxy::{ConnectionRecord, End, Rejection, Served};
+use chinthe_report::telemetry::lines::{Field, Lines};
+use chinthe_report::telemetry::log::LineWriter;
+use chinthe_report::telemetry::milliseconds;
+use chinthe_report::telemetry::syslog::Syslog;
+use chinthe_wire as wire;
 
 /// About 2 MB. Enough for a pause of the writer at 50,000 connections per second.
 const QUEUE: usize = 8192;
@@ -172,8 +172,8 @@ fn termination(record: &ConnectionRecord) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config;
-    use crate::proxy::Bytes;
+    use chinthe_config as config;
+    use chinthe_proxy::Bytes;
 
     fn record() -> ConnectionRecord {
         let text = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\

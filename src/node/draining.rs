@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::upgrade::OldDaemons;
-use crate::config::Service;
-use crate::core::{Input, ServiceId, Time, VipId};
-use crate::proxy::{ConnectionCount, Proxy};
-use crate::wire::service_id;
+use chinthe_config::Service;
+use chinthe_core::{Input, ServiceId, Time, VipId};
+use chinthe_proxy::{ConnectionCount, Proxy};
+use chinthe_wire::service_id;
 
 /// The time after a move until all clients send to the new holder. Until then new connections can arrive here.
 pub(super) const NEWS_TIME: Duration = Duration::from_secs(1);

@@ -12,11 +12,12 @@ use tokio::sync::oneshot;
 use super::cluster_reload;
 use super::forecast::Situation;
 use super::reload::{Checked, Current};
-use crate::admin::{
+use chinthe_health as health;
+use chinthe_peers::gossip;
+use chinthe_proxy as proxy;
+use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult,
 };
-use crate::peers::gossip;
-use crate::{health, proxy};
 
 /// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
 const CAPACITY: usize = 4096;
@@ -133,7 +134,7 @@ mod tests {
     fn an_operator_learns_that_a_request_did_not_fit() {
         let (sender, inbox) = inbox().unwrap();
         let send_request = || {
-            let target = crate::core::OverrideTarget::Node { node: "ha1".into() };
+            let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest { target, settings: Vec::new(), duration: None };
             let (answer, answered) = oneshot::channel();
             let span = tracing::Span::none();

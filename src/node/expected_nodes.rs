@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::config::{Config, Endpoint, Identity};
-use crate::core::{Core, MemberState, Time};
-use crate::status::Peer;
+use chinthe_config::{Config, Endpoint, Identity};
+use chinthe_core::{Core, MemberState, Time};
+use chinthe_report::status::Peer;
 
 #[derive(Debug, Default)]
 pub(super) struct ExpectedNodes {
@@ -93,7 +93,7 @@ impl ExpectedNodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::start::example;
+    use crate::start::example;
 
     /// The names of the nodes that ha1 misses, without any member.
     fn missing(cluster: &str, expected: &ExpectedNodes) -> Vec<String> {

@@ -6,13 +6,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::status_snapshot::StatusSource;
-use crate::config::{self, Track, Tracked, duration_text};
-use crate::core::{
+use chinthe_config::{self as config, Track, Tracked, duration_text};
+use chinthe_core::{
     Candidacy, Cause, CheckResult, Contribution, MemberId, MemberState, Verdict, VipInstance, VipState,
     Weight,
 };
-use crate::status::{self, Explanation};
-use crate::wire::{check_id, member_id, vip_id};
+use chinthe_report::status::{self, Explanation};
+use chinthe_wire::{check_id, member_id, vip_id};
 
 /// One node's part in the election of a VIP, as far as this node knows.
 struct Part<'a> {

@@ -18,11 +18,11 @@ use jiff::Timestamp;
 use super::cluster_state::ClusterState;
 use super::gossip_keys::Failover;
 use super::status_snapshot::member_name;
-use crate::config::{Config, Identity};
-use crate::core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
-use crate::proxy::{ConnectWatch, Proxy};
-use crate::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
-use crate::wire::{member_id, service_id, vip_id};
+use chinthe_config::{Config, Identity};
+use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
+use chinthe_proxy::{ConnectWatch, Proxy};
+use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
+use chinthe_wire::{member_id, service_id, vip_id};
 
 /// How long a new holder waits for its first client.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -302,9 +302,9 @@ fn accepted_connections(proxy: &Proxy) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Cause, Phases};
-    use crate::node::start::example;
-    use crate::proxy::Plan;
+    use crate::start::example;
+    use chinthe_core::{Cause, Phases};
+    use chinthe_proxy::Plan;
 
     #[test]
     fn a_takeover_is_complete_when_the_vip_is_announced() {

@@ -21,13 +21,13 @@ use super::incidents::Incidents;
 use super::start::core_settings;
 use super::status_snapshot::StatusSource;
 use super::validation::reduce_to_witness;
-use crate::config::{self, Config, Identity, PerNode, Tracked};
-use crate::core::{
+use chinthe_config::{self as config, Config, Identity, PerNode, Tracked};
+use chinthe_core::{
     AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, MemberState, Override, OverrideTarget,
     OverrideValue, Rehearsal, Stamp, Time, Verdict, VipId,
 };
-use crate::status::{self, Explanation};
-use crate::wire::{backend_id, check_id, member_id, service_id, vip_id};
+use chinthe_report::status::{self, Explanation};
+use chinthe_wire::{backend_id, check_id, member_id, service_id, vip_id};
 
 /// The nodes take up the present situation in this time.
 const START_TIME: Duration = Duration::from_secs(8);
@@ -178,7 +178,7 @@ impl Situation {
             Some((vip, cause.filter(|_| is_running && !is_rehearsed)?))
         });
         let backends = self.core.services().iter().map(|service| {
-            let reaches = |backend: &crate::core::Backend| match backend.views().get(id) {
+            let reaches = |backend: &chinthe_core::Backend| match backend.views().get(id) {
                 verdict @ (Verdict::Up | Verdict::Down) if is_running => verdict == Verdict::Up,
                 _ => backend.views().agreed() != Verdict::Down,
             };
@@ -414,8 +414,8 @@ impl Situation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Advertisement, Incarnation, Message, Output};
-    use crate::node::start::example;
+    use crate::start::example;
+    use chinthe_core::{Advertisement, Incarnation, Message, Output};
 
     const FILE: &str = r#"
 [cluster]

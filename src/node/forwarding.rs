@@ -9,15 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::pools::pools;
-use crate::config::{Config, Forward, Service};
-use crate::core::{self, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict};
-use crate::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
-use crate::guard::SpareOwner;
-use crate::launcher::{Launcher, Role};
-use crate::proxy::{Forwarded, Pool};
-use crate::status;
-use crate::telemetry::Event;
-use crate::wire::{service_id, vip_id};
+use chinthe_config::{Config, Forward, Service};
+use chinthe_core::{
+    self as core, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict,
+};
+use chinthe_privileged::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
+use chinthe_privileged::guard::SpareOwner;
+use chinthe_privileged::launcher::{Launcher, Role};
+use chinthe_proxy::{Forwarded, Pool};
+use chinthe_report::status;
+use chinthe_report::telemetry::Event;
+use chinthe_wire::{service_id, vip_id};
 
 /// The time between two attempts to start a forwarder.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
@@ -325,8 +327,8 @@ fn entrances(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Transport;
-    use crate::node::start::example;
+    use crate::start::example;
+    use chinthe_config::Transport;
 
     #[test]
     fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {

@@ -23,15 +23,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::cluster_reload::{Answer, Request};
-use crate::config::{Config, Identity, Service, is_name};
-use crate::core::{
+use chinthe_config::{Config, Identity, Service, is_name};
+use chinthe_core::{
     AdminState, CheckResult, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue,
     Stamp, Time, Verdict, VipId,
 };
-use crate::peers::gossip::{MAX_VALUE_LENGTH, STATE};
-use crate::status::Problem;
-use crate::telemetry::FailoverTrace;
-use crate::wire::{check_id, member_id, vip_id};
+use chinthe_peers::gossip::{MAX_VALUE_LENGTH, STATE};
+use chinthe_report::status::Problem;
+use chinthe_report::telemetry::FailoverTrace;
+use chinthe_wire::{check_id, member_id, vip_id};
 
 const DIGEST: &str = "cfg";
 const CHECKS: &str = "chk";
@@ -308,7 +308,7 @@ fn parse_member(id: &str) -> Option<MemberId> {
 }
 
 /// The fuzzing target: reads a member's values from lines of the form `key=value`.
-pub(crate) fn fuzz_gossip_values(text: &str, config: &Config) {
+pub fn fuzz_gossip_values(text: &str, config: &Config) {
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     let values = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
     let clocks = Clocks { wall: 1_000_000_000_000, now: Time::ZERO, ahead: &BTreeMap::new() };
@@ -352,7 +352,7 @@ pub(super) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::ProblemKind;
+    use chinthe_report::status::ProblemKind;
     use proptest::prelude::*;
 
     const CLOCKS: Clocks<'static> =
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn a_published_takeover_parses_to_the_same_takeover() {
-        let (config, _) = crate::config::parse(&crate::config::example(), "example").expect("it is valid");
+        let (config, _) = chinthe_config::parse(&chinthe_config::example(), "example").expect("it is valid");
         let name = &config.vips[0].name;
         let takeover = Failover { term: 4, trace: FailoverTrace::of("myweb", name, 4) };
         let mut values = BTreeMap::from([failover(name, takeover), failover("unknown", takeover)]);
@@ -443,7 +443,7 @@ mod tests {
 
     #[test]
     fn a_long_answer_to_a_reload_request_fits_into_a_value() {
-        let request = Request { id: u64::MAX, step: crate::node::cluster_reload::Step::Check };
+        let request = Request { id: u64::MAX, step: crate::cluster_reload::Step::Check };
         let answer =
             Answer { request, outcome: Err(format!("é\n{}", "\"".repeat(900))), admin_listeners: None };
         let values = BTreeMap::from([reload_request(Some(request)), reload_answer("ha1", Some(answer))]);
@@ -478,7 +478,7 @@ mod tests {
         fn parsing_never_panics(value in "[ -~]{0,80}", values in prop::collection::btree_map("[a-z/0-9]{0,20}", "[ -~]{0,20}", 0..4)) {
             let _ = parse_override(&value, CLOCKS);
             let _ = overrides(&values, CLOCKS).count();
-            let (config, _) = crate::config::parse(&crate::config::example(), "example").unwrap();
+            let (config, _) = chinthe_config::parse(&chinthe_config::example(), "example").unwrap();
             let _ = health_view(&values, &config.services[0], "");
             let _ = failovers(&values, &config).count();
             let _ = problems(&values);

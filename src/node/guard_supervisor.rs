@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::replacement::{Replacement, guarded_vips};
-use crate::config::{Config, Identity, Secret};
-use crate::core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId};
-use crate::guard::{
+use chinthe_config::{Config, Identity, Secret};
+use chinthe_core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId};
+use chinthe_privileged::guard::{
     Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, SpareOwner,
     VipReport, clock,
 };
-use crate::launcher::Launcher;
-use crate::telemetry::{Event, Metrics};
-use crate::wire::seal::{Channel, Keyring, Sealer};
-use crate::wire::{member_id, random};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_report::telemetry::{Event, Metrics};
+use chinthe_wire::seal::{Channel, Keyring, Sealer};
+use chinthe_wire::{member_id, random};
 
 /// A new guard sends its first report within this time.
 const START_TIMEOUT: Duration = Duration::from_millis(900);
@@ -514,8 +514,8 @@ impl GuardedVip {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{Output, VipState};
-    use crate::node::start::example;
+    use crate::start::example;
+    use chinthe_core::{Output, VipState};
 
     /// A supervisor without a guard process, for a node that holds its VIP.
     fn supervisor() -> (GuardSupervisor, Core, Time) {

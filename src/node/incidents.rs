@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
-use crate::health::{CommandFailure, HealthCheckFailure};
-use crate::proxy::Source;
-use crate::status::Refusal;
-use crate::wire::seal::Reject;
+use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
+use chinthe_health::{CommandFailure, HealthCheckFailure};
+use chinthe_proxy::Source;
+use chinthe_report::status::Refusal;
+use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
 const RECENT: Duration = Duration::from_secs(10);

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 
 use super::RunError;
 use super::upgrade::{Inherited, Purpose, Sockets};
-use crate::admin::{Certificate, NodeListener};
-use crate::config::Admin;
+use chinthe_config::Admin;
+use chinthe_report::admin::{Certificate, NodeListener};
 
 /// The listener and its settings, shared with the admin server.
 pub(super) struct NodePort(watch::Sender<Option<NodeListener>>);

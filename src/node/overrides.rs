@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 
 use super::status_snapshot;
-use crate::admin::{
+use chinthe_config::{Config, Identity, did_you_mean, duration_text};
+use chinthe_core::{Core, Input, Override, OverrideTarget, Time};
+use chinthe_report::admin::{
     Operator, OverrideRefused, OverrideRequest, OverrideResult, OverrideSetting, target_text,
 };
-use crate::config::{Config, Identity, did_you_mean, duration_text};
-use crate::core::{Core, Input, Override, OverrideTarget, Time};
-use crate::telemetry::Event;
-use crate::wire::member_id;
+use chinthe_report::telemetry::Event;
+use chinthe_wire::member_id;
 
 /// Gives an override to the core. Returns all overrides of the same target that are then in force.
 pub(super) fn apply(
@@ -119,9 +119,9 @@ fn check_name<'n>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::OverrideList;
-    use crate::core::AdminState;
-    use crate::node::start::example;
+    use crate::start::example;
+    use chinthe_core::AdminState;
+    use chinthe_report::admin::OverrideList;
 
     fn drain(target: OverrideTarget) -> Result<OverrideList, String> {
         let (config, identity, mut core) = example::node();

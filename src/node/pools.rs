@@ -1,8 +1,8 @@
 //! Where the proxy sends new connections. That follows from the state of the core and the configured weights.
 
-use crate::config::{self, Config};
-use crate::core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
-use crate::proxy::{Pool, Pools, Target};
+use chinthe_config::{self as config, Config};
+use chinthe_core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
+use chinthe_proxy::{Pool, Pools, Target};
 
 /// The pools of all services.
 pub(super) fn pools(core: &Core, config: &Config) -> Pools {
@@ -81,8 +81,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::core::{Input, Output, ResolvedAddress, Time};
-    use crate::node::start::example;
+    use crate::start::example;
+    use chinthe_core::{Input, Output, ResolvedAddress, Time};
 
     fn address(host: u8) -> SocketAddr {
         ([192, 0, 2, host], 80).into()

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::Time;
-use crate::status::{Problem, ProblemKind};
+use chinthe_core::Time;
+use chinthe_report::status::{Problem, ProblemKind};
 
 /// The problems that this node sees, each with the time since when.
 #[derive(Debug, Default)]

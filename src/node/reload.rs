@@ -12,13 +12,13 @@ use tokio::task::spawn_blocking;
 use super::driver_inbox::{InboxSender, Notification};
 use super::validation::{Before, Running, Valid, validate};
 use super::{RunError, node_port, start};
-use crate::admin::{ReloadRefused, ReloadResult};
-use crate::config::{self, Config, Identity};
-use crate::core::ServiceId;
-use crate::launcher::Launcher;
-use crate::launcher::files::{Files, FilesDigest};
-use crate::proxy::Listeners;
-use crate::wire::service_id;
+use chinthe_config::{self as config, Config, Identity};
+use chinthe_core::ServiceId;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::files::{Files, FilesDigest};
+use chinthe_proxy::Listeners;
+use chinthe_report::admin::{ReloadRefused, ReloadResult};
+use chinthe_wire::service_id;
 
 /// A configuration that the running node can apply.
 #[derive(Debug)]
@@ -190,7 +190,7 @@ fn listeners_only_in(before: &Config, after: &Config) -> Vec<(ServiceId, SocketA
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::start::example;
+    use crate::start::example;
 
     fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, RunError> {
         let running = Running::new(current, &identity.name);

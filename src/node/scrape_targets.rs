@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::gossip_keys::ADMIN_ADDRESS;
-use crate::core::Time;
-use crate::peers::gossip::Directory;
+use chinthe_core::Time;
+use chinthe_peers::gossip::Directory;
 
 /// A dead node stays listed, so that the scraper reports it as down instead of forgetting it.
 const KEEP_DEAD: Duration = Duration::from_secs(24 * 3600);
@@ -79,7 +79,7 @@ impl ScrapeTargets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::gossip::{Entry, STATE};
+    use chinthe_peers::gossip::{Entry, STATE};
 
     fn entry(live: bool, values: &[(&str, &str)]) -> Entry {
         Entry {

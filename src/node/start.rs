@@ -17,22 +17,24 @@ use super::node_port::NodePort;
 use super::upgrade::{Inherited, Purpose, Sockets, open_admin};
 use super::validation::{Before, Running, Valid, validate};
 use super::{RunError, RunOptions};
-use crate::admin;
-use crate::config::identity::{ThisHost, configured_address};
-use crate::config::{self, Config, Endpoint, Forward, HealthCheckKind, Identity, Secret, Transport};
-use crate::core::{
-    self, BackendAddress, Core, Incarnation, Input, Placement, PreemptPolicy, ServiceId, Settings,
+use chinthe_config::identity::{ThisHost, configured_address};
+use chinthe_config::{
+    self as config, Config, Endpoint, Forward, HealthCheckKind, Identity, Secret, Transport,
+};
+use chinthe_core::{
+    self as core, BackendAddress, Core, Incarnation, Input, Placement, PreemptPolicy, ServiceId, Settings,
     VipSettings,
 };
-use crate::guard::{GuardError, Instance, clock};
-use crate::launcher::Launcher;
-use crate::launcher::files::Files;
-use crate::launcher::privileges::{User, can_change_network};
-use crate::peers::{self, Peers, PeersError, gossip};
-use crate::proxy;
-use crate::telemetry::Tracing;
-use crate::wire::seal::Keyring;
-use crate::wire::{backend_id, check_id, member_id, random, service_id, vip_id};
+use chinthe_peers::{self as peers, Peers, PeersError, gossip};
+use chinthe_privileged::guard::{GuardError, Instance, clock};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::files::Files;
+use chinthe_privileged::launcher::privileges::{User, can_change_network};
+use chinthe_proxy as proxy;
+use chinthe_report::admin;
+use chinthe_report::telemetry::Tracing;
+use chinthe_wire::seal::Keyring;
+use chinthe_wire::{backend_id, check_id, member_id, random, service_id, vip_id};
 
 /// How long a starting node waits for the health views and overrides of its peers.
 const SYNC_PATIENCE: Duration = Duration::from_secs(2);
@@ -54,7 +56,7 @@ pub(super) struct Prepared {
     /// Copies of the admin server's listeners, for a new daemon.
     pub(super) admin_sockets: Sockets,
     pub(super) token: Option<admin::Token>,
-    pub(super) gossip: gossip::Settings,
+    pub gossip: gossip::Settings,
     pub(super) tracing: Option<Tracing>,
 }
 
@@ -228,7 +230,7 @@ pub(super) fn known_addresses(config: &Config) -> Vec<SocketAddr> {
 }
 
 /// The part of the configuration that the core needs.
-pub(crate) fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) -> Settings {
+pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) -> Settings {
     let seed_names = config.cluster.seeds.iter().filter(|seed| matches!(seed, Endpoint::Name(..))).count();
     let own = [identity.address, configured_address(config, identity)];
     let other_addresses: BTreeSet<IpAddr> =

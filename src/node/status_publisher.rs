@@ -8,10 +8,10 @@ use tokio::sync::watch;
 
 use super::problem_watch::{ProblemWatch, merge};
 use super::status_snapshot::{Snapshot, StatusSource, VipFacts};
-use crate::core::{Core, MemberState, Time};
-use crate::proxy::Counters;
-use crate::status::{Problem, ProblemKind};
-use crate::telemetry::{Event, Metrics};
+use chinthe_core::{Core, MemberState, Time};
+use chinthe_proxy::Counters;
+use chinthe_report::status::{Problem, ProblemKind};
+use chinthe_report::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older, because some values change with time alone.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -153,9 +153,9 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::node::expected_nodes::ExpectedNodes;
-    use crate::node::incidents::Incidents;
-    use crate::node::start::example;
+    use crate::expected_nodes::ExpectedNodes;
+    use crate::incidents::Incidents;
+    use crate::start::example;
 
     #[test]
     fn a_snapshot_is_due_after_a_change_and_once_a_second() {
@@ -200,7 +200,7 @@ mod tests {
         publish(&mut publisher, &source);
         assert!(!publisher.is_due(&core, &vips, now));
         let service = core.services()[0].id();
-        core.handle(crate::core::Input::Listening { service, listening: true }, now);
+        core.handle(chinthe_core::Input::Listening { service, listening: true }, now);
         assert!(publisher.is_due(&core, &vips, now), "the core has changed");
     }
 }

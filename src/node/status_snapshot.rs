@@ -13,22 +13,22 @@ use super::expected_nodes::ExpectedNodes;
 use super::failover_report::FailoverReport;
 use super::guard_supervisor::GuardSupervisor;
 use super::incidents::Incidents;
-use crate::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
-use crate::config::{self, Config, Identity};
-use crate::core::{
+use chinthe_config::{self as config, Config, Identity};
+use chinthe_core::{
     AdminState, Backend, Cause, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
     OverrideValue, Service, Time, Verdict, VipId, VipState, Weight,
 };
-use crate::health::CommandFailure;
-use crate::proxy::{
+use chinthe_health::CommandFailure;
+use chinthe_proxy::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
     Histogram, Rejection, ServiceCounters,
 };
-use crate::status::{
+use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
+use chinthe_report::status::{
     self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
 };
-use crate::telemetry::{self, FailoverTrace, Metrics};
-use crate::wire::{backend_id, check_id, member_id, service_id};
+use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
+use chinthe_wire::{backend_id, check_id, member_id, service_id};
 
 /// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
 const START_TIME: Duration = Duration::from_secs(10);

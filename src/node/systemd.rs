@@ -13,8 +13,8 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 
 use super::status_snapshot::Snapshot;
-use crate::core::Time;
-use crate::status::text;
+use chinthe_core::Time;
+use chinthe_report::status::text;
 
 /// How soon the status line follows a change.
 const TICK: Duration = Duration::from_millis(200);

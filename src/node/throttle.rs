@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::Time;
+use chinthe_core::Time;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 

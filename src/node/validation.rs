@@ -11,11 +11,11 @@ use socket2::{Domain, Socket, Type};
 
 use super::RunError;
 use super::start::listener_error;
-use crate::admin::{self, Certificate, Token};
-use crate::config::{self, Config, Identity, Lint, Secret, Transport};
-use crate::forwarding::{Missing, missing_for};
-use crate::launcher::files::{Files, FilesDigest};
-use crate::proxy;
+use chinthe_config::{self as config, Config, Identity, Lint, Secret, Transport};
+use chinthe_privileged::forwarding::{Missing, missing_for};
+use chinthe_privileged::launcher::files::{Files, FilesDigest};
+use chinthe_proxy as proxy;
+use chinthe_report::admin::{self, Certificate, Token};
 
 /// Files with which this node can run.
 #[derive(Debug)]

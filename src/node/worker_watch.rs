@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::core::Time;
+use chinthe_core::Time;
 
 /// A worker's loop turns at least once a second.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -9,8 +9,8 @@ use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 use super::PeersError;
-use crate::wire::beacon;
-use crate::wire::seal::MAX_DATAGRAM;
+use chinthe_wire::beacon;
+use chinthe_wire::seal::MAX_DATAGRAM;
 
 /// Bytes for datagrams that are not read yet. The kernel's default is too small for the resignations from 300 VIPs.
 const RECEIVE_BUFFER: usize = 512 << 10;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::*;
-use crate::core::{Resignation, VipId};
+use chinthe_core::{Resignation, VipId};
 
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 const NOW: Time = Time::from_nanos(1_000_000_000_000);

@@ -9,20 +9,21 @@ use std::time::Duration;
 use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Socket, Type};
 
-use crate::config::Vrrp;
-use crate::wire::vrrp::{Advertisement, GROUP, GROUP_IPV6};
+use chinthe_config::Vrrp;
+use chinthe_wire::vrrp::{Advertisement, GROUP, GROUP_IPV6};
 
 /// The priority that makes all other routers BACKUP.
-pub(crate) const HIGHEST: u8 = 255;
+pub const HIGHEST: u8 = 255;
 /// A MASTER answers this priority at once. Without that answer, a BACKUP takes over (RFC 9568 section 6.4).
-pub(crate) const RESIGNED: u8 = 0;
+pub const RESIGNED: u8 = 0;
 
 /// Routers drop advertisements with another TTL.
 const HOPS: u32 = 255;
 /// More packets than the socket's buffer usually holds.
 const READ_LIMIT: usize = 512;
 
-pub(crate) struct VrrpSocket {
+/// A raw socket for the VRRP advertisements of one VIP.
+pub struct VrrpSocket {
     socket: Socket,
     interface: String,
     vrrp: Vrrp,
@@ -30,7 +31,7 @@ pub(crate) struct VrrpSocket {
 
 impl VrrpSocket {
     /// `raw` is a new raw socket for VRRP.
-    pub(crate) fn new(raw: OwnedFd, vrrp: &Vrrp, interface: &str) -> io::Result<Self> {
+    pub fn new(raw: OwnedFd, vrrp: &Vrrp, interface: &str) -> io::Result<Self> {
         let socket = Socket::from(raw);
         let index = name_to_index(&socket, interface)?;
         socket.bind_device(Some(interface.as_bytes()))?;
@@ -48,18 +49,19 @@ impl VrrpSocket {
         Ok(Self { socket, interface: interface.to_owned(), vrrp: vrrp.clone() })
     }
 
-    pub(crate) fn is_for(&self, vrrp: &Vrrp, interface: &str) -> bool {
+    /// Whether the socket was opened with these settings.
+    pub fn is_for(&self, vrrp: &Vrrp, interface: &str) -> bool {
         self.vrrp == *vrrp && self.interface == interface
     }
 
     /// The interval in this node's advertisements. Routers of version 3 accept any: it is long enough for a failover between
     /// chinthe nodes, and short enough for a quick way back.
-    pub(crate) fn interval(&self) -> Duration {
+    pub fn interval(&self) -> Duration {
         if self.vrrp.version == 2 { self.vrrp.interval } else { Duration::from_secs(1) }
     }
 
     /// Sends an advertisement to all routers. Fails if it can be sent to none.
-    pub(crate) fn send(&self, priority: u8) -> io::Result<()> {
+    pub fn send(&self, priority: u8) -> io::Result<()> {
         let Vrrp { version, vrid, password, addresses, mut peers, .. } = self.vrrp.clone();
         let advertisement =
             Advertisement { version, vrid, priority, interval: self.interval(), password, addresses };
@@ -91,7 +93,7 @@ impl VrrpSocket {
 
     /// Reads what has arrived. If a MASTER has advertised one of the addresses: whether it yields to this node's
     /// advertisements, or why it may not.
-    pub(crate) fn receive(&self) -> Option<Result<(), &'static str>> {
+    pub fn receive(&self) -> Option<Result<(), &'static str>> {
         let (mut buffer, mut latest) = ([0; 4200], None);
         for _ in 0..READ_LIMIT {
             let Ok(length) = (&self.socket).read(&mut buffer) else { break };

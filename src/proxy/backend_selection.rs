@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::service_table::{ServiceIndex, ServiceTable};
 use super::{balance, now};
-use crate::config::{Balance, ProxyHeader};
-use crate::core::{BackendId, ServiceId, Time};
+use chinthe_config::{Balance, ProxyHeader};
+use chinthe_core::{BackendId, ServiceId, Time};
 
 /// The backends that may receive new connections, per service. A service without an entry has none.
 pub type Pools = BTreeMap<ServiceId, Pool>;

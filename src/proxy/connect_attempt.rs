@@ -10,9 +10,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::ConnectFailure;
 use super::backend_selection::{Place, Target};
 use super::side::Side;
-use crate::config::ProxyHeader;
-use crate::core::Time;
-use crate::wire::proxy_header;
+use chinthe_config::ProxyHeader;
+use chinthe_core::Time;
+use chinthe_wire::proxy_header;
 
 /// A connect that the backend has not answered yet.
 #[derive(Debug)]

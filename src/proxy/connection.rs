@@ -16,8 +16,8 @@ use super::service_table::ServiceIndex;
 use super::side::Side;
 use super::worker_context::WorkerContext;
 use super::{ConnectFailure, Rejection, Report};
-use crate::core::Time;
 use admission::Origin;
+use chinthe_core::Time;
 
 /// A client's connection and, once there is one, the connection to its backend.
 ///

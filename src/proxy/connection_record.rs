@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Bytes, Rejection};
-use crate::config::Service;
-use crate::core::BackendId;
+use chinthe_config::Service;
+use chinthe_core::BackendId;
 
 /// A finished connection of a service with a connection log.
 #[derive(Debug)]

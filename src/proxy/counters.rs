@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::backend_selection::Load;
 use super::service_table::ServiceIndex;
 use super::{ConnectFailure, Proxy, Rejection, ServicePlan};
-use crate::core::{BackendId, ServiceId};
+use chinthe_core::{BackendId, ServiceId};
 
 /// All counters since the start of the process, summed over the workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

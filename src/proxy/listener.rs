@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::Proxy;
 use super::datagram;
 use super::side::MAX_PIPES;
-use crate::config::Transport;
+use chinthe_config::Transport;
 
 /// Opens a non-blocking listener for one worker.
 ///

@@ -9,8 +9,8 @@ use super::counters::{Bytes, WorkerBackendCounters};
 use super::flow::{Flow, Progress};
 use super::side::Side;
 use super::worker_context::WorkerContext;
-use crate::config::Timeouts;
-use crate::core::Time;
+use chinthe_config::Timeouts;
+use chinthe_core::Time;
 
 /// The backend's side of a connection, and the data in both directions.
 #[derive(Debug)]

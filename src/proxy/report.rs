@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::Source;
-use crate::core::{BackendId, ServiceId};
+use chinthe_core::{BackendId, ServiceId};
 
 /// Events that the driver needs immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use super::backend_selection::Load;
 use super::counters::WorkerCounters;
 use super::sources::SourceCounts;
 use super::{Plan, ServicePlan};
-use crate::core::{BackendId, ServiceId, Time};
+use chinthe_core::{BackendId, ServiceId, Time};
 
 /// All services since the start of the process.
 ///

@@ -20,7 +20,7 @@ use super::service_table::ServiceIndex;
 use super::sources::SourcePlace;
 use super::worker_context::WorkerContext;
 use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, datagram};
-use crate::core::Time;
+use chinthe_core::Time;
 
 /// Datagrams from one socket before the others get their turn.
 pub(super) const DATAGRAMS_PER_TURN: usize = 64;

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::core::Time;
+use chinthe_core::Time;
 
 /// An IPv4 address, or an IPv6 network of 64 bits: one host can use any address of its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

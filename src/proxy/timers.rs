@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::core::Time;
+use chinthe_core::Time;
 
 #[derive(Debug)]
 pub(super) struct Timers {

@@ -23,7 +23,7 @@ use super::spin::{LoopStats, Spin};
 use super::timers::Timers;
 use super::worker_context::{Pace, WorkerContext};
 use super::{Report, WorkerConfig, WorkerShared, is_closed, now};
-use crate::core::Time;
+use chinthe_core::Time;
 use datagrams::Sessions;
 
 pub(super) struct Worker {

@@ -15,8 +15,8 @@ use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::{Source, SourceLimits, SourcePlace};
 use super::{ConnectFailure, Rejection, Report, WorkerConfig, WorkerShared, now};
-use crate::config::Timeouts;
-use crate::core::{BackendId, ServiceId, Time};
+use chinthe_config::Timeouts;
+use chinthe_core::{BackendId, ServiceId, Time};
 
 pub(super) struct WorkerContext {
     pub(super) registry: Registry,

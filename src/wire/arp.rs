@@ -10,7 +10,7 @@
 use std::net::Ipv4Addr;
 
 use super::AddressUse;
-use crate::core::Mac;
+use chinthe_core::Mac;
 
 /// The length of each packet.
 const LENGTH: usize = 28;
@@ -20,17 +20,17 @@ const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
 /// The packet that announces that `ip` is at `mac`. It is a request: Linux ignores a reply within a second of the last change.
-pub(crate) fn announcement(ip: Ipv4Addr, mac: Mac) -> [u8; LENGTH] {
+pub fn announcement(ip: Ipv4Addr, mac: Mac) -> [u8; LENGTH] {
     request(ip, ip, mac)
 }
 
 /// The packet that checks whether a machine has the address `ip`, before this one uses it.
-pub(crate) fn probe(ip: Ipv4Addr, mac: Mac) -> [u8; LENGTH] {
+pub fn probe(ip: Ipv4Addr, mac: Mac) -> [u8; LENGTH] {
     request(ip, Ipv4Addr::UNSPECIFIED, mac)
 }
 
 /// The packet that asks for the machine with the address `ip`.
-pub(crate) fn request(ip: Ipv4Addr, sender_ip: Ipv4Addr, sender_mac: Mac) -> [u8; LENGTH] {
+pub fn request(ip: Ipv4Addr, sender_ip: Ipv4Addr, sender_mac: Mac) -> [u8; LENGTH] {
     let mut packet = [0; LENGTH];
     packet[..6].copy_from_slice(&ETHERNET_IPV4);
     packet[7] = REQUEST;
@@ -41,7 +41,7 @@ pub(crate) fn request(ip: Ipv4Addr, sender_ip: Ipv4Addr, sender_mac: Mac) -> [u8
 }
 
 /// What a packet shows, and the link-layer address of its sender. `None` if the packet is not ARP for IPv4 over Ethernet.
-pub(crate) fn read(packet: &[u8]) -> Option<(AddressUse, Mac)> {
+pub fn read(packet: &[u8]) -> Option<(AddressUse, Mac)> {
     let packet: &[u8; LENGTH] = packet.first_chunk()?;
     if packet[..6] != ETHERNET_IPV4 || packet[6] != 0 || !matches!(packet[7], REQUEST | REPLY) {
         return None;

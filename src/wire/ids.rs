@@ -1,29 +1,29 @@
 //! Ids: the first eight bytes of the BLAKE3 hash of a name.
 
-use crate::core::{BackendId, CheckId, MemberId, ServiceId, VipId};
+use chinthe_core::{BackendId, CheckId, MemberId, ServiceId, VipId};
 
 /// The id of the node with this name.
-pub(crate) fn member_id(name: &str) -> MemberId {
+pub fn member_id(name: &str) -> MemberId {
     MemberId(short_hash(&[name]))
 }
 
 /// The id of the VIP with this name.
-pub(crate) fn vip_id(name: &str) -> VipId {
+pub fn vip_id(name: &str) -> VipId {
     VipId(short_hash(&[name]))
 }
 
 /// The id of the service with this name.
-pub(crate) fn service_id(name: &str) -> ServiceId {
+pub fn service_id(name: &str) -> ServiceId {
     ServiceId(short_hash(&[name]))
 }
 
 /// The id of a service's backend.
-pub(crate) fn backend_id(service: &str, backend: &str) -> BackendId {
+pub fn backend_id(service: &str, backend: &str) -> BackendId {
     BackendId(short_hash(&[service, "\0", backend]))
 }
 
 /// The id of the `[[check]]` with this name.
-pub(crate) fn check_id(name: &str) -> CheckId {
+pub fn check_id(name: &str) -> CheckId {
     CheckId(short_hash(&[name]))
 }
 
@@ -38,7 +38,7 @@ fn short_hash(parts: &[&str]) -> u64 {
 }
 
 /// Names a secret without revealing it.
-pub(crate) fn secret_id(secret: &[u8]) -> u32 {
+pub fn secret_id(secret: &[u8]) -> u32 {
     let [a, b, c, d, ..] = blake3::derive_key("chinthe 2026-11-22 key id", secret);
     u32::from_be_bytes([a, b, c, d])
 }

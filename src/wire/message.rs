@@ -10,7 +10,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::core::{
+use chinthe_core::{
     Advertisement, Cause, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, MemberId, Message,
     RequestedVip, Resignation, VipAdvertisement, VipId, VipState, VoteRequest,
 };
@@ -18,7 +18,7 @@ use crate::core::{
 const VERSION: u8 = 1;
 
 /// The longest list. VIPs and members beyond it are not sent.
-pub(crate) const MAX_ITEMS: usize = 512;
+pub const MAX_ITEMS: usize = 512;
 /// The longest text in bytes. A longer one is sent without its end.
 const MAX_TEXT: usize = 63;
 /// The shortest and the longest advertisement interval that a node accepts from another.
@@ -38,7 +38,7 @@ const GRANT: u8 = 6;
 
 /// Why a body is not a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DecodeError {
+pub enum DecodeError {
     /// It has another version.
     #[error("unknown version {0}")]
     Version(u8),
@@ -48,7 +48,7 @@ pub(crate) enum DecodeError {
 }
 
 /// Encodes a message.
-pub(crate) fn encode(message: &Message) -> Vec<u8> {
+pub fn encode(message: &Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.push(VERSION);
     match message {
@@ -92,7 +92,7 @@ pub(crate) fn encode(message: &Message) -> Vec<u8> {
 }
 
 /// Decodes a message.
-pub(crate) fn decode(body: &[u8]) -> Result<Message, DecodeError> {
+pub fn decode(body: &[u8]) -> Result<Message, DecodeError> {
     let mut input = Input(body);
     let version = input.u8()?;
     if version != VERSION {

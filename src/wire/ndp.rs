@@ -10,10 +10,10 @@
 use std::net::Ipv6Addr;
 
 use super::AddressUse;
-use crate::core::Mac;
+use chinthe_core::Mac;
 
 /// The link-layer destination of announcements: all nodes, RFC 2464 section 7.
-pub(crate) const ALL_NODES_MAC: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
+pub const ALL_NODES_MAC: Mac = Mac([0x33, 0x33, 0, 0, 0, 1]);
 
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const IP_HEADER: usize = 40;
@@ -30,31 +30,31 @@ const SOURCE_LINK_ADDRESS: u8 = 1;
 const TARGET_LINK_ADDRESS: u8 = 2;
 
 /// The advertisement that tells all nodes that `ip` is at `mac`.
-pub(crate) fn announcement(ip: Ipv6Addr, mac: Mac) -> Vec<u8> {
+pub fn announcement(ip: Ipv6Addr, mac: Mac) -> Vec<u8> {
     encode(ip, ALL_NODES, [ADVERTISEMENT, OVERRIDE], ip, Some((TARGET_LINK_ADDRESS, mac)))
 }
 
 /// The solicitation that checks whether a machine has the address `ip`, before this one uses it: RFC 4862 section 5.4.2. The
 /// reply goes to all nodes.
-pub(crate) fn probe(ip: Ipv6Addr) -> Vec<u8> {
+pub fn probe(ip: Ipv6Addr) -> Vec<u8> {
     solicitation(ip, Ipv6Addr::UNSPECIFIED, Mac::default())
 }
 
 /// The solicitation that asks for the machine with the address `ip`.
-pub(crate) fn solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u8> {
+pub fn solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u8> {
     // A sender without an address must not give its link-layer address, RFC 4861 section 4.3.
     let option = (!sender_ip.is_unspecified()).then_some((SOURCE_LINK_ADDRESS, sender_mac));
     encode(sender_ip, solicited_node(ip), [SOLICITATION, 0], ip, option)
 }
 
 /// The link-layer destination of a solicitation for `ip`, RFC 2464 section 7.
-pub(crate) fn solicited_node_mac(ip: Ipv6Addr) -> Mac {
+pub fn solicited_node_mac(ip: Ipv6Addr) -> Mac {
     let [.., a, b, c] = ip.octets();
     Mac([0x33, 0x33, 0xff, a, b, c])
 }
 
 /// The multicast address on which the machine with the address `ip` receives solicitations, RFC 4291 section 2.7.1.
-pub(crate) fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
+pub fn solicited_node(ip: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = ip.octets();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
 }
@@ -85,7 +85,7 @@ fn encode(
 /// all zero if an advertisement has none.
 ///
 /// `None` if the packet is neither an advertisement nor a probe, or fails the checks of RFC 4861 section 7.1.
-pub(crate) fn read(packet: &[u8], sender: Mac) -> Option<(AddressUse, Mac)> {
+pub fn read(packet: &[u8], sender: Mac) -> Option<(AddressUse, Mac)> {
     let (header, rest) = packet.split_first_chunk::<IP_HEADER>()?;
     if header[0] >> 4 != 6 || header[6] != ICMPV6 || header[7] != HOP_LIMIT {
         return None;

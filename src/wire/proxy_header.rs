@@ -11,10 +11,10 @@ const PROXY: u8 = 0x21;
 /// The longest header of version 1, with its line end (section 2.1).
 const LONGEST_LINE: usize = 107;
 /// The longest accepted header of version 2, as in haproxy.
-pub(crate) const LONGEST: usize = 16 * 1024;
+pub const LONGEST: usize = 16 * 1024;
 
 /// The text header of version 1 for a connection from `client` to `target`. `None`: the connection is no client's.
-pub(crate) fn version_1(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
+pub fn version_1(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
     let Some((client, target)) = addresses else { return b"PROXY UNKNOWN\r\n".to_vec() };
     let family = if client.is_ipv4() { "TCP4" } else { "TCP6" };
     let text =
@@ -23,7 +23,7 @@ pub(crate) fn version_1(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> 
 }
 
 /// The binary header of version 2.
-pub(crate) fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
+pub fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
     let mut header = SIGNATURE.to_vec();
     let Some((client, target)) = addresses else {
         header.extend([LOCAL, 0, 0, 0]);
@@ -44,9 +44,14 @@ pub(crate) fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> 
 
 /// What the first bytes of a connection are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Header {
+pub enum Header {
     /// A header of `length` bytes. It has no addresses of client and target if the connection is no TCP client's.
-    Complete { length: usize, addresses: Option<(SocketAddr, SocketAddr)> },
+    Complete {
+        /// The size of the header in bytes.
+        length: usize,
+        /// Source and destination; `None` if the header has no addresses.
+        addresses: Option<(SocketAddr, SocketAddr)>,
+    },
     /// The beginning of a header.
     Incomplete,
     /// No header.
@@ -54,7 +59,7 @@ pub(crate) enum Header {
 }
 
 /// Reads a header of either version. Data may follow it.
-pub(crate) fn read(bytes: &[u8]) -> Header {
+pub fn read(bytes: &[u8]) -> Header {
     let begins_like = |start: &[u8]| bytes.iter().zip(start).all(|(byte, expected)| byte == expected);
     let header = if begins_like(b"PROXY ") {
         read_version_1(bytes)

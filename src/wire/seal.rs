@@ -46,17 +46,17 @@ use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
 
-use crate::core::{Incarnation, MemberId, Time};
+use chinthe_core::{Incarnation, MemberId, Time};
 
-pub(crate) use self::keyring::{Keyring, Sealer};
-pub(crate) use self::reject::Reject;
+pub use self::keyring::{Keyring, Sealer};
+pub use self::reject::Reject;
 
 use self::keyring::{Secret, Secrets};
 
 /// How many bytes longer a datagram is than its body.
-pub(crate) const OVERHEAD: usize = HEADER + ROUTE + 16;
+pub const OVERHEAD: usize = HEADER + ROUTE + 16;
 /// The largest UDP payload over IPv4.
-pub(crate) const MAX_DATAGRAM: usize = 65_507;
+pub const MAX_DATAGRAM: usize = 65_507;
 
 const VERSION: u8 = 2;
 const HEADER: usize = 40;
@@ -78,7 +78,7 @@ const WINDOW: u64 = 128;
 
 /// A kind of traffic between nodes. Each has its own keys, so a datagram of one can't be used in another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Channel {
+pub enum Channel {
     /// Messages between two daemons.
     Advertisement,
     /// Multicast advertisements of a holder.
@@ -93,7 +93,7 @@ pub(crate) enum Channel {
 
 impl Channel {
     /// The label in metrics.
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Advertisement => "advertisement",
             Self::Beacon => "beacon",
@@ -104,7 +104,7 @@ impl Channel {
     }
 
     /// The third byte of the header.
-    pub(crate) const fn code(self) -> u8 {
+    pub const fn code(self) -> u8 {
         match self {
             Self::Advertisement => 1,
             Self::Beacon => 2,
@@ -117,16 +117,16 @@ impl Channel {
 
 /// From where to where a datagram goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Route {
+pub struct Route {
     /// The sender's own address.
-    pub(crate) from: IpAddr,
+    pub from: IpAddr,
     /// The recipient's own address.
-    pub(crate) to: IpAddr,
+    pub to: IpAddr,
 }
 
 impl Route {
     /// The route of beacons. Their source is any address of the interface.
-    pub(crate) const BEACON: Self =
+    pub const BEACON: Self =
         Self { from: IpAddr::V4(Ipv4Addr::UNSPECIFIED), to: IpAddr::V4(super::beacon::GROUP) };
 
     fn back(self) -> Self {
@@ -147,7 +147,7 @@ impl Route {
 
 /// The content of a valid datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Opened {
+pub enum Opened {
     /// A message.
     Data {
         /// The node that sent it.
@@ -164,7 +164,7 @@ pub(crate) enum Opened {
 }
 
 /// One node's end of one channel: seals its messages, and opens those of the other nodes.
-pub(crate) struct Envelope {
+pub struct Envelope {
     keyring: Keyring,
     /// The secrets of the keyring when it was last used.
     secrets: Secrets,
@@ -203,7 +203,7 @@ enum Kind {
 
 impl Envelope {
     /// One node's end of one channel. `incarnation` and `cookie_key` have to be random, and new at every start.
-    pub(crate) fn new(
+    pub fn new(
         keyring: Keyring,
         channel: Channel,
         me: MemberId,
@@ -215,7 +215,7 @@ impl Envelope {
     }
 
     /// Seals a message.
-    pub(crate) fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
+    pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
         self.follow_keyring();
         self.sealer.seal(body, route)
     }
@@ -233,7 +233,7 @@ impl Envelope {
     }
 
     /// Accepts an incarnation without a challenge, because it was proven on another channel.
-    pub(crate) fn accept_incarnation(&mut self, sender: MemberId, incarnation: Incarnation, now: Time) {
+    pub fn accept_incarnation(&mut self, sender: MemberId, incarnation: Incarnation, now: Time) {
         let is_accepted = |known: &Sender| known.incarnation == Some(incarnation);
         if sender == self.sealer.sender() || self.senders.get(&sender).is_some_and(is_accepted) {
             return;
@@ -244,7 +244,7 @@ impl Envelope {
     }
 
     /// Checks and decrypts a datagram that has arrived on `route`.
-    pub(crate) fn open(&mut self, datagram: &[u8], route: Route, now: Time) -> Result<Opened, Reject> {
+    pub fn open(&mut self, datagram: &[u8], route: Route, now: Time) -> Result<Opened, Reject> {
         let header: &[u8; HEADER] = datagram.first_chunk().ok_or(Reject::Short)?;
         if datagram.len() < OVERHEAD {
             return Err(Reject::Short);
@@ -396,7 +396,7 @@ impl Envelope {
 
 /// The state of an [`Envelope`] for a new daemon. It contains no keys.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct SavedEnvelope {
+pub struct SavedEnvelope {
     incarnation: [u8; 16],
     counter: u64,
     /// Id, incarnation and highest counter of each accepted sender.
@@ -404,7 +404,8 @@ pub(crate) struct SavedEnvelope {
 }
 
 impl Envelope {
-    pub(crate) fn save(&self) -> SavedEnvelope {
+    /// The state that a new daemon needs to continue with the same peers.
+    pub fn save(&self) -> SavedEnvelope {
         let senders =
             self.senders.iter().filter_map(|(id, known)| Some((id.0, known.incarnation?.0, known.highest)));
         SavedEnvelope {
@@ -415,7 +416,7 @@ impl Envelope {
     }
 
     /// Continues as the same incarnation. The saved envelope must not seal anything more: it would use a nonce twice.
-    pub(crate) fn restore(&mut self, saved: &SavedEnvelope, now: Time) {
+    pub fn restore(&mut self, saved: &SavedEnvelope, now: Time) {
         self.sealer = self.keyring.sealer(self.channel, self.sealer.sender(), Incarnation(saved.incarnation));
         self.sealer.counter = saved.counter;
         for (id, incarnation, highest) in &saved.senders {

@@ -4,25 +4,32 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 /// The number of VRRP in the IP header.
-pub(crate) const PROTOCOL: u8 = 112;
-pub(crate) const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
-pub(crate) const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
+pub const PROTOCOL: u8 = 112;
+/// The multicast group of VRRP over IPv4 (RFC 9568, section 5.1.1.2).
+pub const GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
+/// The multicast group of VRRP over IPv6 (RFC 9568, section 5.1.2.2).
+pub const GROUP_IPV6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
 
 /// The only message of VRRP.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Advertisement {
-    pub(crate) version: u8,
-    pub(crate) vrid: u8,
-    pub(crate) priority: u8,
-    pub(crate) interval: Duration,
+pub struct Advertisement {
+    /// 2 or 3.
+    pub version: u8,
+    /// The virtual router's id, 1 to 255.
+    pub vrid: u8,
+    /// 0 is a resignation (RFC 9568, section 5.2.4).
+    pub priority: u8,
+    /// The time between advertisements.
+    pub interval: Duration,
     /// Only in version 2.
-    pub(crate) password: Option<[u8; 8]>,
-    pub(crate) addresses: Vec<IpAddr>,
+    pub password: Option<[u8; 8]>,
+    /// The virtual router's addresses.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Advertisement {
     /// The message without an IP header.
-    pub(crate) fn encode(&self, from: IpAddr, to: IpAddr) -> Vec<u8> {
+    pub fn encode(&self, from: IpAddr, to: IpAddr) -> Vec<u8> {
         let mut message = vec![self.version << 4 | 1, self.vrid, self.priority, self.addresses.len() as u8];
         message.extend(match self.version {
             2 => [self.password.is_some().into(), self.interval.as_secs() as u8],
@@ -43,7 +50,7 @@ impl Advertisement {
     }
 
     /// Reads a message without an IP header. Ignores the checksum, of which there are several forms.
-    pub(crate) fn decode(message: &[u8], is_ipv6: bool) -> Option<Self> {
+    pub fn decode(message: &[u8], is_ipv6: bool) -> Option<Self> {
         let (&[kind, vrid, priority, count, high, low, _, _], rest) = message.split_first_chunk()?;
         let (list, rest) = rest.split_at_checked(usize::from(count) * if is_ipv6 { 16 } else { 4 })?;
         let addresses = if is_ipv6 {
@@ -60,7 +67,7 @@ impl Advertisement {
     }
 
     /// Reads an IPv4 packet with its header. Returns the sender, too.
-    pub(crate) fn decode_ipv4_packet(packet: &[u8]) -> Option<(IpAddr, Self)> {
+    pub fn decode_ipv4_packet(packet: &[u8]) -> Option<(IpAddr, Self)> {
         let header = usize::from(packet.first()? & 15) * 4;
         let from = IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?);
         Some((from, Self::decode(packet.get(header..)?, false)?))

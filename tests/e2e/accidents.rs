@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-use chinthe::lab::Sandbox;
+use chinthe_lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Outcome, Test};
@@ -71,7 +71,7 @@ fn broken_log(sandbox: Sandbox) -> Outcome {
 fn abandoned(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
-    let processes = || Ok::<_, chinthe::lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);
+    let processes = || Ok::<_, chinthe_lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);
     let before = processes()?;
     for process in before {
         kill_process(process, Signal::USR1)?;

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use chinthe::lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Node, Sandbox};
 
 use crate::harness::{Outcome, Test, is_installed};
 use crate::host;

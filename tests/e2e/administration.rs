@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, backend, is_ready};

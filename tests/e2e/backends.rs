@@ -5,7 +5,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{Client, ClientPlan, ConfigSource, Exchange, Failure, Lab, LabError, Sandbox, TARGET};
+use chinthe_lab::{Client, ClientPlan, ConfigSource, Exchange, Failure, Lab, LabError, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
 use crate::host;
@@ -190,7 +190,7 @@ fn without_any_backend(sandbox: Sandbox) -> Outcome {
 fn the_vip_stays_when_all_nodes_lose_the_backends(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let nodes = scene.lab.nodes();
-    let transitions = || nodes.iter().map(scene::transitions).sum::<Result<f64, chinthe::lab::LabError>>();
+    let transitions = || nodes.iter().map(scene::transitions).sum::<Result<f64, chinthe_lab::LabError>>();
     let all_are = |health: &str| {
         let pairs = nodes.iter().flat_map(|node| ["web1", "web2"].map(|web| (node.name(), web)));
         pairs.into_iter().all(|(node, web)| is(&scene, node, web, health))

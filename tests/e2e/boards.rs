@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
 use serde_json::Value;
 
 use crate::cluster::file;

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::holds_within;
+use chinthe_lab::holds_within;
 use serde_json::{Value, json};
 
 use crate::scene::PATIENCE;

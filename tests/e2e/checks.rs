@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command};
 
-use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test, is_installed};
 use crate::program::Program;

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{Client, ClientPlan, ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{Client, ClientPlan, ConfigSource, Lab, LabError, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, PATIENCE, POST, holder};

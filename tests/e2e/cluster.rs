@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, CHINTHE, FAILOVER, PATIENCE, Scene, VIP, holder, sum};

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
 
-use chinthe::lab::{LabError, Node, Sandbox};
+use chinthe_lab::{LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;

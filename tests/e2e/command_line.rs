@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
-use chinthe::lab::Sandbox;
+use chinthe_lab::Sandbox;
 use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
@@ -130,7 +130,7 @@ fn schema(sandbox: Sandbox) -> Outcome {
     fs::write(&schema, Command::new(CHINTHE).arg("schema").succeed()?)?;
     for (text, is_valid) in [
         (POST.to_owned(), true),
-        (chinthe::config::example(), true),
+        (chinthe_config::example(), true),
         (POST.replace("balance =", "balanse ="), false),
         (POST.replace("roundrobin", "round"), false),
         (POST.replace("ha1 = 101", "ha1 = 300"), false),

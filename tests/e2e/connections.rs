@@ -12,7 +12,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
-use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 use socket2::SockRef;
 
 use crate::checks::run;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::time::Duration;
 
-use chinthe::lab::{Node, Sandbox};
+use chinthe_lab::{Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use chinthe::lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::checks::run;
@@ -131,7 +131,7 @@ fn compare(sandbox: Sandbox) -> Outcome {
     if !is_installed("haproxy", "haproxy") {
         return Ok(());
     }
-    let imported = chinthe::import::import(&[], &[("haproxy.cfg".into(), haproxy_cfg()?)], "ha1")?;
+    let imported = chinthe_import::import(&[], &[("haproxy.cfg".into(), haproxy_cfg()?)], "ha1")?;
     assert!(imported.is_complete(), "{:#?}", imported.report);
     // The import adds a health check to servers without one.
     let config = imported.toml.replace(r#"type = "tcp", interval = "2s""#, r#"type = "none""#);

@@ -1,6 +1,6 @@
 //! Nodes whose configuration names no other node.
 
-use chinthe::lab::{ConfigSource, Sandbox};
+use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::await_none;

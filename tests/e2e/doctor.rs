@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 
-use chinthe::lab::{Lab, LabError, Node, Sandbox};
+use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, PATIENCE, POST, VIP, has_vip, is_ready};

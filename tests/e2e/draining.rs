@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
+use chinthe_lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
 
 use crate::clients_network;
 use crate::handover::tell;

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use chinthe::lab::{Lab, Node, Sandbox};
+use chinthe_lab::{Lab, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::cluster;
 use crate::harness::{Outcome, Test};
@@ -63,7 +63,7 @@ fn a_stopping_daemon_hands_over(sandbox: Sandbox) -> Outcome {
     assert!(resigned > 0.0, "its word is what moved the VIP");
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
-    scene.client = scene.lab.client(chinthe::lab::ClientPlan::of(chinthe::lab::TARGET))?;
+    scene.client = scene.lab.client(chinthe_lab::ClientPlan::of(chinthe_lab::TARGET))?;
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 
@@ -99,7 +99,7 @@ fn what_was_queued_moves_nothing(sandbox: Sandbox) -> Outcome {
         assert!(taken()? <= before, "ha2 let go of it, and took it back");
         scene.client.finish();
         scene.assert_only_in_flight_failed(began);
-        scene.client = scene.lab.client(chinthe::lab::ClientPlan::of(chinthe::lab::TARGET))?;
+        scene.client = scene.lab.client(chinthe_lab::ClientPlan::of(chinthe_lab::TARGET))?;
         scene.await_home()?;
     }
     scene.assert_one_answerer();
@@ -161,7 +161,7 @@ fn an_interface_that_vanishes(sandbox: Sandbox) -> Outcome {
 }
 
 fn three_nodes_succeed_each_other(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(chinthe::lab::ConfigSource::Post).nodes(3))?;
+    let scene = Scene::of(scene::post(sandbox).config(chinthe_lab::ConfigSource::Post).nodes(3))?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.moves_to("ha3", FAILOVER, |lab| lab.node("ha2")?.power_off())?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha2")?.power_on())?;

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
+use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
 
 use crate::harness::{self, Outcome, Test};
 use crate::host;

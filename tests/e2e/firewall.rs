@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Instant;
 
-use chinthe::lab::{ConfigSource, Exchange, Failure, Machine, Node, Sandbox, Sessions};
+use chinthe_lab::{ConfigSource, Exchange, Failure, Machine, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
-use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::host;
@@ -72,7 +72,7 @@ fn a_vip_added_to_a_backup(sandbox: Sandbox) -> Outcome {
     scene.await_home()?;
     add_vip(ha2)?;
     scene.lab.wait_for("the other node to report it as a problem", PATIENCE, || {
-        let status = scene.node("ha1").and_then(chinthe::lab::Node::status).unwrap_or_default();
+        let status = scene.node("ha1").and_then(chinthe_lab::Node::status).unwrap_or_default();
         let problems = status["problems"].as_array().cloned().unwrap_or_default();
         problems.iter().any(|problem| problem["kind"] == "vip_address_added")
     })?;
@@ -104,7 +104,7 @@ fn a_vip_left_on_the_next_holder(sandbox: Sandbox) -> Outcome {
         stream.set_read_timeout(Some(PATIENCE))?;
     }
     echo(&mut client, &mut server)?;
-    lab.nodes().iter().try_for_each(chinthe::lab::Node::start)?;
+    lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     await_removal(&lab, "ha1")?;
     let scene = Scene::watch(lab)?;
     echo(&mut client, &mut server)?;
@@ -121,7 +121,7 @@ fn a_vip_of_another_subnet(sandbox: Sandbox) -> Outcome {
     let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
     lab.machine("client")?.add_address([203, 0, 113, 50], 24)?;
     lab.machine("monitor")?.add_address([203, 0, 113, 51], 24)?;
-    lab.nodes().iter().try_for_each(chinthe::lab::Node::start)?;
+    lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     let scene = Scene::watch_at(lab, (vip, 80).into())?;
     let has_route = |node: &str| -> Result<bool, Box<dyn Error>> {
         let output =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, POST, Scene, VIP, sum};

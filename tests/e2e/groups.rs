@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use chinthe::lab::{ConfigSource, Sandbox};
+use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;

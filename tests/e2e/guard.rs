@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{Sandbox, holds_within};
+use chinthe_lab::{Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Outcome, Test};

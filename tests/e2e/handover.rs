@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;
@@ -50,7 +50,7 @@ fn a_moved_vip(sandbox: Sandbox) -> Outcome {
     assert!(words.contains("\"target\":{\"vip\":\"vi_1\"},\"holder\":\"ha2\""), "{words}");
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
-    scene.client = scene.lab.client(chinthe::lab::ClientPlan::of(TARGET))?;
+    scene.client = scene.lab.client(chinthe_lab::ClientPlan::of(TARGET))?;
     let (began, _) = scene.moves_to("ha1", FAILOVER, |lab| tell(lab, &["move", "vi_1", "--home"]))?;
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);

@@ -5,11 +5,12 @@ use std::error::Error;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Child, Command, ExitCode, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{LazyLock, RwLock};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use chinthe::lab::{Sandbox, enter, holds_within, show_logs};
+use chinthe_lab::{Sandbox, enter, holds_within, show_logs};
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::host;
@@ -24,6 +25,7 @@ pub(crate) struct Test {
     body: Body,
     timeout: Duration,
     alone: bool,
+    is_long: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -35,16 +37,15 @@ enum Body {
 impl Test {
     /// A test inside a sandbox.
     pub(crate) const fn inside(name: &'static str, body: fn(Sandbox) -> Outcome) -> Self {
-        Self { name, body: Body::Inside(body), timeout: USUAL_TIMEOUT, alone: false }
+        Self { name, body: Body::Inside(body), timeout: USUAL_TIMEOUT, alone: false, is_long: false }
     }
 
     /// A test that starts labs from outside.
     pub(crate) const fn outside(name: &'static str, body: fn() -> Outcome) -> Self {
-        Self { name, body: Body::Outside(body), timeout: USUAL_TIMEOUT, alone: false }
+        Self { name, body: Body::Outside(body), timeout: USUAL_TIMEOUT, alone: false, is_long: false }
     }
 
     /// Changes the time limit.
-    #[allow(dead_code, reason = "for tests that wait for a lease or a script to run out")]
     pub(crate) const fn within(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -52,6 +53,12 @@ impl Test {
     /// Runs the test after all others and alone, because it keeps every core busy.
     pub(crate) const fn alone(self) -> Self {
         Self { alone: true, ..self }
+    }
+
+    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a browser, or it tests endurance.
+    #[allow(dead_code)]
+    pub(crate) const fn long(self) -> Self {
+        Self { is_long: true, ..self }
     }
 }
 
@@ -70,13 +77,8 @@ const REQUIRE: &str = "CHINTHE_REQUIRE_PEERS";
 /// The largest recorded output of a test in bytes.
 const MOST_OUTPUT: u64 = 4 * 1024 * 1024;
 
-/// The command line.
-struct Options {
-    filters: Vec<String>,
-    list: bool,
-    show_output: bool,
-    jobs: usize,
-}
+/// The beginning of the line with which a test reports that it can't run here.
+const SKIPPED: &str = "skipped: ";
 
 /// Whether tests with missing programs fail instead of being skipped.
 pub(crate) fn peers_are_required() -> bool {
@@ -89,7 +91,7 @@ pub(crate) fn is_installed(program: &str, package: &str) -> bool {
     let is_found = search.is_ok_and(|status| status.success());
     if !is_found {
         assert!(!peers_are_required(), "{program} is missing");
-        println!("skipped: {program} is missing; to install it: sudo apt-get install {package}");
+        println!("{SKIPPED}{program} is missing; to install it: sudo apt-get install {package}");
     }
     is_found
 }
@@ -102,48 +104,35 @@ pub(crate) fn main(tests: &[Test]) -> ExitCode {
     {
         return run_one(tests, name);
     }
-    let options = Options::read(arguments);
-    let chosen: Vec<Test> = tests.iter().filter(|test| options.chooses(test.name)).copied().collect();
-    if options.list {
-        for test in &chosen {
-            println!("{}: test", test.name);
-        }
-        return ExitCode::SUCCESS;
+    let mut arguments = Arguments::from_args();
+    if arguments.nocapture {
+        arguments.test_threads = Some(1);
     }
-    if let Err(reason) = sandboxes_work() {
-        println!("{reason}");
-        let required = peers_are_required();
-        println!("\n0 passed, {} {}", chosen.len(), if required { "failed" } else { "skipped" });
-        return if required { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-    }
-    run_all(&chosen, tests.len(), &options)
+    let shows_output = arguments.nocapture;
+    let mut tests = tests.to_vec();
+    tests.sort_by_key(|test| test.alone);
+    let trials = tests.into_iter().map(|test| {
+        Trial::ignorable_test(test.name, move || run_trial(&test, shows_output))
+            .with_ignored_flag(test.is_long)
+    });
+    libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }
 
-impl Options {
-    fn read(arguments: Vec<String>) -> Self {
-        let mut options = Self { filters: Vec::new(), list: false, show_output: false, jobs: 2 };
-        let mut arguments = arguments.into_iter();
-        while let Some(argument) = arguments.next() {
-            match argument.as_str() {
-                "--list" => options.list = true,
-                "--nocapture" | "--no-capture" => options.show_output = true,
-                "--jobs" | "--test-threads" => {
-                    options.jobs = arguments.next().and_then(|n| n.parse().ok()).unwrap_or(1).max(1);
-                }
-                // Options of Rust's own harness, which `cargo test -- …` also passes to this program.
-                flag if flag.starts_with('-') => {}
-                _ => options.filters.push(argument),
-            }
-        }
-        if options.show_output {
-            options.jobs = 1;
-        }
-        options
+/// Runs a test when the machine is free for it.
+fn run_trial(test: &Test, shows_output: bool) -> Result<Completion, Failed> {
+    static MACHINE: RwLock<()> = RwLock::new(());
+    static SANDBOXES: LazyLock<Result<(), String>> = LazyLock::new(check_sandboxes);
+    match &*SANDBOXES {
+        Err(reason) if peers_are_required() => return Err(reason.into()),
+        Err(reason) => return Ok(Completion::ignored_with(format!("{SKIPPED}{}", reason.trim()))),
+        Ok(()) => {}
     }
-
-    fn chooses(&self, name: &str) -> bool {
-        self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter.as_str()))
-    }
+    let _turn = if test.alone { (Some(MACHINE.write()), None) } else { (None, Some(MACHINE.read())) };
+    let output = run_process(test, shows_output)?;
+    Ok(output
+        .lines()
+        .find(|line| line.starts_with(SKIPPED))
+        .map_or(Completion::Completed, Completion::ignored_with))
 }
 
 /// Runs a single test in this process.
@@ -194,94 +183,35 @@ fn verdict(body: impl FnOnce() -> Outcome) -> ExitCode {
 }
 
 /// Checks whether this host allows sandboxes. The error is the reason.
-fn sandboxes_work() -> Result<(), String> {
+fn check_sandboxes() -> Result<(), String> {
     let output = Command::new(own_program()).args([RUN_ONE, PROBE]).output().map_err(|e| e.to_string())?;
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
-fn run_all(chosen: &[Test], all: usize, options: &Options) -> ExitCode {
-    println!("running {} end-to-end tests, {} at a time", chosen.len(), options.jobs);
-    let began = Instant::now();
-    let results = Mutex::new((0, Vec::new()));
-    let (alone, together): (Vec<&Test>, Vec<&Test>) = chosen.iter().partition(|test| test.alone);
-    for (tests, jobs) in [(together, options.jobs), (alone, 1)] {
-        run_beside(&tests, jobs, options.show_output, &results);
-    }
-    let (passed, failed) = results.into_inner().unwrap_or_else(PoisonError::into_inner);
-    for (name, output) in &failed {
-        println!("\n---- {name} ----\n{output}");
-    }
-    if !failed.is_empty() {
-        println!("\nfailed:");
-        for (name, _) in &failed {
-            println!("    {name}");
-        }
-    }
-    let (filtered, time) = (all - chosen.len(), began.elapsed().as_secs_f32());
-    println!("\n{passed} passed, {} failed, {filtered} filtered out, in {time:.1} s", failed.len());
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Runs `jobs` tests at a time. Returns the number of passed tests and the output of the others.
-fn run_beside(
-    tests: &[&Test],
-    jobs: usize,
-    show_output: bool,
-    results: &Mutex<(usize, Vec<(&'static str, String)>)>,
-) {
-    let left = Mutex::new(tests.iter());
-    // A function, so that the lock isn't held during the loop's body.
-    let next = || locked(&left).next();
-    thread::scope(|scope| {
-        for _ in 0..jobs {
-            // The threads wait for their tests, because a test dies with the thread that started it.
-            scope.spawn(|| {
-                while let Some(test) = next() {
-                    let began = Instant::now();
-                    let outcome = run_process(test, show_output);
-                    let time = began.elapsed().as_secs_f32();
-                    let mut results = locked(results);
-                    match outcome {
-                        Ok(()) => {
-                            results.0 += 1;
-                            println!("test {} ... ok ({time:.1} s)", test.name);
-                        }
-                        Err(output) => {
-                            println!("test {} ... FAILED ({time:.1} s)", test.name);
-                            results.1.push((test.name, output));
-                        }
-                    }
-                }
-            });
-        }
-    });
-}
-
-/// Runs the process of a test, and kills it after the time limit. The error is its output.
-fn run_process(test: &Test, show_output: bool) -> Result<(), String> {
-    let (heard, speak) = io::pipe().map_err(|e| e.to_string())?;
+/// Runs the process of a test, and kills it after the time limit. Returns its output, also as the error.
+fn run_process(test: &Test, shows_output: bool) -> Result<String, String> {
+    let (reader, writer) = io::pipe().map_err(|e| e.to_string())?;
     let mut command = Command::new(own_program());
     command.args([RUN_ONE, test.name]).stdin(Stdio::null());
-    if show_output {
-        // The test has no input.
-        drop(speak);
+    if shows_output {
+        drop(writer);
     } else {
-        command.stdout(speak.try_clone().map_err(|e| e.to_string())?).stderr(speak);
+        command.stdout(writer.try_clone().map_err(|e| e.to_string())?).stderr(writer);
     }
     let mut child = command.spawn().map_err(|e| e.to_string())?;
     drop(command);
     let listener = thread::spawn(move || {
         let mut output = Vec::new();
-        let mut heard = heard;
+        let mut reader = reader;
         // Further output is read and dropped, because a full pipe would block the test.
-        let _ = heard.by_ref().take(MOST_OUTPUT).read_to_end(&mut output);
-        let _ = io::copy(&mut heard, &mut io::sink());
+        let _ = reader.by_ref().take(MOST_OUTPUT).read_to_end(&mut output);
+        let _ = io::copy(&mut reader, &mut io::sink());
         String::from_utf8_lossy(&output).into_owned()
     });
     let passed = finish(&mut child, test.timeout);
     let output = listener.join().unwrap_or_default();
     match passed {
-        Some(true) => Ok(()),
+        Some(true) => Ok(output),
         Some(false) => Err(output),
         None => Err(format!("{output}\nkilled after {:?}", test.timeout)),
     }
@@ -304,9 +234,4 @@ fn finish(child: &mut Child, timeout: Duration) -> Option<bool> {
 
 fn own_program() -> std::path::PathBuf {
     env::current_exe().expect("the kernel tells every process its program")
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // The counters are valid after a panic, too.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

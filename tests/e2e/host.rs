@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::{fs, io};
 
-use chinthe::config::{self, Config};
-use chinthe::lab::{LabError, Machine, Node};
+use chinthe_config::{self as config, Config};
+use chinthe_lab::{LabError, Machine, Node};
 
 use crate::harness::is_installed;
 use crate::program::Program;

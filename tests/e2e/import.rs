@@ -1,6 +1,6 @@
 //! Clusters whose configuration is an import of keepalived's and haproxy's files.
 
-use chinthe::lab::{ConfigSource, Sandbox};
+use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, Scene};
@@ -48,7 +48,7 @@ fn one_service_is_down(sandbox: Sandbox) -> Outcome {
     };
     let keepalived = [node("ha1", "101", "192.168.56.21"), node("ha2", "100", "192.168.56.22")];
     let haproxy = [("haproxy.cfg".to_owned(), HAPROXY.to_owned())];
-    let imported = chinthe::import::import(&keepalived, &haproxy, "")?;
+    let imported = chinthe_import::import(&keepalived, &haproxy, "")?;
     // Returns when ha1 holds the VIP and serves the client.
     Scene::of(scene::post(sandbox).config(ConfigSource::Text(imported.toml)))?.assert_one_answerer();
     Ok(())

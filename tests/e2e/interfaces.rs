@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use chinthe::lab::{ConfigSource, LabError, Sandbox, holds_within};
+use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::await_problem;

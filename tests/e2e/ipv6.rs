@@ -3,7 +3,7 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
-use chinthe::lab::{ClientPlan, ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address, sum};

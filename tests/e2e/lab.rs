@@ -5,7 +5,7 @@ use std::io;
 use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ClientPlan, Failure, Lab, LabError, Machine, Sandbox};
+use chinthe_lab::{ClientPlan, Failure, Lab, LabError, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
 
@@ -112,7 +112,7 @@ fn isolated_machines_reach_all_but_each_other(sandbox: Sandbox) -> Outcome {
 
 fn the_arp_monitor_sees_who_answers(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let vip = *chinthe::lab::TARGET.ip();
+    let vip = *chinthe_lab::TARGET.ip();
     let arp_monitor = lab.arp_monitor(vip)?;
     let start = Instant::now();
     assert_eq!(arp_monitor.holder(), None);
@@ -130,7 +130,7 @@ fn the_arp_monitor_sees_who_answers(sandbox: Sandbox) -> Outcome {
 
 fn the_arp_monitor_sees_two_answerers(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let vip = *chinthe::lab::TARGET.ip();
+    let vip = *chinthe_lab::TARGET.ip();
     let arp_monitor = lab.arp_monitor(vip)?;
     for name in ["ha1", "ha2"] {
         lab.machine(name)?.add_address(vip, 32)?;
@@ -182,7 +182,7 @@ fn a_lost_cable_is_a_gap_for_the_prober(sandbox: Sandbox) -> Outcome {
 
 fn a_machine_boots_with_nothing_left(sandbox: Sandbox) -> Outcome {
     let lab = machines_alone(sandbox)?;
-    let (ha1, vip) = (lab.node("ha1")?, *chinthe::lab::TARGET.ip());
+    let (ha1, vip) = (lab.node("ha1")?, *chinthe_lab::TARGET.ip());
     let arp_monitor = lab.arp_monitor(vip)?;
     ha1.machine().add_address(vip, 32)?;
     std::fs::write(ha1.machine().run_folder().join("stale"), "")?;

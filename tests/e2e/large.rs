@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use chinthe::admin::{
+use chinthe_lab::Sandbox;
+use chinthe_report::admin::{
     Daemon, ForecastResult, HostNames, Listeners, MetricsFormat, NewEvent, Operator, OverrideList,
     OverrideRequest, OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
-use chinthe::lab::Sandbox;
-use chinthe::status::Status;
+use chinthe_report::status::Status;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -164,9 +164,9 @@ impl Daemon for LargeCluster {
 
     fn adopt(
         &self,
-        _: chinthe::admin::AdoptRequest,
+        _: chinthe_report::admin::AdoptRequest,
         _: Operator,
-    ) -> oneshot::Receiver<chinthe::admin::AdoptResult> {
+    ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
         oneshot::channel().1
     }
 

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use chinthe::lab::{EnterError, enter, holds_within};
+use chinthe_lab::{EnterError, enter, holds_within};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
 
 use crate::harness::{Outcome, Test};

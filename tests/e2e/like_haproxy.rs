@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, holds_within};
+use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, holds_within};
 
 use crate::checks::run;
 use crate::harness::{Outcome, Test, is_installed};

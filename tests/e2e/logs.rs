@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::mpsc;
 use std::thread;
 
-use chinthe::lab::{LabError, Node, Sandbox};
+use chinthe_lab::{LabError, Node, Sandbox};
 use serde_json::Value;
 
 use crate::harness::{Outcome, Test};

@@ -1,8 +1,9 @@
 //! End-to-end tests: real daemons in network namespaces, with a client and an ARP monitor.
 //!
-//! Each test runs in its own process, because only a process with one thread can enter a sandbox. `cargo test --test e2e -- NAME…`
-//! runs the tests whose names contain one of the words. `--list` lists all tests, `--nocapture` prints their output, and `--jobs N`
-//! runs N tests at the same time (default: 2).
+//! Each test runs in its own process, because only a process with one thread can enter a sandbox. `cargo e2e -- WORD` runs the tests
+//! whose names contain the word. The options are those of Rust's own harness; `--include-ignored` adds the long tests.
+
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
 
 mod accidents;
 mod admin_access;

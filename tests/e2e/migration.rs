@@ -7,8 +7,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use chinthe::import::import;
-use chinthe::lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, holds_within};
+use chinthe_import::import;
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Outcome, Test, is_installed};

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
-use chinthe::lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 

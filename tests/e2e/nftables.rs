@@ -2,7 +2,7 @@
 
 use std::io;
 
-use chinthe::lab::Machine;
+use chinthe_lab::Machine;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
 

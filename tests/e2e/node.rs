@@ -4,7 +4,7 @@ use std::env;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use chinthe::lab::{Lab, LabError, Node, Sandbox};
+use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::stand_in::TESTAMENT;

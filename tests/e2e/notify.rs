@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use chinthe::lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::{await_none, await_problem};

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, Node, Sandbox, TARGET};
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET};
 
 use crate::cluster::{SEED, file, members};
 use crate::harness::{Outcome, Test};

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use chinthe::lab::{Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox};
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, PROGRAMS};

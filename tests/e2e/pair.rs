@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
-use chinthe::lab::{ConfigSource, Lab, Sandbox, TARGET};
+use chinthe_lab::{ConfigSource, Lab, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;
@@ -129,7 +129,7 @@ fn both_nodes_tell_the_same_story(sandbox: Sandbox) -> Outcome {
         .nodes()
         .iter()
         .map(|node| Ok(node.status()?["vips"][0]["term"].clone()))
-        .collect::<Result<_, chinthe::lab::LabError>>()?;
+        .collect::<Result<_, chinthe_lab::LabError>>()?;
     assert_eq!(terms[0], terms[1]);
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use chinthe::lab::{ConfigSource, Lab, Machine, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::checks::{as_postgres, postgres_programs, run};
 use crate::harness::{Outcome, Test, is_installed};

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt, chown, symlink};
 use std::time::Instant;
 
-use chinthe::lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Outcome, Test};

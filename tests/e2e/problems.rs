@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET, holds_within};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET, holds_within};
 use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, prlimit};
 use rustix::thread::{set_thread_gid, set_thread_uid};
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::process::Command;
 
-use chinthe::lab::LabError;
+use chinthe_lab::LabError;
 
 /// The exit statuses of `chinthe status` if the node answers: all is well, or degraded.
 pub(crate) const WELL_OR_DEGRADED: &[i32] = &[0, 3];

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use chinthe::lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use serde_json::Value;
 
 use crate::cluster::{SEED, file};

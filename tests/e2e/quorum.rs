@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::cluster::{SEED, file};
 use crate::harness::{Outcome, Test};

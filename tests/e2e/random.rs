@@ -22,9 +22,9 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, mem, thread};
 
-use chinthe::config::new_secret;
-use chinthe::lab::{ArpMonitor, Client, ClientPlan, ConfigSource, Lab, LabError, Node};
-use chinthe::lab::{SESSIONS_PORT, Sandbox, Sessions, holds_within};
+use chinthe_config::new_secret;
+use chinthe_lab::{ArpMonitor, Client, ClientPlan, ConfigSource, Lab, LabError, Node};
+use chinthe_lab::{SESSIONS_PORT, Sandbox, Sessions, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Outcome, Test, is_installed};

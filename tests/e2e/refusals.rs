@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use chinthe::lab::{Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::harness::{Outcome, Test};
@@ -35,7 +35,7 @@ const FILE: i32 = 1;
 const HOST: i32 = 2;
 
 /// A lab without running daemons.
-fn start(sandbox: Sandbox) -> Result<Lab, chinthe::lab::LabError> {
+fn start(sandbox: Sandbox) -> Result<Lab, chinthe_lab::LabError> {
     scene::post(sandbox).nodes(1).without_daemons().start()
 }
 
@@ -64,7 +64,7 @@ fn assert_refused(lab: &Lab, status: i32, words: &[&str], arrange: impl FnOnce(&
     Ok(())
 }
 
-fn ended(lab: &Lab) -> Result<usize, chinthe::lab::LabError> {
+fn ended(lab: &Lab) -> Result<usize, chinthe_lab::LabError> {
     Ok(lab.node("ha1")?.log_text().matches("--- ended").count())
 }
 

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
 use crate::host;
@@ -155,7 +155,7 @@ fn a_lower_priority_hands_over(sandbox: Sandbox) -> Outcome {
     let original = file(ha1)?;
     let lower = with(&original, "ha1 = 101", "ha1 = 90");
     let before = digest(ha1)?;
-    let lowered = |lab: &chinthe::lab::Lab| {
+    let lowered = |lab: &chinthe_lab::Lab| {
         let said = change(lab.node("ha1")?, &lower)
             .map_err(|error| LabError::Answer { node: "ha1".into(), problem: error.to_string() })?;
         assert!(said.starts_with("reloaded: vi_1: priority (config "), "{said}");

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ClientPlan, ConfigSource, Node, Sandbox};
+use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::program::Program;

@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, LabError, Sandbox};
+use chinthe_lab::{ConfigSource, LabError, Sandbox};
 use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::harness::{Outcome, Test};

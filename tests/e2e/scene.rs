@@ -4,8 +4,8 @@ use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ArpMonitor, Sandbox, TARGET};
-use chinthe::lab::{Builder, Client, ClientPlan, ConfigSource, Failure, Lab, LabError, Machine, Node};
+use chinthe_lab::{ArpMonitor, Sandbox, TARGET};
+use chinthe_lab::{Builder, Client, ClientPlan, ConfigSource, Failure, Lab, LabError, Machine, Node};
 use serde_json::Value;
 
 use crate::program::Program;

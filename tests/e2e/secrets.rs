@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use chinthe::config::next_secret_path;
-use chinthe::lab::{Node, Sandbox};
+use chinthe_config::next_secret_path;
+use chinthe_lab::{Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::problems;

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Lines, Write};
 use std::process::{Child, ChildStdout, ExitCode, Stdio};
 use std::time::Instant;
 
-use chinthe::lab::{Lab, Sessions, holds_within};
+use chinthe_lab::{Lab, Sessions, holds_within};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::harness::Outcome;

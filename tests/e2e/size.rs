@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::{Child, Stdio};
 
-use chinthe::lab::{ConfigSource, Machine, Sandbox};
+use chinthe_lab::{ConfigSource, Machine, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
 
-use chinthe::lab::Machine;
+use chinthe_lab::Machine;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// The `EtherType` of IPv4.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
 
 use crate::cluster::{SEED, file};
 use crate::harness::{Outcome, Test};

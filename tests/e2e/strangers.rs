@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
+use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, PATIENCE, POST, Scene, VIP, has_vip, is_ready, sum};

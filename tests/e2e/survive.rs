@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET};
 use socket2::{Domain, Socket, Type};
 
 use crate::harness::{Outcome, Test, is_installed};

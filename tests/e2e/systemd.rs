@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::Sandbox;
+use chinthe_lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Outcome, Test};

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox};
 use rustix::param::clock_ticks_per_second;
 
 use crate::cluster::members;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox, holds_within};
-use chinthe::telemetry::FailoverTrace;
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, holds_within};
+use chinthe_report::telemetry::FailoverTrace;
 use serde_json::Value;
 
 use crate::cluster::{SEED, file};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use chinthe::lab::{ConfigSource, LabError, Sandbox};
+use chinthe_lab::{ConfigSource, LabError, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::{await_none, await_problem, problems};

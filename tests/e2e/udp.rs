@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use chinthe::lab::{ConfigSource, Lab, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{CHINTHE, PATIENCE, is_ready, sum};

@@ -8,7 +8,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ConfigSource, Node, Sandbox, Sessions};
+use chinthe_lab::{ConfigSource, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::cluster::{SEED, file, members};
 use crate::harness::{Outcome, Test};

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::fs;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use chinthe::lab::{LabError, Machine, Node, Sandbox, holds_within};
+use chinthe_lab::{LabError, Machine, Node, Sandbox, holds_within};
 
 use crate::harness::{self, Outcome, Test};
 use crate::problems::await_problem;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe::core::{Advertisement, Input, MemberId, Message, Output, Resignation};
+use chinthe_core::{Advertisement, Input, MemberId, Message, Output, Resignation};
 
 use crate::guard::{Action, Order};
 use crate::machine::{mac, vip_id, vip_index};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chinthe::core::Time;
+use chinthe_core::Time;
 
 use crate::random::Random;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chinthe::core::{Core, Input, Time, VipState};
+use chinthe_core::{Core, Input, Time, VipState};
 
 use crate::faults::Fault;
 use crate::machine::{self, Common, check_id, member, vip_id};

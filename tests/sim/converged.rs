@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use chinthe::core::{AdminState, Candidacy, Overrides, Placement, ProbeMethod, VipState};
+use chinthe_core::{AdminState, Candidacy, Overrides, Placement, ProbeMethod, VipState};
 
 use crate::machine::{Machine, SERVICE, backend_name, member, node_name, vip_id, vip_name, weight_of};
 use crate::world::World;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe::core::{Core, Input, Message, Output, Time, VipState};
+use chinthe_core::{Core, Input, Message, Output, Time, VipState};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::gossip::Gossip;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use chinthe::core::{AdminState, OverrideTarget, OverrideValue};
+use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
 
 use crate::machine::{Common, Node, SERVICE, backend_name, member, node_name, vip_name};
 use crate::network::Quality;

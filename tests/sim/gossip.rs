@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe::core::{Input, MemberId, MemberState, Override, OverrideTarget, Time, Verdict};
+use chinthe_core::{Input, MemberId, MemberState, Override, OverrideTarget, Time, Verdict};
 
 use crate::daemon::Daemon;
 use crate::machine::{SERVICE_ID, member};
@@ -343,7 +343,7 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use chinthe::core::{AdminState, OverrideValue};
+    use chinthe_core::{AdminState, OverrideValue};
 
     use super::*;
     use crate::converged::converged;

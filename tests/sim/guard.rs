@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use chinthe::core::{Cause, Input, LinkState, Mac, Time};
+use chinthe_core::{Cause, Input, LinkState, Mac, Time};
 
 use crate::kernel::LEASE;
 use crate::machine::vip_id;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use chinthe::core::{Input, Override};
+use chinthe_core::{Input, Override};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::faults::{Fault, OperatorCommand};

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use chinthe::core::{AdminState, Cause, Time, Transition, VipState};
+use chinthe_core::{AdminState, Cause, Time, Transition, VipState};
 
 use crate::kernel::{LEASE, LEASE_DELAY};
 use crate::machine::node_name;

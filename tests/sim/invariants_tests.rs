@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chinthe::core::{
+use chinthe_core::{
     AdminState, Cause, Input, Output, Override, OverrideTarget, OverrideValue, Placement, Stamp, Transition,
     Verdict, VipState,
 };

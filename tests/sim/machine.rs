@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use chinthe::core::{
+use chinthe_core::{
     BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Core, Incarnation, Mac, MemberId,
     Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings, Settings, Time, Tracked, VipId,
     VipSettings, Weight,

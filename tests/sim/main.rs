@@ -8,6 +8,8 @@
 //! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), and
 //!   `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
 
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+
 mod actions;
 mod client;
 mod cluster;

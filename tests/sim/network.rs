@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use chinthe::core::Time;
+use chinthe_core::Time;
 
 use crate::random::Random;
 

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use chinthe::config::Transport;
-use chinthe::core::{Input, Time, Transfers};
-use chinthe::forwarding::{Connection, Entry, EntryState, KernelChange, Key, Message, Replica};
+use chinthe_config::Transport;
+use chinthe_core::{Input, Time, Transfers};
+use chinthe_privileged::forwarding::{Connection, Entry, EntryState, KernelChange, Key, Message, Replica};
 
 use crate::faults::Fault;
 use crate::machine::{Common, Node, address};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::Duration;
 
-use chinthe::core::{Placement, ProbeMethod};
+use chinthe_core::{Placement, ProbeMethod};
 
 use crate::converged::{converged, is_hand_back_delayed};
 use crate::faults::{CLOCK_DIFFERENCE, Faults};

@@ -8,7 +8,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use chinthe::core::Cause;
+use chinthe_core::Cause;
 
 use crate::run::{Features, Outcome, moves_by_loss, run};
 use crate::trace::Trace;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use chinthe::core::Time;
+use chinthe_core::Time;
 
 use crate::converged::converged;
 use crate::faults::Fault;

@@ -1,6 +1,6 @@
 //! The record of a run: a hash that identifies its behaviour, and readable lines on request.
 
-use chinthe::core::{Input, Time, Transition};
+use chinthe_core::{Input, Time, Transition};
 
 /// The record of one run.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe::core::{Input, Message, Resignation, Time};
+use chinthe_core::{Input, Message, Resignation, Time};
 
 use crate::client::{Client, Request};
 use crate::daemon::{Daemon, SOCKET_BUFFER};

@@ -12,7 +12,7 @@ const OUTAGE: u64 = 16;
 /// The number of unanswered probes that prove silence on a network without loss.
 const MIN_PROBES: u32 = 10;
 /// The highest loss that is assumed, per mille. It limits the number of probes.
-pub(in crate::core) const MAX_LOSS: u32 = 500;
+pub(crate) const MAX_LOSS: u32 = 500;
 /// The probability that all probes to a healthy holder, or their answers, are lost. It is this low because the measured
 /// loss may be out of date or too low.
 const FALSE_SILENCE: f64 = 1e-16;
@@ -82,7 +82,7 @@ pub(super) fn loss_of_run(lost: u64) -> u32 {
 
 /// The number of unanswered probes that prove silence at a loss of `per_mille` in each direction. Each probe is sent
 /// over `paths` that lose packets independently.
-pub(in crate::core) fn probes_needed(per_mille: u32, paths: u32) -> u32 {
+pub(crate) fn probes_needed(per_mille: u32, paths: u32) -> u32 {
     let arrives = 1.0 - f64::from(per_mille.min(MAX_LOSS)) / 1000.0;
     let unanswered = 1.0 - arrives * arrives;
     // Without loss the logarithm is infinite and the result is 0.

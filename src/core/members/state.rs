@@ -1,7 +1,10 @@
 //! The state of a member, which follows from the time since its last advertisement.
 
+use serde::{Deserialize, Serialize};
+
 /// The state of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum MemberState {
     /// Seen within one and a half of its intervals.
     Alive,

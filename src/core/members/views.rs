@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::ids::MemberId;
-use crate::core::transition::Verdict;
+use crate::ids::MemberId;
+use crate::transition::Verdict;
 
 /// The verdicts of all members on one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::Intent;
-use crate::core::ids::MemberId;
-use crate::core::message::Incarnation;
-use crate::core::saved::{Reader, Writer};
-use crate::core::time::Time;
+use crate::ids::MemberId;
+use crate::message::Incarnation;
+use crate::saved::{Reader, Writer};
+use crate::time::Time;
 
 /// The promise and the grants for one VIP.
 #[derive(Debug, Clone, Default)]

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::endpoint::{Advice, Endpoint, ResolvedAddress};
-use crate::core::ids::{BackendId, MemberId};
-use crate::core::members::Views;
-use crate::core::overrides::AdminState;
-use crate::core::saved::{Reader, Writer};
-use crate::core::settings::{BackendAddress, BackendSettings};
-use crate::core::time::Time;
-use crate::core::transition::Verdict;
+use crate::ids::{BackendId, MemberId};
+use crate::members::Views;
+use crate::overrides::AdminState;
+use crate::saved::{Reader, Writer};
+use crate::settings::{BackendAddress, BackendSettings};
+use crate::time::Time;
+use crate::transition::Verdict;
 
 /// The state of one backend on this node.
 #[derive(Debug, Clone)]

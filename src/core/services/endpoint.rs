@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::Health;
-use crate::core::saved::{Reader, Writer};
-use crate::core::settings::{BackendAddress, BackendSettings};
-use crate::core::time::Time;
-use crate::core::transition::Verdict;
+use crate::saved::{Reader, Writer};
+use crate::settings::{BackendAddress, BackendSettings};
+use crate::time::Time;
+use crate::transition::Verdict;
 
 /// An address that the lookup of a backend's name has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,8 +1,8 @@
 //! The health of a backend or of a `[[check]]`: single results become a verdict by `rise` and `fall`, as in HAProxy and
 //! keepalived.
 
-use crate::core::saved::{Reader, Writer};
-use crate::core::transition::Verdict;
+use crate::saved::{Reader, Writer};
+use crate::transition::Verdict;
 
 /// The health of one backend or check.
 ///
@@ -21,7 +21,7 @@ pub struct Health {
     fall: u32,
     state: State,
     /// The latest number in the file of a `[[check]]`.
-    pub(in crate::core) number: Option<i16>,
+    pub(crate) number: Option<i16>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Health {
 }
 
 impl Health {
-    pub(in crate::core) fn save(&self, to: &mut Writer<'_>) {
+    pub(crate) fn save(&self, to: &mut Writer<'_>) {
         let (verdict, run) = match self.state {
             State::Unknown => return,
             State::Up { failures } => ("is_up", failures),
@@ -84,7 +84,7 @@ impl Health {
         to.number("number", self.number.unwrap_or(0).cast_unsigned());
     }
 
-    pub(in crate::core) fn restore(&mut self, from: &Reader<'_>) {
+    pub(crate) fn restore(&mut self, from: &Reader<'_>) {
         self.number = from.is_set("has_number").then(|| from.number::<u16>("number").cast_signed());
         if from.is_set("is_up") {
             self.state = State::Up { failures: from.number("other_results") };

@@ -283,7 +283,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::core::settings::{BackendAddress, BackendSettings};
+    use crate::settings::{BackendAddress, BackendSettings};
 
     const ME: MemberId = MemberId(1);
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);

@@ -15,12 +15,12 @@ use std::time::Duration;
 use super::State::{self, Acquiring, Claiming, Suspecting};
 use super::vacancy::{VacancyCheck, probe_interval};
 use super::{ElectionContext, VipInstance};
-use crate::core::event::Output;
-use crate::core::ids::MemberId;
-use crate::core::members::{Member, probes_needed};
-use crate::core::time::Time;
-use crate::core::timing::{GUARD_TIMEOUT, hold_time};
-use crate::core::transition::Cause;
+use crate::event::Output;
+use crate::ids::MemberId;
+use crate::members::{Member, probes_needed};
+use crate::time::Time;
+use crate::timing::{GUARD_TIMEOUT, hold_time};
+use crate::transition::Cause;
 
 /// A claim is withdrawn if it is neither confirmed nor rejected after this time.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(500);

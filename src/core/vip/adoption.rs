@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::State::Suspecting;
 use super::acquire::Takeover;
-use crate::core::{Cause, Core, Time, VipId};
+use crate::{Cause, Core, Time, VipId};
 
 impl Core {
     /// Acquires a VIP although its address is in use. Does nothing if a member may hold it, or if a majority has to agree.

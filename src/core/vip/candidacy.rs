@@ -5,20 +5,20 @@
 //!
 //! In addition, a node that reaches fewer backends than another candidate lowers its priority below that candidate's.
 
-use crate::core::Core;
-use crate::core::event::LinkState;
-use crate::core::ids::{CheckId, VipId};
-use crate::core::services::Health;
-use crate::core::services::Service;
-use crate::core::settings::{Tracked, Weight};
-use crate::core::time::Time;
-use crate::core::transition::Verdict;
+use crate::Core;
+use crate::event::LinkState;
+use crate::ids::{CheckId, VipId};
+use crate::services::Health;
+use crate::services::Service;
+use crate::settings::{Tracked, Weight};
+use crate::time::Time;
+use crate::transition::Verdict;
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
-pub(in crate::core) const ADDRESS_OWNER: u8 = 255;
+pub(crate) const ADDRESS_OWNER: u8 = 255;
 
 /// The priority of a node that can have only some of the addresses.
-pub(in crate::core) const LOWEST_PRIORITY: u8 = 1;
+pub(crate) const LOWEST_PRIORITY: u8 = 1;
 
 /// This node's part in the election of a VIP's holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Weight {
 }
 
 impl Core {
-    pub(in crate::core) fn record_check(&mut self, id: CheckId, success: bool, number: Option<i16>) {
+    pub(crate) fn record_check(&mut self, id: CheckId, success: bool, number: Option<i16>) {
         if let Some(check) = self.checks.get_mut(&id) {
             check.record(success);
             self.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
@@ -143,7 +143,7 @@ impl Core {
     }
 
     /// Whether the VIP tracks something that a reload has added and that has no result yet.
-    pub(in crate::core) fn awaits_first_results(&self, vip: usize) -> bool {
+    pub(crate) fn awaits_first_results(&self, vip: usize) -> bool {
         let mut tracked = self.settings.vips[vip].track.iter().map(|(tracked, _)| tracked);
         tracked.any(|tracked| self.added.contains(tracked) && self.is_tracked_healthy(tracked).is_none())
     }
@@ -155,7 +155,7 @@ impl Core {
     }
 
     /// Calculates this node's candidacy for a VIP.
-    pub(in crate::core) fn update_candidacy(&mut self, vip: usize, now: Time) -> Candidacy {
+    pub(crate) fn update_candidacy(&mut self, vip: usize, now: Time) -> Candidacy {
         let base_priority = self.settings.vips[vip].base_priority;
         let mut candidacy = Candidacy::new(base_priority, self.contributions_at(vip, false));
         let better_connected = self.better_connected_priority(vip, now);
@@ -200,7 +200,7 @@ impl Core {
     }
 
     /// Open client connections to the services that a VIP tracks.
-    pub(in crate::core) fn tracked_connections(&self, vip: usize) -> u64 {
+    pub(crate) fn tracked_connections(&self, vip: usize) -> u64 {
         self.tracked_services(vip).map(Service::connections).sum()
     }
 }

@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 
 use super::{ElectionContext, VipInstance};
-use crate::core::Core;
-use crate::core::event::LinkState;
-use crate::core::ids::{MemberId, VipId};
-use crate::core::time::Time;
+use crate::Core;
+use crate::event::LinkState;
+use crate::ids::{MemberId, VipId};
+use crate::time::Time;
 
 /// The state of a VIP's group on this node. A VIP without a group has the default.
 #[derive(Debug, Clone, Copy, Default)]
@@ -29,7 +29,7 @@ pub(super) struct Group {
 }
 
 impl Core {
-    pub(in crate::core) fn update_groups(&mut self, now: Time) {
+    pub(crate) fn update_groups(&mut self, now: Time) {
         let mut groups: BTreeMap<VipId, Group> = BTreeMap::new();
         for (index, vip) in self.settings.vips.iter().enumerate() {
             let Some(leader) = vip.leader else { continue };

@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::core::ids::MemberId;
-use crate::core::saved::{Reader, Writer};
-use crate::core::time::Time;
+use crate::ids::MemberId;
+use crate::saved::{Reader, Writer};
+use crate::time::Time;
 
 /// Hand-backs without a delay.
 const UNDAMPED: u32 = 3;

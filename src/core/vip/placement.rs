@@ -4,11 +4,11 @@
 //! no other VIP moves. While a VIP has a holder, only the number of VIPs per node matters: the node with the most gives
 //! one at a time to the node with the fewest, until the numbers differ by at most one.
 
-use crate::core::Core;
-use crate::core::ids::{MemberId, VipId};
-use crate::core::settings::Placement;
-use crate::core::time::Time;
-use crate::core::transition::VipState;
+use crate::Core;
+use crate::ids::{MemberId, VipId};
+use crate::settings::Placement;
+use crate::time::Time;
+use crate::transition::VipState;
 
 use super::VipInstance;
 
@@ -48,7 +48,7 @@ fn hash(bits: u64) -> u64 {
 
 impl Core {
     /// The member that should receive a VIP from this node, so that nodes of equal priority hold equally many.
-    pub(in crate::core) fn rebalance_target(&self, vip: usize, now: Time) -> Option<MemberId> {
+    pub(crate) fn rebalance_target(&self, vip: usize, now: Time) -> Option<MemberId> {
         let vip = self.vips.get(vip)?;
         if vip.placement() != Placement::Spread || !vip.is_holding() {
             return None;

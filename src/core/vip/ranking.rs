@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use super::placement::position;
 use super::{ElectionContext, VipInstance};
-use crate::core::ids::MemberId;
-use crate::core::members::{Member, MemberState};
-use crate::core::message::{DelayedHandBack, VipAdvertisement};
+use crate::ids::MemberId;
+use crate::members::{Member, MemberState};
+use crate::message::{DelayedHandBack, VipAdvertisement};
 
 /// What decides between two candidates, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,7 +90,7 @@ impl VipInstance {
     ///
     /// Of two holders the one with the majority's grants keeps it, then the one with the higher effective priority, then
     /// the one with the higher address (RFC 9568 section 6.4.3).
-    pub(in crate::core) fn outranks(&self, other: MemberId, context: &ElectionContext<'_>) -> bool {
+    pub(crate) fn outranks(&self, other: MemberId, context: &ElectionContext<'_>) -> bool {
         let Some(member) = context.members.get(other) else { return true };
         if context.grants.is_some_and(|grants| grants.have_expired(context.now)) {
             return false;

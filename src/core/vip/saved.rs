@@ -2,17 +2,17 @@
 
 use super::State::{Holding, Releasing};
 use super::{ElectionContext, VipInstance};
-use crate::core::saved::{Reader, Writer};
-use crate::core::time::Time;
-use crate::core::transition::VipState;
+use crate::saved::{Reader, Writer};
+use crate::time::Time;
+use crate::transition::VipState;
 
 impl VipInstance {
     /// Whether this node neither acquires nor releases the VIP.
-    pub(in crate::core) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         !self.is_acquiring() && !matches!(self.state, Releasing { .. })
     }
 
-    pub(in crate::core) fn save(&self, to: &mut Writer<'_>, renewed_until: Time) {
+    pub(crate) fn save(&self, to: &mut Writer<'_>, renewed_until: Time) {
         to.number("term", self.term);
         to.number("mac", self.mac.0.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)));
         to.number("is_backup", self.state() == VipState::Backup);
@@ -26,7 +26,7 @@ impl VipInstance {
         self.damping.save(&mut to.part("hand_backs"));
     }
 
-    pub(in crate::core) fn restore(&mut self, from: &Reader<'_>, context: &ElectionContext<'_>) {
+    pub(crate) fn restore(&mut self, from: &Reader<'_>, context: &ElectionContext<'_>) {
         self.term = from.number("term");
         self.mac.0.copy_from_slice(&from.number::<u64>("mac").to_be_bytes()[2..]);
         self.is_link_known = !from.is_empty();

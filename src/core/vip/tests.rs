@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use crate::core::{
+use crate::{
     Advertisement, Cause, Core, Incarnation, Input, LastSeen, LinkState, Mac, MemberId, Message, Output,
     PreemptPolicy, ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings, VipState,
 };

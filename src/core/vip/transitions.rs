@@ -9,15 +9,15 @@ use super::State::{
 use super::acquire::Takeover;
 use super::vacancy::{Step, VacancyCheck};
 use super::{ElectionContext, EndedHold, RELEASE_MARGIN, Turn, VipInstance};
-use crate::core::event::{Claimant, Output};
-use crate::core::ids::MemberId;
-use crate::core::members::{Member, MemberState};
-use crate::core::message::Mac;
-use crate::core::quorum::Intent;
-use crate::core::settings::ProbeMethod;
-use crate::core::time::Time;
-use crate::core::timing::GUARD_TIMEOUT;
-use crate::core::transition::{Cause, Phases, VipState};
+use crate::event::{Claimant, Output};
+use crate::ids::MemberId;
+use crate::members::{Member, MemberState};
+use crate::message::Mac;
+use crate::quorum::Intent;
+use crate::settings::ProbeMethod;
+use crate::time::Time;
+use crate::timing::GUARD_TIMEOUT;
+use crate::transition::{Cause, Phases, VipState};
 
 /// How long each candidate has to acquire a released VIP before the next one tries.
 const TURN_TIME: Duration = Duration::from_millis(20);
@@ -32,7 +32,7 @@ const QUERYING_CANDIDATES: u32 = 3;
 /// Events. The core calls [`VipInstance::update`] after each of them.
 impl VipInstance {
     /// The guard holds the addresses until `end`.
-    pub(in crate::core) fn hold_confirmed(&mut self, end: Time, context: &ElectionContext<'_>) {
+    pub(crate) fn hold_confirmed(&mut self, end: Time, context: &ElectionContext<'_>) {
         match &mut self.state {
             Acquiring { takeover, decided_at, .. } => {
                 let cause = takeover.cause;
@@ -56,7 +56,7 @@ impl VipInstance {
     }
 
     /// The guard has removed the addresses.
-    pub(in crate::core) fn release_confirmed(&mut self, context: &ElectionContext<'_>) {
+    pub(crate) fn release_confirmed(&mut self, context: &ElectionContext<'_>) {
         // During an acquisition this is the answer to an earlier request.
         if !matches!(self.state, Acquiring { .. }) {
             self.hold_lost(Cause::GuardLost, context);
@@ -64,7 +64,7 @@ impl VipInstance {
     }
 
     /// The guard doesn't hold the addresses any more. `reason` applies if the core has not requested it.
-    pub(in crate::core) fn hold_lost(&mut self, reason: Cause, context: &ElectionContext<'_>) {
+    pub(crate) fn hold_lost(&mut self, reason: Cause, context: &ElectionContext<'_>) {
         match self.state {
             Releasing { successor, cause, .. } => self.resign(successor, cause, context),
             Holding { .. } if reason == Cause::AddressRemoved => {
@@ -90,7 +90,7 @@ impl VipInstance {
 
     /// The guard has read all replies and sent one more ARP or ND probe. The machines `senders` have just probed the address
     /// themselves.
-    pub(in crate::core) fn address_probed(&mut self, senders: &[Mac], context: &ElectionContext<'_>) {
+    pub(crate) fn address_probed(&mut self, senders: &[Mac], context: &ElectionContext<'_>) {
         let conditions = self.check_conditions(context);
         // The election decides between members that exchange messages, and a majority's votes decide between all nodes.
         let is_competitor = |mac: &Mac| {
@@ -109,7 +109,7 @@ impl VipInstance {
 
     /// Another machine answered a probe for the address, or announced the address. `by_ip`: the address has answered an
     /// ICMP echo request as well.
-    pub(in crate::core) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &ElectionContext<'_>) {
+    pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &ElectionContext<'_>) {
         let is_member = context.members.is_member_mac(self.id, mac);
         let conflict = Output::Conflict { vip: self.id, by: Claimant::Address(mac) };
         match &mut self.state {
@@ -140,7 +140,7 @@ impl VipInstance {
 
     /// A member has released the VIP. `was_holder`: it held the VIP, as far as this node knows. `mac` is its link-layer
     /// address if the member is alive.
-    pub(in crate::core) fn holder_resigned(
+    pub(crate) fn holder_resigned(
         &mut self,
         successor: Option<MemberId>,
         was_holder: bool,
@@ -183,7 +183,7 @@ impl VipInstance {
     }
 
     /// This node ran late. Another node may have acquired the VIP since, and its silence proves nothing.
-    pub(in crate::core) fn stalled(&mut self, context: &ElectionContext<'_>) {
+    pub(crate) fn stalled(&mut self, context: &ElectionContext<'_>) {
         let now = context.now;
         self.stalled_at = Some(now);
         if let AwaitingTurn { turn, .. } = self.state
@@ -237,7 +237,7 @@ impl VipInstance {
 /// Time, priorities and advertisements.
 impl VipInstance {
     /// Makes the transitions that are due now. The core calls it after every input.
-    pub(in crate::core) fn update(&mut self, context: &ElectionContext<'_>) {
+    pub(crate) fn update(&mut self, context: &ElectionContext<'_>) {
         // A hold keeps its term.
         if self.intent() != Intent::Hold {
             self.term = self.term.max(context.members.highest_term(self.id));

@@ -18,12 +18,12 @@
 
 use std::time::Duration;
 
-use crate::core::ids::MemberId;
-use crate::core::members::{MAX_LOSS, probes_needed};
-use crate::core::message::Mac;
-use crate::core::settings::ProbeMethod;
-use crate::core::time::Time;
-use crate::core::timing::LONGEST_HOLD;
+use crate::ids::MemberId;
+use crate::members::{MAX_LOSS, probes_needed};
+use crate::message::Mac;
+use crate::settings::ProbeMethod;
+use crate::time::Time;
+use crate::timing::LONGEST_HOLD;
 
 /// How long the kernel can keep an address after daemon and guard have died: the lease of 2 s and its timers' slack.
 const LONGEST_LEASE: Duration = Duration::from_millis(3250);

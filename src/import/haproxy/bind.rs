@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::config::{MAX_RANGE_PORTS, parse_listen};
+use chinthe_config::{MAX_RANGE_PORTS, parse_listen};
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity};

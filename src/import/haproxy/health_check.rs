@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::config::Pattern;
+use chinthe_config::Pattern;
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity, contains};

@@ -1,6 +1,6 @@
 //! HTTP health checks: the request of `option httpchk`, and the answer that `http-check expect` accepts.
 
-use crate::config::Pattern;
+use chinthe_config::Pattern;
 
 use super::health_check::{Expect, OTHER_CHECK};
 

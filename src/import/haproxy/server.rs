@@ -1,6 +1,6 @@
 //! `server` lines: backends with their health check.
 
-use crate::config::parse_endpoint;
+use chinthe_config::parse_endpoint;
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity, contains};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::config::{accepts, is_interface};
+use chinthe_config::{accepts, is_interface};
 
 use super::super::report::Severity::{LeftOut, Note, Repaired};
 use super::super::report::{FileReport, Unconverted};

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::config::is_interface;
+use chinthe_config::is_interface;
 
 use super::report::Severity::{LeftOut, Note};
 use super::report::{FileReport, Unconverted};

@@ -1,10 +1,10 @@
 //! The driver's part in a reload of all nodes.
 
 use super::Driver;
-use crate::core::MemberState;
-use crate::guard::clock;
-use crate::node::cluster_reload::{Member, Order, View};
-use crate::node::gossip_keys;
+use crate::cluster_reload::{Member, Order, View};
+use crate::gossip_keys;
+use chinthe_core::MemberState;
+use chinthe_privileged::guard::clock;
 
 impl Driver {
     /// An answer is lost only if the background thread has ended.

@@ -9,26 +9,30 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use super::upgrade::Reason;
-use crate::admin::{Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded};
-use crate::config::{self, Forward};
-use crate::core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
-use crate::forwarding;
-use crate::guard::{Report, VipReport, clock};
-use crate::health::{self, AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, LookupResult};
-use crate::node::background::seed_names;
-use crate::node::cluster_state::Changes;
-use crate::node::driver_inbox::Notification;
-use crate::node::forecast::Situation;
-use crate::node::gossip_keys::Clocks;
-use crate::node::pools::pools;
-use crate::node::reload::{Checked, Method};
-use crate::node::status_snapshot::milliseconds_ahead;
-use crate::node::validation::Valid;
-use crate::node::{name_taken, overrides, start};
-use crate::peers::{Received, gossip};
-use crate::proxy::{Listeners, Plan};
-use crate::telemetry::Event;
-use crate::wire::{check_id, seal};
+use crate::background::seed_names;
+use crate::cluster_state::Changes;
+use crate::driver_inbox::Notification;
+use crate::forecast::Situation;
+use crate::gossip_keys::Clocks;
+use crate::pools::pools;
+use crate::reload::{Checked, Method};
+use crate::status_snapshot::milliseconds_ahead;
+use crate::validation::Valid;
+use crate::{name_taken, overrides, start};
+use chinthe_config::{self as config, Forward};
+use chinthe_core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
+use chinthe_health::{
+    self as health, AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, LookupResult,
+};
+use chinthe_peers::{Received, gossip};
+use chinthe_privileged::forwarding;
+use chinthe_privileged::guard::{Report, VipReport, clock};
+use chinthe_proxy::{Listeners, Plan};
+use chinthe_report::admin::{
+    Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded,
+};
+use chinthe_report::telemetry::Event;
+use chinthe_wire::{check_id, seal};
 
 /// The number of datagrams or reports that are handled before the loop turns to its other inputs.
 const READ_LIMIT: usize = 256;

@@ -47,16 +47,16 @@ use super::systemd::Systemd;
 use super::throttle::Throttle;
 use super::upgrade::{OldDaemons, Replaced};
 use super::worker_watch::WorkerWatch;
-use crate::config::{Config, Forward, Identity, VipProbe};
-use crate::core::{Core, Input, ServiceId, Time, VipId};
-use crate::guard::clock;
-use crate::health::HealthChecks;
-use crate::launcher::Launcher;
-use crate::peers::Peers;
-use crate::peers::gossip::Gossip;
-use crate::proxy::{Forwarded, Proxy};
-use crate::telemetry::{Event, Metrics, milliseconds};
-use crate::wire::service_id;
+use chinthe_config::{Config, Forward, Identity, VipProbe};
+use chinthe_core::{Core, Input, ServiceId, Time, VipId};
+use chinthe_health::HealthChecks;
+use chinthe_peers::Peers;
+use chinthe_peers::gossip::Gossip;
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy::{Forwarded, Proxy};
+use chinthe_report::telemetry::{Event, Metrics, milliseconds};
+use chinthe_wire::service_id;
 
 /// The loop has stalled if it wakes up later than this, and later than half an advertisement interval.
 const LATE: Duration = Duration::from_millis(15);

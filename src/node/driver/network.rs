@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::Driver;
-use crate::config::Config;
-use crate::config::identity::{self, ThisHost};
-use crate::guard::clock;
-use crate::node::RunError;
-use crate::peers;
-use crate::telemetry::Event;
-use crate::wire::vip_id;
+use crate::RunError;
+use chinthe_config::Config;
+use chinthe_config::identity::{self, ThisHost};
+use chinthe_peers as peers;
+use chinthe_privileged::guard::clock;
+use chinthe_report::telemetry::Event;
+use chinthe_wire::vip_id;
 
 /// How long the own address has to be missing before the node uses another one. A restart of the network or a new DHCP lease
 /// removes an address for a moment.

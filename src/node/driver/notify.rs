@@ -1,9 +1,9 @@
 //! Orders for the commands of `notify`, and their results.
 
 use super::Driver;
-use crate::core::{Cause, Time, Transition, VipId};
-use crate::health::StateChange;
-use crate::telemetry::Event;
+use chinthe_core::{Cause, Time, Transition, VipId};
+use chinthe_health::StateChange;
+use chinthe_report::telemetry::Event;
 
 impl Driver {
     /// Starts the commands of a transition. Does not wait for them.

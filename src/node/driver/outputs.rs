@@ -4,16 +4,16 @@ use std::net::IpAddr;
 
 use super::Driver;
 use super::inputs::wall_clock;
-use crate::config::Vip;
-use crate::core::{
+use crate::pools::pools;
+use crate::status_snapshot::mac_text;
+use chinthe_config::Vip;
+use chinthe_core::{
     BackendId, Claimant, Member, MemberId, Message, Output, Override, Verdict, VerdictChange, VipId,
     VipInstance,
 };
-use crate::guard::{OldHolders, clock};
-use crate::node::pools::pools;
-use crate::node::status_snapshot::mac_text;
-use crate::telemetry::Event;
-use crate::wire::member_id;
+use chinthe_privileged::guard::{OldHolders, clock};
+use chinthe_report::telemetry::Event;
+use chinthe_wire::member_id;
 
 impl Driver {
     pub(super) fn carry_out_outputs(&mut self) {

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use super::Driver;
-use crate::core::{AdminState, Backend, BackendId, Input, Service, Verdict};
-use crate::guard::clock;
-use crate::proxy::{self, ConnectFailure};
-use crate::telemetry::Event;
+use chinthe_core::{AdminState, Backend, BackendId, Input, Service, Verdict};
+use chinthe_privileged::guard::clock;
+use chinthe_proxy::{self as proxy, ConnectFailure};
+use chinthe_report::telemetry::Event;
 
 impl Driver {
     pub(super) fn handle_proxy_report(&mut self, report: proxy::Report) {

@@ -1,4 +1,4 @@
-//! The driver's part in the replacement of the daemon, in the old daemon and in the new one. See [`crate::node::upgrade`].
+//! The driver's part in the replacement of the daemon, in the old daemon and in the new one. See [`crate::upgrade`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,29 +14,31 @@ use socket2::{Socket, Type};
 use tokio::sync::{oneshot, watch};
 
 use super::Driver;
-use crate::admin::{ReloadRefused, ReloadResult, Reloaded};
-use crate::core::{self, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId};
-use crate::guard::{SpareOwner, clock};
-use crate::launcher::Role;
-use crate::launcher::files::FilesDigest;
-use crate::node::RunError;
-use crate::node::gossip_keys::{self, Clocks};
-use crate::node::pools::pools;
-use crate::node::upgrade::{
+use crate::RunError;
+use crate::gossip_keys::{self, Clocks};
+use crate::pools::pools;
+use crate::upgrade::{
     Inherited, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Purpose, Replaced, Sockets, failure,
 };
-use crate::node::validation::Running;
-use crate::proxy::{Forwarded, Listeners, Plan};
-use crate::telemetry::{Event, VERSION};
-use crate::wire::message;
-use crate::wire::seal::SavedEnvelope;
+use crate::validation::Running;
+use chinthe_core::{
+    self as core, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId,
+};
+use chinthe_privileged::guard::{SpareOwner, clock};
+use chinthe_privileged::launcher::Role;
+use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_proxy::{Forwarded, Listeners, Plan};
+use chinthe_report::admin::{ReloadRefused, ReloadResult, Reloaded};
+use chinthe_report::telemetry::{Event, VERSION};
+use chinthe_wire::message;
+use chinthe_wire::seal::SavedEnvelope;
 
 /// The longest pause of the control loop while the new daemon reads the state. With short holds it is shorter.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// What the driver stores for replacements.
-pub(in crate::node) struct Upgrades {
-    pub(in crate::node) old_daemons: OldDaemons,
+pub(crate) struct Upgrades {
+    pub(crate) old_daemons: OldDaemons,
     /// Copies of the admin server's listeners.
     admin_sockets: Sockets,
     /// Set while another daemon accepts the admin server's clients.
@@ -45,7 +47,7 @@ pub(in crate::node) struct Upgrades {
 }
 
 impl Upgrades {
-    pub(in crate::node) fn new(admin_sockets: Sockets, pause_admin: watch::Sender<bool>) -> Self {
+    pub(crate) fn new(admin_sockets: Sockets, pause_admin: watch::Sender<bool>) -> Self {
         Self { old_daemons: OldDaemons::default(), admin_sockets, pause_admin, attempt: None }
     }
 }
@@ -68,12 +70,12 @@ struct Attempt {
 }
 
 /// What a new daemon has prepared, and uses only after it has taken over.
-pub(in crate::node) struct Prepared {
-    pub(in crate::node) link: Link,
+pub(crate) struct Prepared {
+    pub(crate) link: Link,
     /// For each worker of the proxy.
-    pub(in crate::node) listeners: Vec<Vec<(ServiceId, Socket)>>,
-    pub(in crate::node) sockets: Sockets,
-    pub(in crate::node) files: FilesDigest,
+    pub(crate) listeners: Vec<Vec<(ServiceId, Socket)>>,
+    pub(crate) sockets: Sockets,
+    pub(crate) files: FilesDigest,
 }
 
 /// The state of the old daemon. Times are nanoseconds of the monotonic clock.

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::os::fd::BorrowedFd;
 
 use super::{GuardSupervisor, GuardedVip};
-use crate::config::{ADDRESS_OWNER, Config, Identity, VipAddress};
-use crate::core::Core;
-use crate::guard::{Guard, clock};
-use crate::wire::vip_id;
+use chinthe_config::{ADDRESS_OWNER, Config, Identity, VipAddress};
+use chinthe_core::Core;
+use chinthe_privileged::guard::{Guard, clock};
+use chinthe_wire::vip_id;
 
 /// The progress from one guard to the next.
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl Replacement {
 
 impl GuardSupervisor {
     /// Continues with the VIPs of another configuration. `interfaces` are those of the VIPs on this node.
-    pub(in crate::node) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
+    pub(crate) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
         let places = self.places();
         let before = std::mem::replace(&mut self.vips, guarded_vips(config, interfaces, &self.node));
         let mut is_same = before.len() == self.vips.len() && self.fence_timeout == core.fence_time();
@@ -71,7 +71,7 @@ impl GuardSupervisor {
     }
 
     /// Lets the first guard of a new daemon follow that of the old one, which had these [`places`](Self::places).
-    pub(in crate::node) fn restore(
+    pub(crate) fn restore(
         &mut self,
         places: &BTreeSet<(IpAddr, String)>,
         fence_missing: Option<String>,
@@ -86,21 +86,21 @@ impl GuardSupervisor {
     }
 
     /// Whether a guard runs with the current configuration.
-    pub(in crate::node) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         self.guard.is_some() && !self.replacement.is_due && !self.replacement.is_starting
     }
 
-    pub(in crate::node) fn instance_socket(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn instance_socket(&self) -> Option<BorrowedFd<'_>> {
         self.instance.socket()
     }
 
     /// Ends the supervision, but not the guard.
-    pub(in crate::node) fn into_guard(self) -> Option<Guard> {
+    pub(crate) fn into_guard(self) -> Option<Guard> {
         self.guard
     }
 
     /// All addresses of VIPs, each with its interface.
-    pub(in crate::node) fn places(&self) -> BTreeSet<(IpAddr, String)> {
+    pub(crate) fn places(&self) -> BTreeSet<(IpAddr, String)> {
         self.vips
             .iter()
             .flat_map(|vip| vip.addresses.iter().map(|address| (*address, vip.interface.clone())))

@@ -1,15 +1,15 @@
 //! Nodes for the unit tests of `node`.
 
 use super::*;
-use crate::core::{LinkState, Mac, Output, Time};
+use chinthe_core::{LinkState, Mac, Output, Time};
 
 /// The node `ha1` of the example configuration, right after its start.
-pub(in crate::node) fn node() -> (Config, Identity, Core) {
+pub(crate) fn node() -> (Config, Identity, Core) {
     started(&config::example())
 }
 
 /// The node `ha1`, right after its start.
-pub(in crate::node) fn started(config: &str) -> (Config, Identity, Core) {
+pub(crate) fn started(config: &str) -> (Config, Identity, Core) {
     let (config, _) = config::parse(config, "example").expect("the configuration is valid");
     let identity = Identity { name: "ha1".into(), address: "192.168.56.21".parse().expect("an address") };
     let core = Core::new(core_settings(&config, &identity, &[0; 32]), Time::ZERO);
@@ -17,7 +17,7 @@ pub(in crate::node) fn started(config: &str) -> (Config, Identity, Core) {
 }
 
 /// A node without peers that holds its only VIP, and the time.
-pub(in crate::node) fn holder() -> (Config, Identity, Core, Time) {
+pub(crate) fn holder() -> (Config, Identity, Core, Time) {
     let vip = "[[vip]]\nname = 'vi_1'\naddress = '192.168.56.69'\ninterface = 'eth1'\n";
     let (config, identity, mut core) = started(&format!("[cluster]\nname = 'myweb'\nseeds = []\n{vip}"));
     let vip = core.vips()[0].id();

@@ -10,15 +10,15 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Purpose;
-use crate::core::Time;
-use crate::guard::clock;
-use crate::launcher::channel::{Channel, Received};
-use crate::launcher::files::{from_memory_file, to_memory_file};
-use crate::node::validation::Running;
+use crate::validation::Running;
+use chinthe_core::Time;
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::channel::{Channel, Received};
+use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 
 /// The module above shows their order.
 #[derive(Debug, Serialize, Deserialize)]
-pub(in crate::node) enum Message {
+pub(crate) enum Message {
     /// A socket is attached.
     Socket(Purpose),
     Prepare {
@@ -52,10 +52,10 @@ pub(in crate::node) enum Message {
 }
 
 /// One end of the connection.
-pub(in crate::node) struct Link(Channel);
+pub(crate) struct Link(Channel);
 
 impl Link {
-    pub(in crate::node) fn new(socket: OwnedFd) -> Self {
+    pub(crate) fn new(socket: OwnedFd) -> Self {
         Self(Channel::new(socket))
     }
 
@@ -64,7 +64,7 @@ impl Link {
     }
 
     /// Never blocks.
-    pub(in crate::node) fn send(&self, message: &Message) -> io::Result<()> {
+    pub(crate) fn send(&self, message: &Message) -> io::Result<()> {
         self.send_until(message, None, Time::ZERO)
     }
 
@@ -87,7 +87,7 @@ impl Link {
 
     /// Fails with `TimedOut` at the deadline, and with `BrokenPipe` if the other daemon has ended. Skips the messages that only
     /// another version has.
-    pub(in crate::node) fn receive(&mut self, deadline: Time) -> io::Result<(Message, Option<OwnedFd>)> {
+    pub(crate) fn receive(&mut self, deadline: Time) -> io::Result<(Message, Option<OwnedFd>)> {
         loop {
             match self.0.receive::<String>()? {
                 Received::Messages(texts, attached) => {
@@ -102,7 +102,7 @@ impl Link {
     }
 
     /// Sends the state. This succeeds if, and only if, [`accept_state`](Self::accept_state) does.
-    pub(in crate::node) fn pass_state(&mut self, state: &impl Serialize, deadline: Time) -> io::Result<()> {
+    pub(crate) fn pass_state(&mut self, state: &impl Serialize, deadline: Time) -> io::Result<()> {
         let file = to_memory_file(state)?;
         self.send_until(&Message::State, Some(file.as_fd()), deadline)?;
         let answer = self.receive(deadline).or_else(|error| {
@@ -117,7 +117,7 @@ impl Link {
     }
 
     /// Waits for the state. After a success the old daemon does not continue.
-    pub(in crate::node) fn accept_state<T: DeserializeOwned>(&mut self, deadline: Time) -> io::Result<T> {
+    pub(crate) fn accept_state<T: DeserializeOwned>(&mut self, deadline: Time) -> io::Result<T> {
         let (Message::State, Some(file)) = self.receive(deadline)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };

@@ -8,18 +8,18 @@ use rustix::net::sockopt::{set_socket_reuseport, set_tcp_congestion, tcp_congest
 use socket2::{Domain, Socket, Type};
 
 use super::{Inherited, Purpose, Sockets};
-use crate::admin::{self, BindError};
-use crate::config::{self, Config, Transport};
-use crate::core::ServiceId;
-use crate::launcher::Launcher;
-use crate::launcher::privileges::User;
-use crate::node::{RunError, start, thread_error};
-use crate::proxy;
-use crate::wire::service_id;
+use crate::{RunError, start, thread_error};
+use chinthe_config::{self as config, Config, Transport};
+use chinthe_core::ServiceId;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::privileges::User;
+use chinthe_proxy as proxy;
+use chinthe_report::admin::{self, BindError};
+use chinthe_wire::service_id;
 
 impl Inherited {
     /// The listeners of each proxy worker. New ones don't listen yet: their clients would be lost if this daemon failed.
-    pub(in crate::node) fn service_listeners(
+    pub(crate) fn service_listeners(
         &mut self,
         config: &Config,
         launcher: &Launcher,
@@ -80,7 +80,7 @@ impl Inherited {
     }
 
     /// A listener of the admin server, also if the old daemon has the same port at an address that includes this one.
-    pub(in crate::node) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
+    pub(crate) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
         if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
             return Ok(listener);
         }
@@ -99,7 +99,7 @@ impl Inherited {
 
 /// Returns the admin server's listeners, and copies of them for the next daemon. After a crash the node runs without those that it
 /// can't open: another user may have taken one in the meantime.
-pub(in crate::node) fn open_admin(
+pub(crate) fn open_admin(
     config: &Config,
     user: &User,
     inherited: &mut Inherited,

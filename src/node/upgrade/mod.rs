@@ -30,10 +30,10 @@ use socket2::{Socket, Type};
 
 use super::RunError;
 use super::validation::Running;
-use crate::admin::ReloadRefused;
-use crate::config::Transport;
-use crate::guard::clock;
-use crate::launcher::Launcher;
+use chinthe_config::Transport;
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_report::admin::ReloadRefused;
 
 pub(super) use self::link::{Link, Message};
 pub(super) use self::listeners::open_admin;
@@ -58,7 +58,7 @@ pub(super) struct Inherited {
 
 impl Inherited {
     pub(super) fn receive(link: &mut Link) -> io::Result<Self> {
-        crate::proxy::raise_open_files_limit();
+        chinthe_proxy::raise_open_files_limit();
         let (mut sockets, deadline) = (Sockets::default(), clock::now() + PREPARE_TIMEOUT);
         loop {
             match link.receive(deadline)? {

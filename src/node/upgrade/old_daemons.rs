@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{Link, Message, Purpose, Sockets};
-use crate::config::Service;
-use crate::core::{BackendId, ServiceId, Time};
-use crate::guard::{Guard, clock};
-use crate::node::background::Background;
-use crate::proxy::{Forwarded, Pools, Proxy};
-use crate::wire::{backend_id, service_id};
+use crate::background::Background;
+use chinthe_config::Service;
+use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_privileged::guard::{Guard, clock};
+use chinthe_proxy::{Forwarded, Pools, Proxy};
+use chinthe_wire::{backend_id, service_id};
 
 /// With so many old daemons, the next upgrade has to wait for the end of one.
 const MAX_OLD_DAEMONS: usize = 32;
@@ -21,7 +21,7 @@ const ADMIN_TIME: Duration = Duration::from_millis(600);
 
 /// The old daemons, as the running one sees them. They cut their connections if this is dropped.
 #[derive(Default)]
-pub(in crate::node) struct OldDaemons {
+pub(crate) struct OldDaemons {
     daemons: Vec<OldDaemon>,
     read_at: Time,
 }
@@ -33,21 +33,21 @@ struct OldDaemon {
 }
 
 impl OldDaemons {
-    pub(in crate::node) fn add(&mut self, link: Link) {
+    pub(crate) fn add(&mut self, link: Link) {
         self.daemons.push(OldDaemon { link, connections: Vec::new() });
         self.read_at = Time::ZERO;
     }
 
-    pub(in crate::node) fn copy_links(&self, to: &mut Sockets) -> io::Result<()> {
+    pub(crate) fn copy_links(&self, to: &mut Sockets) -> io::Result<()> {
         self.daemons.iter().try_for_each(|daemon| to.add_copy(Purpose::OldDaemon, &daemon.link))
     }
 
-    pub(in crate::node) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.daemons.len() >= MAX_OLD_DAEMONS
     }
 
     /// Reads their reports, and removes those that have ended. False if that is not due.
-    pub(in crate::node) fn update(&mut self, now: Time) -> bool {
+    pub(crate) fn update(&mut self, now: Time) -> bool {
         if self.daemons.is_empty() || now < self.read_at {
             return false;
         }
@@ -65,14 +65,14 @@ impl OldDaemons {
     }
 
     /// Their open connections. A daemon that still runs counts as at least one.
-    pub(in crate::node) fn connections(&self) -> u64 {
+    pub(crate) fn connections(&self) -> u64 {
         let of_one =
             |daemon: &OldDaemon| daemon.connections.iter().map(|(_, _, open)| open).sum::<u64>().max(1);
         self.daemons.iter().map(of_one).sum()
     }
 
     /// Adds their open connections to others that the proxy of this daemon does not have.
-    pub(in crate::node) fn add_connections(&self, mut counts: Forwarded) -> Forwarded {
+    pub(crate) fn add_connections(&self, mut counts: Forwarded) -> Forwarded {
         for (service, backend, open) in self.daemons.iter().flat_map(|daemon| &daemon.connections) {
             counts.0.entry((ServiceId(*service), BackendId(*backend))).or_default().1 += open;
         }
@@ -80,13 +80,13 @@ impl OldDaemons {
     }
 
     /// Applies `when_backend_down = "close"` to their connections.
-    pub(in crate::node) fn set_pools(&self, pools: &Pools) {
+    pub(crate) fn set_pools(&self, pools: &Pools) {
         let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (id.0, *address)));
         self.send(&Message::Close(closed.collect()));
     }
 
     /// Cuts the connections of clients that connected to one of `addresses`.
-    pub(in crate::node) fn abandon_connections(&self, addresses: &[IpAddr]) {
+    pub(crate) fn abandon_connections(&self, addresses: &[IpAddr]) {
         self.send(&Message::Abandon(addresses.to_vec()));
     }
 
@@ -99,21 +99,17 @@ impl OldDaemons {
 }
 
 /// What is left of this daemon after a new one has replaced it.
-pub(in crate::node) struct Replaced {
-    pub(in crate::node) link: Link,
-    pub(in crate::node) services: Vec<Service>,
-    pub(in crate::node) pools: Pools,
+pub(crate) struct Replaced {
+    pub(crate) link: Link,
+    pub(crate) services: Vec<Service>,
+    pub(crate) pools: Pools,
     /// The launcher kills it. If its channel closed before that, it would remove the addresses.
-    pub(in crate::node) guard: Option<Guard>,
+    pub(crate) guard: Option<Guard>,
 }
 
 impl Replaced {
     /// Returns when the last connection has ended or its `drain_timeout` is over. Fails if the running daemon has ended before.
-    pub(in crate::node) fn finish_connections(
-        mut self,
-        proxy: &Proxy,
-        background: Background,
-    ) -> io::Result<()> {
+    pub(crate) fn finish_connections(mut self, proxy: &Proxy, background: Background) -> io::Result<()> {
         let (since, mut needed_at_first) = (clock::now(), Some((background, self.guard.take())));
         loop {
             let (counters, now) = (proxy.counters(), clock::now());

@@ -8,12 +8,12 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::Transport;
-use crate::launcher::Role;
+use chinthe_config::Transport;
+use chinthe_privileged::launcher::Role;
 
 /// What a socket is for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::node) enum Purpose {
+pub(crate) enum Purpose {
     /// A listener of one proxy worker.
     Service(Transport, SocketAddr),
     Admin(SocketAddr),
@@ -29,24 +29,24 @@ pub(in crate::node) enum Purpose {
 
 /// Sockets that are not taken are closed with this.
 #[derive(Default)]
-pub(in crate::node) struct Sockets(Vec<(Purpose, OwnedFd)>);
+pub(crate) struct Sockets(Vec<(Purpose, OwnedFd)>);
 
 impl Sockets {
-    pub(in crate::node) fn add(&mut self, purpose: Purpose, socket: OwnedFd) {
+    pub(crate) fn add(&mut self, purpose: Purpose, socket: OwnedFd) {
         self.0.push((purpose, socket));
     }
 
-    pub(in crate::node) fn add_copy(&mut self, purpose: Purpose, socket: impl AsFd) -> io::Result<()> {
+    pub(crate) fn add_copy(&mut self, purpose: Purpose, socket: impl AsFd) -> io::Result<()> {
         self.add(purpose, socket.as_fd().try_clone_to_owned()?);
         Ok(())
     }
 
-    pub(in crate::node) fn take<T: From<OwnedFd>>(&mut self, purpose: &Purpose) -> Option<T> {
+    pub(crate) fn take<T: From<OwnedFd>>(&mut self, purpose: &Purpose) -> Option<T> {
         let at = self.0.iter().position(|(has, _)| has == purpose)?;
         Some(self.0.remove(at).1.into())
     }
 
-    pub(in crate::node) fn iter(&self) -> impl Iterator<Item = (&Purpose, BorrowedFd<'_>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Purpose, BorrowedFd<'_>)> {
         self.0.iter().map(|(purpose, socket)| (purpose, socket.as_fd()))
     }
 

@@ -21,7 +21,7 @@ use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use crate::wire::seal::MAX_DATAGRAM;
+use chinthe_wire::seal::MAX_DATAGRAM;
 
 /// The longest wait for a message on the loopback interface.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -77,7 +77,7 @@ impl Codec {
 }
 
 /// The fuzzing target: decodes a message. A panic of chitchat's decoder would only end the codec's thread.
-pub(crate) fn fuzz(bytes: &[u8]) {
+pub fn fuzz(bytes: &[u8]) {
     let _ = Codec { jobs: None }.decode(bytes.to_vec());
 }
 

@@ -8,35 +8,35 @@ use std::net::{IpAddr, SocketAddr};
 
 use chitchat::{ChitchatId, NodeState};
 
-use crate::config;
+use chinthe_config as config;
 
 /// The key of a node's state. A node has the value [`LEFT`] before it stops, and another value while it runs.
-pub(crate) const STATE: &str = "st";
+pub const STATE: &str = "st";
 pub(super) const LEFT: &str = "left";
 
 /// The other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Directory {
+pub struct Directory {
     /// By name, at most 64. This node is not among them.
-    pub(crate) members: BTreeMap<String, Entry>,
+    pub members: BTreeMap<String, Entry>,
 }
 
 /// The latest start of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub struct Entry {
     /// The address that the node itself publishes.
-    pub(crate) address: SocketAddr,
+    pub address: SocketAddr,
     /// A node has a higher generation after each start.
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The node has sent heartbeats lately, to this node or to others. A hint that is several seconds old.
-    pub(crate) live: bool,
+    pub live: bool,
     /// What the node publishes: at most 256 keys and 16 KiB of printable ASCII.
-    pub(crate) values: BTreeMap<String, String>,
+    pub values: BTreeMap<String, String>,
 }
 
 impl Entry {
     /// Whether the node has stopped on purpose.
-    pub(crate) fn has_left(&self) -> bool {
+    pub fn has_left(&self) -> bool {
         self.values.get(STATE).is_some_and(|state| state == LEFT)
     }
 }
@@ -46,7 +46,8 @@ const MAX_KEYS: usize = 256;
 /// Of one member's keys and values, in bytes.
 pub(super) const MAX_VALUES_SIZE: usize = 16 * 1024;
 const MAX_KEY_LENGTH: usize = 160;
-pub(crate) const MAX_VALUE_LENGTH: usize = 512;
+/// The longest value of a key, in bytes.
+pub const MAX_VALUE_LENGTH: usize = 512;
 /// The end of the year 9999 in milliseconds since the epoch. A node with a higher generation could never be replaced.
 pub(super) const MAX_GENERATION: u64 = 253_402_300_799_999;
 

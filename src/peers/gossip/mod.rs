@@ -34,11 +34,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::core::{Incarnation, MemberId};
-use crate::wire::seal::{Keyring, Reject};
+use chinthe_core::{Incarnation, MemberId};
+use chinthe_wire::seal::{Keyring, Reject};
 
-pub(crate) use self::codec::fuzz;
-pub(crate) use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
+pub use self::codec::fuzz;
+pub use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
 
 use self::directory::{is_valid_key, is_valid_value};
 use self::supervisor::{Supervisor, WallClock};
@@ -48,17 +48,21 @@ use self::transport::{Datagram, lock};
 const INBOX_SIZE: usize = 256;
 
 /// Who this node is.
-pub(crate) struct Settings {
-    pub(crate) name: String,
+pub struct Settings {
+    /// The node's name.
+    pub name: String,
     /// Where the others reach this node.
-    pub(crate) address: SocketAddr,
+    pub address: SocketAddr,
     /// The cluster's name.
-    pub(crate) cluster: String,
-    pub(crate) keyring: Keyring,
-    pub(crate) id: MemberId,
-    pub(crate) incarnation: Incarnation,
+    pub cluster: String,
+    /// The keys that seal the datagrams.
+    pub keyring: Keyring,
+    /// The hash of `name`.
+    pub id: MemberId,
+    /// Distinguishes this run of the daemon from earlier ones.
+    pub incarnation: Incarnation,
     /// Random, and new at every start of the process.
-    pub(crate) cookies: [u8; 32],
+    pub cookies: [u8; 32],
 }
 
 /// Sends a datagram to another node, or loses it. Called on the gossip thread, so it must not block.
@@ -67,22 +71,38 @@ pub(crate) type SendDatagram = Box<dyn Fn(&[u8], SocketAddr) + Send + Sync>;
 /// Receives the reports on the gossip thread, so it must not block.
 pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
 
+/// A report of the gossip thread to the control loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Report {
+pub enum Report {
     /// The other nodes or their values have changed. At most every 20 ms.
     Directory(Directory),
     /// Another running node has this node's name. Reported once for each address.
     NameTaken {
+        /// The address of the other node.
         address: SocketAddr,
         /// This node started later than the other one.
         younger: bool,
     },
     /// Datagrams since the last report. At most twice per second.
-    Traffic { received: u64, sent: u64, bytes_received: u64, bytes_sent: u64 },
+    Traffic {
+        /// Received datagrams.
+        received: u64,
+        /// Sent datagrams.
+        sent: u64,
+        /// The size of the received datagrams.
+        bytes_received: u64,
+        /// The size of the sent datagrams.
+        bytes_sent: u64,
+    },
     /// A datagram was refused. [`Reject::Malformed`]: it is authentic, but it is not a chitchat message.
     Rejected(Reject),
     /// Messages or values were dropped since the last report.
-    Dropped { why: Dropped, count: u64 },
+    Dropped {
+        /// What was dropped, and why.
+        why: Dropped,
+        /// The number of messages or values.
+        count: u64,
+    },
     /// chitchat has failed and will be restarted.
     Died {
         /// Failures since the start of the process.
@@ -90,8 +110,9 @@ pub(crate) enum Report {
     },
 }
 
+/// What gossip has dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dropped {
+pub enum Dropped {
     /// Received datagrams: the queue was full.
     Busy,
     /// Messages to others: they did not fit into a datagram.
@@ -102,7 +123,7 @@ pub(crate) enum Dropped {
 
 impl Dropped {
     /// The `reason` in logs and metrics.
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Busy => "busy",
             Self::Large => "large",
@@ -112,7 +133,7 @@ impl Dropped {
 }
 
 /// Controls the gossip thread. If it is dropped without [`leave`](Self::leave), the others regard this node as crashed.
-pub(crate) struct Gossip {
+pub struct Gossip {
     shared: Arc<Shared>,
     inbox: mpsc::Sender<Datagram>,
     address: watch::Sender<SocketAddr>,
@@ -132,23 +153,24 @@ struct Shared {
 }
 
 impl Gossip {
-    pub(crate) fn start(settings: Settings, send: SendDatagram, report: Reporter) -> io::Result<Self> {
+    /// Starts the gossip thread.
+    pub fn start(settings: Settings, send: SendDatagram, report: Reporter) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let (gossip, supervisor) = assemble(settings, send, report, Box::new(wall_clock));
         thread::Builder::new().name("gossip".into()).spawn(move || runtime.block_on(supervisor.run()))?;
         Ok(gossip)
     }
 
-    /// Passes on a datagram of [`Channel::Gossip`](crate::wire::seal::Channel). Never blocks: the datagram is dropped and
+    /// Passes on a datagram of [`Channel::Gossip`](chinthe_wire::seal::Channel). Never blocks: the datagram is dropped and
     /// counted if the queue is full.
-    pub(crate) fn receive(&self, datagram: Vec<u8>, from: SocketAddr) {
+    pub fn receive(&self, datagram: Vec<u8>, from: SocketAddr) {
         if self.inbox.try_send((datagram, from)).is_err() {
             self.shared.busy.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Publishes a value for all nodes, at most every 100 ms and together with all others that have changed.
-    pub(crate) fn publish(&self, key: String, value: String) {
+    pub fn publish(&self, key: String, value: String) {
         if !is_valid_key(&key) || !is_valid_value(&value) {
             tracing::error!(key, value, "gossip value was not published: other nodes would refuse it");
             return;
@@ -161,23 +183,24 @@ impl Gossip {
 
     /// Replaces the addresses at which other nodes may run. New addresses are contacted at once, and those that do not
     /// answer again and again.
-    pub(crate) fn set_peers(&self, peers: impl IntoIterator<Item = SocketAddr>) {
+    pub fn set_peers(&self, peers: impl IntoIterator<Item = SocketAddr>) {
         *lock(&self.shared.peers) = peers.into_iter().collect();
         self.shared.peers_changed.notify_one();
     }
 
     /// Tells the others that they reach this node at another address now.
-    pub(crate) fn set_address(&self, address: SocketAddr) {
+    pub fn set_address(&self, address: SocketAddr) {
         self.address.send_replace(address);
     }
 
     /// Tells all live members that this node leaves, and stops gossip: when they know it, or after the timeout. Until
     /// [`has_left`](Self::has_left) the driver has to pass on datagrams.
-    pub(crate) fn leave(&self, timeout: Duration) {
+    pub fn leave(&self, timeout: Duration) {
         self.leave.send_replace(Some(timeout));
     }
 
-    pub(crate) fn has_left(&self) -> bool {
+    /// Whether the gossip thread has ended.
+    pub fn has_left(&self) -> bool {
         self.inbox.is_closed()
     }
 }

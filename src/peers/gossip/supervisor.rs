@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::wire::seal::{Channel, Envelope};
+use chinthe_wire::seal::{Channel, Envelope};
 
 use super::directory::{Directory, MAX_GENERATION};
 use super::instance::{self, End, Failure};

@@ -11,8 +11,8 @@ use chitchat::{ChitchatEnvelope, ChitchatMessage};
 use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 use tokio::time::Instant;
 
-use crate::core::Time;
-use crate::wire::seal::{Envelope, MAX_DATAGRAM, OVERHEAD, Opened, Reject, Route};
+use chinthe_core::Time;
+use chinthe_wire::seal::{Envelope, MAX_DATAGRAM, OVERHEAD, Opened, Reject, Route};
 
 use super::codec::Codec;
 use super::{Dropped, Report, Reporter, SendDatagram};

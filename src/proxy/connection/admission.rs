@@ -9,8 +9,8 @@ use super::super::sources::{Source, SourcePlace};
 use super::{
     CLIENT_GONE, Connection, End, EventSource, Outcome, Rejection, ServiceIndex, Stage, WorkerContext,
 };
-use crate::core::Time;
-use crate::wire::proxy_header::{self, Header};
+use chinthe_core::Time;
+use chinthe_wire::proxy_header::{self, Header};
 
 /// A proxy sends its header at once. This time allows for retransmissions.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,9 +8,9 @@ use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing, reset, targets,
     wait_until,
 };
-use crate::config::Timeouts;
-use crate::core::BackendId;
-use crate::proxy::{ConnectFailure, Pool, Rejection, Report};
+use crate::{ConnectFailure, Pool, Rejection, Report};
+use chinthe_config::Timeouts;
+use chinthe_core::BackendId;
 
 fn with_connect_timeout(connect: Duration) -> Setup {
     Setup { timeouts: Timeouts { connect, ..LONG_TIMEOUTS }, ..Setup::default() }

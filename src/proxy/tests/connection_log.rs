@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, Service, Setup, exchange_byte, read_to_end, refusing, reset, targets,
 };
-use crate::config::{self, Timeouts};
-use crate::core::BackendId;
-use crate::proxy::{ConnectionRecord, End, Pool, Rejection};
+use crate::{ConnectionRecord, End, Pool, Rejection};
+use chinthe_config::{self as config, Timeouts};
+use chinthe_core::BackendId;
 
 const SHORT: Duration = Duration::from_millis(150);
 

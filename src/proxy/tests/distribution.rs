@@ -6,8 +6,8 @@ use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, Service, Setup, connect, exchange_byte, read_to_end, settings, targets,
     wait_until,
 };
-use crate::config::{self, Timeouts};
-use crate::proxy::{Pool, Target};
+use crate::{Pool, Target};
+use chinthe_config::{self as config, Timeouts};
 
 #[test]
 fn a_hundred_connections_over_two_workers_are_fifty_for_each_of_two_backends() {

@@ -11,8 +11,8 @@ use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, Service, Setup, SilentBackend, exchange_byte, read_to_end, reset, targets,
     wait_until,
 };
-use crate::config::Timeouts;
-use crate::proxy::{Pool, Rejection};
+use crate::{Pool, Rejection};
+use chinthe_config::Timeouts;
 
 const SHORT: Duration = Duration::from_millis(150);
 
@@ -239,7 +239,7 @@ fn a_stop_cuts_connections_that_are_open_after_its_timeout() {
     assert_eq!(read_to_end(&mut client), "");
 }
 
-fn active(counters: &crate::proxy::Counters) -> u64 {
+fn active(counters: &crate::Counters) -> u64 {
     counters.services.values().map(|service| service.active).sum()
 }
 

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
 use socket2::SockRef;
 
-use crate::config::{self, Network, Timeouts};
-use crate::core::{BackendId, ServiceId};
-use crate::proxy::{
+use crate::{
     BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, Report, ServiceCounters,
     ServicePlan, SourceLimits, Target, listen,
 };
+use chinthe_config::{self as config, Network, Timeouts};
+use chinthe_core::{BackendId, ServiceId};
 
 /// Longer than any step of a test that passes.
 pub(super) const LONG: Duration = Duration::from_secs(20);

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::harness::{Backend, LONG, Setup, exchange_byte};
-use crate::config::{self, Network};
-use crate::proxy::Rejection;
+use crate::Rejection;
+use chinthe_config::{self as config, Network};
 
 #[test]
 fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_log() {

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end, wait_until,
 };
-use crate::config::Timeouts;
-use crate::core::{BackendId, ServiceId};
-use crate::proxy::{Listeners, Plan, Pool, Pools, Rejection, ServicePlan, SourceLimits, Target, listen};
+use crate::{Listeners, Plan, Pool, Pools, Rejection, ServicePlan, SourceLimits, Target, listen};
+use chinthe_config::Timeouts;
+use chinthe_core::{BackendId, ServiceId};
 
 /// A plan with one service, whose backends have these ids and addresses.
 fn plan(

@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use socket2::{Domain, Socket, Type};
 
 use super::harness::{Backend, LONG, SERVICE, Service, Setup, exchange_byte, targets, wait_until};
-use crate::config::{Network, ProxyHeader};
-use crate::proxy::{Pool, Rejection, Report, Source, Target};
-use crate::wire::proxy_header;
+use crate::{Pool, Rejection, Report, Source, Target};
+use chinthe_config::{Network, ProxyHeader};
+use chinthe_wire::proxy_header;
 
 const FIRST: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const SECOND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);

@@ -11,8 +11,8 @@ use socket2::{Domain, Socket, Type};
 use super::harness::{
     Backend, LONG, Service, Setup, connect, in_own_process, read_to_end, settings, wait_until,
 };
-use crate::config;
-use crate::proxy::side::PIPE_SIZE;
+use crate::side::PIPE_SIZE;
+use chinthe_config as config;
 
 /// Pseudo-random bytes, in which a misplaced piece is noticed.
 fn random_bytes(length: usize) -> Arc<[u8]> {

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets, wait_until,
 };
-use crate::config::Timeouts;
-use crate::proxy::{Pool, Rejection, Report, Target};
+use crate::{Pool, Rejection, Report, Target};
+use chinthe_config::Timeouts;
 
 /// A service whose backends have not been checked yet.
 fn unchecked(setup: Setup) -> Service {

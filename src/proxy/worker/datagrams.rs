@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
 use super::{End, EventSource, Listener, Pace, Report, ServiceIndex, Timers, Worker, WorkerContext};
-use crate::core::Time;
+use chinthe_core::Time;
 
 /// No datagram is longer.
 const LONGEST: usize = 65_536;

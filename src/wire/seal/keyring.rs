@@ -7,13 +7,13 @@ use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER, Channel, HEADER, INCARNATION, Kind, Route, SENDER, VERSION, nonce, sender_of};
-use crate::core::{Incarnation, MemberId};
-use crate::wire::secret_id;
+use crate::secret_id;
+use chinthe_core::{Incarnation, MemberId};
 
 /// The cluster's secrets, from which all keys are derived. All clones have the same ones, also after
 /// [`replace`](Self::replace).
 #[derive(Clone)]
-pub(crate) struct Keyring {
+pub struct Keyring {
     secrets: Arc<RwLock<Secrets>>,
     cluster: [u8; 4],
     cluster_name: String,
@@ -33,7 +33,7 @@ pub(super) struct Secret {
 
 /// Seals the messages of one sender on one channel.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sealer {
+pub struct Sealer {
     key: [u8; 32],
     /// The header without the counter. The kind is that of data.
     pub(super) header: [u8; 32],
@@ -43,7 +43,7 @@ pub(crate) struct Sealer {
 
 impl Keyring {
     /// The keys of the cluster with this name and this secret. The secret can have any length.
-    pub(crate) fn new(secret: &[u8], cluster: &str) -> Self {
+    pub fn new(secret: &[u8], cluster: &str) -> Self {
         let [a, b, c, d, ..] = *blake3::hash(cluster.as_bytes()).as_bytes();
         Self {
             secrets: Arc::new(RwLock::new([Secret::new(secret)].into())),
@@ -54,7 +54,7 @@ impl Keyring {
 
     /// Seals with the first of these secrets from now on, and accepts all. The one that has sealed until now stays accepted until the
     /// next call. Returns whether another secret seals now.
-    pub(crate) fn replace<'s>(&self, secrets: impl IntoIterator<Item = &'s [u8]>) -> bool {
+    pub fn replace<'s>(&self, secrets: impl IntoIterator<Item = &'s [u8]>) -> bool {
         let mut secrets: Vec<Secret> = secrets.into_iter().map(Secret::new).collect();
         let before = self.secrets();
         let is_other = secrets.first() != before.first();
@@ -64,7 +64,7 @@ impl Keyring {
     }
 
     /// The ids of the accepted secrets. The first one is that of the secret that seals.
-    pub(crate) fn ids(&self) -> Vec<u32> {
+    pub fn ids(&self) -> Vec<u32> {
         self.secrets().iter().map(|secret| secret.id).collect()
     }
 
@@ -73,7 +73,7 @@ impl Keyring {
     }
 
     /// The sealer for one incarnation of one sender on one channel.
-    pub(crate) fn sealer(&self, channel: Channel, sender: MemberId, incarnation: Incarnation) -> Sealer {
+    pub fn sealer(&self, channel: Channel, sender: MemberId, incarnation: Incarnation) -> Sealer {
         let secret = self.secrets()[0];
         let mut header = [0; 32];
         header[..4].copy_from_slice(&[VERSION, secret.key_id, channel.code(), Kind::Data as u8]);
@@ -105,7 +105,7 @@ impl Secret {
 
 impl Sealer {
     /// Seals a message.
-    pub(crate) fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
+    pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
         self.seal_as(Kind::Data, body, route)
     }
 

@@ -2,7 +2,7 @@
 
 /// Why a datagram was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Reject {
+pub enum Reject {
     /// Too short for an envelope.
     Short,
     /// The envelope has another version.
@@ -33,7 +33,7 @@ pub(crate) enum Reject {
 
 impl Reject {
     /// All reasons.
-    pub(crate) const ALL: [Self; 13] = [
+    pub const ALL: [Self; 13] = [
         Self::Short,
         Self::Version,
         Self::Channel,
@@ -50,7 +50,7 @@ impl Reject {
     ];
 
     /// The label in metrics.
-    pub(crate) const fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Short => "short",
             Self::Version => "version",

@@ -6,7 +6,7 @@
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
-use chinthe::lab::Machine;
+use chinthe_lab::Machine;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// The `EtherType` of IPv4.

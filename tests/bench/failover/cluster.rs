@@ -2,7 +2,7 @@
 
 use std::io;
 
-use chinthe::lab::{ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
 use rustix::process::Pid;
 
 use crate::contender::Contender;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use chinthe::lab::TARGET;
+use chinthe_lab::TARGET;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;

@@ -1,6 +1,6 @@
 //! The faults and how they end.
 
-use chinthe::lab::LabError;
+use chinthe_lab::LabError;
 
 use crate::cluster::{Cluster, HOLDER};
 use crate::switch;

@@ -6,6 +6,8 @@
 //! Runs that measure milliseconds have the machine for themselves. Long faults run at the same time, chinthe apart from keepalived
 //! if they would disturb each other.
 
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+
 mod beat;
 mod cluster;
 mod contender;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
-use chinthe::lab::{LabError, Machine};
+use chinthe_lab::{LabError, Machine};
 use rustix::process::Signal;
 
 use crate::cost::Cost;

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::Sandbox;
+use chinthe_lab::Sandbox;
 
 use crate::cluster::HOLDER;
 use crate::fault::Fault;

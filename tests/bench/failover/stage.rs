@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{ArpMonitor, Client, ClientPlan, LabError, Node, Sandbox, holds_within};
+use chinthe_lab::{ArpMonitor, Client, ClientPlan, LabError, Node, Sandbox, holds_within};
 
 use crate::beat::await_beat;
 use crate::cluster::{Cluster, HOLDER};

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe::lab::{Sandbox, enter, holds_within, show_logs};
+use chinthe_lab::{Sandbox, enter, holds_within, show_logs};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::options::Options;

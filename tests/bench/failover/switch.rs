@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::process::{Command, Stdio};
 
-use chinthe::lab::LabError;
+use chinthe_lab::LabError;
 
 /// Drops all packets between `node` and `others`. Other machines are not affected.
 pub(crate) fn cut_off(node: &str, others: &[&str]) -> Result<(), LabError> {

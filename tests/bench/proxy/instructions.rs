@@ -13,9 +13,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use chinthe::config::{self, Timeouts};
-use chinthe::core::{BackendId, ServiceId};
-use chinthe::proxy::{Plan, Pool, Pools, Proxy, ServicePlan, SourceLimits, Target, listen};
+use chinthe_config::{self as config, Timeouts};
+use chinthe_core::{BackendId, ServiceId};
+use chinthe_proxy::{Plan, Pool, Pools, Proxy, ServicePlan, SourceLimits, Target, listen};
 
 use crate::contenders::{is_installed, missing};
 use crate::load::{ANSWER, REQUEST};

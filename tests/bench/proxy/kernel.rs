@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use chinthe::lab::{Lab, Sandbox, TARGET, enter};
+use chinthe_lab::{Lab, Sandbox, TARGET, enter};
 
 use crate::contenders::{is_installed, missing};
 use crate::load::{Job, Load, Until};

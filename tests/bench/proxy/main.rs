@@ -6,6 +6,8 @@
 //!
 //! CPU time is the most stable result on a shared machine. It comes from the processes' own clocks.
 
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
+
 mod contenders;
 mod copy;
 mod costs;

@@ -12,9 +12,9 @@ use super::super::{Dropped, Report};
 use super::forge::{self, Id};
 use super::network::{CLUSTER, Network, Peer, SECRET, address, start_with, wait_until};
 use super::{start_nodes, wait_until_all_are_live};
-use crate::core::{Incarnation, Time};
-use crate::wire::member_id;
-use crate::wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route};
+use chinthe_core::{Incarnation, Time};
+use chinthe_wire::member_id;
+use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route};
 
 const NOW: Time = Time::from_nanos(1 << 50);
 

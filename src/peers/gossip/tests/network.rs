@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::super::transport::{Datagram, lock};
 use super::super::{Directory, Gossip, Report, Reporter, Settings, assemble};
-use crate::core::Incarnation;
-use crate::wire::member_id;
-use crate::wire::seal::Keyring;
+use chinthe_core::Incarnation;
+use chinthe_wire::member_id;
+use chinthe_wire::seal::Keyring;
 
 pub(super) const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 pub(super) const CLUSTER: &str = "web";

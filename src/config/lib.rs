@@ -1,0 +1,398 @@
+//! The configuration file: one identical TOML file for every node, read into types that need no further checks.
+//!
+//! ```text
+//!   text ── file (reads it against the table in `options`) ── resolve (types, references) ── lints ──> Config
+//! ```
+//!
+//! Every mistake is reported with line, column and a hint. Values that differ between nodes are a [`PerNode`].
+//! A new option needs a line in `options`, a field here, and its place in `resolve`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+mod admin;
+mod changes;
+mod checks;
+mod documentation;
+mod file;
+pub mod files;
+mod groups;
+mod health_check;
+pub mod identity;
+mod lints;
+mod load;
+pub mod options;
+mod pattern;
+mod ports;
+mod report;
+mod resolve;
+mod schema;
+pub mod secret;
+mod services;
+mod syntax;
+mod values;
+mod vrrp;
+
+pub use admin::{Access, Admin, NodePort};
+pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
+pub use checks::{Check, CheckKind};
+pub use documentation::{example, reference};
+pub use file::accepts;
+pub use health_check::{HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};
+pub use identity::{Identity, identify};
+pub use load::load_opened;
+pub use load::{LoadError, load};
+pub use pattern::Pattern;
+pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
+pub use schema::schema;
+pub use secret::{
+    SECRET_FILE_VARIABLE, Secret, SecretError, new_secret, next_secret_path, read_secret, secret_path,
+};
+pub use secret::{read_secret_from, read_secrets};
+pub use services::{
+    Backend, Balance, ConnectionLog, Forward, Network, ProxyHeader, Service, Timeouts, Transport,
+};
+pub use values::{duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen};
+pub use vrrp::Vrrp;
+
+/// The priority of the node whose own address the VIP is (VRRP's address owner).
+pub const ADDRESS_OWNER: u8 = 255;
+
+/// The largest accepted number of virtual IPs, and of their addresses together.
+pub const MAX_VIPS: usize = 500;
+/// See [`MAX_VIPS`].
+pub const MAX_VIP_ADDRESSES: usize = 1000;
+
+/// The largest accepted number of ports in all ranges of a file together. Each is a socket for each worker.
+pub const MAX_RANGE_PORTS: usize = 1024;
+
+/// The largest accepted file in bytes.
+pub const LARGEST_FILE: usize = 1 << 20;
+
+/// Validates the text of a configuration file. `file` is its name in messages.
+///
+/// Only the text is validated, never the host or the secret. Returns the configuration with its warnings, or all
+/// mistakes.
+pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
+    if text.len() > LARGEST_FILE {
+        return Err(too_large(file));
+    }
+    let mut findings = report::Findings::new(text);
+    let shape = file::read(text, &mut findings);
+    let config = resolve::resolve(&shape, &mut findings);
+    if !findings.any() {
+        lints::lint(&shape, &config, &mut findings);
+    }
+    let lints = findings.finish(file)?;
+    Ok((config, lints))
+}
+
+fn too_large(file: &str) -> Problems {
+    let problem = Problem {
+        line: 1,
+        column: 1,
+        message: format!("the file has more than {LARGEST_FILE} bytes"),
+        hint: Some("check that this is the right file".into()),
+    };
+    Problems { file: file.to_owned(), list: vec![problem] }
+}
+
+/// The whole configuration. `options` documents each option; the docs here only add units and the meaning of `None`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// The user of the daemon after its start, if root starts it
+    pub user: Option<String>,
+    /// `[cluster]`
+    pub cluster: Cluster,
+    /// `[admin]`
+    pub admin: Admin,
+    /// `[metrics]`
+    pub metrics: Metrics,
+    /// `log.syslog`: the server that gets the connection logs
+    pub syslog: Option<SocketAddr>,
+    /// `[proxy]`
+    pub proxy: Proxy,
+    /// `[[check]]`
+    pub checks: Vec<Check>,
+    /// `[[vip]]`
+    pub vips: Vec<Vip>,
+    /// `[[service]]`, without those that are not enabled
+    pub services: Vec<Service>,
+    /// Names of the services with `enabled = false`. The status shows them, nothing else uses them.
+    pub disabled_services: Vec<String>,
+    /// The same options as text, for the digest and for the difference to another configuration.
+    pub(crate) values: changes::Values,
+}
+
+/// `[cluster]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cluster {
+    /// The cluster's name.
+    pub name: String,
+    /// Nodes to contact first.
+    pub seeds: Vec<Endpoint>,
+    /// The file with the shared secret.
+    pub secret_file: PathBuf,
+    /// When a node may hold a VIP.
+    pub quorum: Quorum,
+    /// Names of nodes that only vote.
+    pub witness: Vec<String>,
+    /// Addresses of nodes by name.
+    pub nodes: BTreeMap<String, IpAddr>,
+}
+
+/// When a node may hold a VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Quorum {
+    /// Always, as with VRRP.
+    None,
+    /// Only with the grants of a majority.
+    Majority {
+        /// The number of nodes in the complete cluster.
+        of: u16,
+    },
+}
+
+impl Quorum {
+    /// The word in the file.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Majority { .. } => "majority",
+        }
+    }
+
+    /// The number of nodes in the complete cluster, if a majority is needed.
+    pub const fn majority_of(self) -> Option<u16> {
+        match self {
+            Self::None => None,
+            Self::Majority { of } => Some(of),
+        }
+    }
+}
+
+/// `[metrics]`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Metrics {
+    /// The series per backend.
+    pub detail: Detail,
+    /// Also export `haproxy_*`.
+    pub haproxy_compat: bool,
+    /// Also export `keepalived_*`.
+    pub keepalived_compat: bool,
+}
+
+/// `metrics.detail`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Detail {
+    /// All series on every node.
+    #[default]
+    Full,
+    /// All series on nodes that hold a VIP; only health checks on the others.
+    Holder,
+    /// No series per backend.
+    Aggregate,
+}
+
+/// `[proxy]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proxy {
+    /// Threads; `None` for one per core.
+    pub workers: Option<usize>,
+    /// Open client connections; `None` for as many as the limit of open files allows.
+    pub max_connections: Option<usize>,
+    /// Clients that may wait to be accepted, per listener and worker.
+    pub backlog: u16,
+    /// Whether large transfers use `splice`.
+    pub splice: bool,
+    /// How long a worker polls before it sleeps.
+    pub spin: Duration,
+    /// TCP congestion control; `None` for the kernel's.
+    pub congestion_control: Option<String>,
+}
+
+/// `[[vip]]`: one or more addresses that move together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vip {
+    /// The name in logs, metrics and commands.
+    pub name: String,
+    /// At least one.
+    pub addresses: Vec<VipAddress>,
+    /// The network interface.
+    pub interface: PerNode<String>,
+    /// The base priority: 1 to 254, or 255 for the address owner.
+    pub priority: PerNode<u8>,
+    /// How often each node sends its state.
+    pub advertisement_interval: Duration,
+    /// Whether a node replaces a running holder of lower priority.
+    pub preempt: PerNode<bool>,
+    /// How long a node that has become able to serve waits before it does.
+    pub preempt_delay: PerNode<Duration>,
+    /// Whether repeated hand-backs are delayed.
+    pub preempt_damping: bool,
+    /// The holder hands back only with fewer client connections than this.
+    pub preempt_when_connections_below: Option<u64>,
+    /// Which of several nodes with equal priority holds the VIP.
+    pub placement: Placement,
+    /// How a node makes sure that a silent holder's address is free.
+    pub probe: VipProbe,
+    /// Services and checks that change the priority.
+    pub track: Vec<Track>,
+    /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without a group.
+    pub leader: Option<String>,
+    /// The commands that run when its state changes.
+    pub notify: Notify,
+    /// keepalived's virtual router for the same addresses.
+    pub vrrp: Option<Vrrp>,
+}
+
+/// `vip.notify` and the options that begin with `notify_`. A command that is not set is empty.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Notify {
+    /// `notify`
+    pub always: Vec<String>,
+    /// `notify_master`
+    pub master: Vec<String>,
+    /// `notify_backup`
+    pub backup: Vec<String>,
+    /// `notify_fault`
+    pub fault: Vec<String>,
+    /// `notify_stop`
+    pub stop: Vec<String>,
+    /// The longest run of each command.
+    pub timeout: Duration,
+}
+
+impl Notify {
+    /// Whether no command is set.
+    pub fn is_empty(&self) -> bool {
+        [&self.always, &self.master, &self.backup, &self.fault, &self.stop].into_iter().all(Vec::is_empty)
+    }
+}
+
+/// `vip.placement`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Placement {
+    /// The node with the highest address.
+    Address,
+    /// VIPs are distributed evenly.
+    Spread,
+}
+
+/// `vip.probe`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VipProbe {
+    /// By ARP or neighbour discovery.
+    Address,
+    /// By waiting until every lease has expired.
+    None,
+}
+
+/// One address of a VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VipAddress {
+    /// The address, which the holder has as /32 or /128.
+    pub ip: IpAddr,
+    /// The prefix length in the file, if any.
+    pub prefix: Option<u8>,
+}
+
+impl VipAddress {
+    /// The address with its prefix length, if that describes a subnet with more than one address.
+    pub fn subnet(&self) -> Option<(IpAddr, u8)> {
+        let longest = if self.ip.is_ipv4() { 32 } else { 128 };
+        Some((self.ip, self.prefix.filter(|prefix| *prefix < longest)?))
+    }
+}
+
+/// A value for all nodes, with other values for named nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PerNode<T> {
+    /// The value on nodes that `nodes` doesn't name; `None` if the option has no default.
+    pub default: Option<T>,
+    /// Values by node name.
+    pub nodes: BTreeMap<String, T>,
+}
+
+impl<T> PerNode<T> {
+    /// The same value on every node.
+    pub fn all(value: T) -> Self {
+        Self { default: Some(value), nodes: BTreeMap::new() }
+    }
+
+    /// The value on the node with this name.
+    pub fn on(&self, name: &str) -> Option<&T> {
+        self.nodes.get(name).or(self.default.as_ref())
+    }
+}
+
+/// One entry of `vip.track`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Track {
+    /// What is tracked.
+    pub what: Tracked,
+    /// Above 0: added while healthy. Below 0: subtracted while not healthy. 0: required.
+    pub weight: i16,
+    /// Swaps healthy and not healthy.
+    pub reverse: bool,
+}
+
+/// A tracked service or check, as an index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tracked {
+    /// Index into [`Config::services`].
+    Service(usize),
+    /// Index into [`Config::checks`].
+    Check(usize),
+}
+
+/// A host and port.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Endpoint {
+    /// An IP address.
+    Address(SocketAddr),
+    /// A host name, which is resolved at run time.
+    Name(String, u16),
+    /// The name of SRV records, which have hosts and ports. Only for backends.
+    Service(String),
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(f),
+            Self::Name(name, port) => write!(f, "{name}:{port}"),
+            Self::Service(name) => f.write_str(name),
+        }
+    }
+}
+
+impl Endpoint {
+    /// The address, unless it is a name.
+    pub fn known(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Address(address) => Some(*address),
+            Self::Name(..) | Self::Service(_) => None,
+        }
+    }
+
+    /// The name or address without the port.
+    pub fn host(&self) -> String {
+        match self {
+            Self::Address(address) => address.ip().to_string(),
+            Self::Name(name, _) => name.clone(),
+            // `_postgresql._tcp.example.net` is a service of `example.net`.
+            Self::Service(name) => name.splitn(3, '.').last().unwrap_or(name).to_owned(),
+        }
+    }
+}
+
+/// A setting of a network interface as `sysctl` accepts it: `net.ipv4.conf.eth1.forwarding`. `version` is `ipv4` or `ipv6`.
+pub fn interface_setting(version: &str, interface: &str, key: &str) -> String {
+    // Between dots, a name with a dot would be two names.
+    let separator = if interface.contains('.') { "/" } else { "." };
+    ["net", version, "conf", interface, key].join(separator)
+}

@@ -1,0 +1,210 @@
+//! Health checks of the backends, and the commands of `[[check]]` and `notify`.
+//!
+//! One thread runs all of them, so that they wait neither for the control loop nor for a scrape of the metrics:
+//!
+//! ```text
+//!                                         ┌── a task for each name of a backend ─────┐
+//!   driver ── Order ──> thread "health" ──┼── a task for each address of a backend ──┼── Report ──> driver
+//!                                         └── a task for each command ───────────────┘
+//! ```
+//!
+//! A task runs its check, reports the result and waits for `interval`. The core decides by `rise` and `fall` what the
+//! results mean.
+
+mod agent;
+mod backends;
+mod commands;
+mod connection;
+mod conversation;
+mod datagrams;
+mod failure;
+mod http;
+mod names;
+mod notify;
+mod output;
+mod protocols;
+mod service_records;
+mod tracked;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::AbortHandle;
+
+pub use self::agent::AgentReport;
+pub use self::backends::HealthCheckResult;
+pub use self::commands::{CommandFailure, is_script, writable_file};
+pub use self::failure::HealthCheckFailure;
+pub use self::names::LookupResult;
+pub use self::notify::StateChange;
+pub use self::protocols::fuzz;
+pub use self::service_records::look_up_at_once;
+
+use self::backends::{BackendCheck, Target};
+use chinthe_config::{Check, Service};
+use chinthe_core::{BackendId, CheckId};
+use chinthe_wire::check_id;
+
+/// The result of one check or lookup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Report {
+    /// Of the health check of a backend's address.
+    Backend(HealthCheckResult),
+    /// Of the lookup of a backend's name.
+    Lookup(LookupResult),
+    /// Of the agent of a backend.
+    Agent(AgentReport),
+    /// Of a `[[check]]` command.
+    Command {
+        /// The check.
+        check: CheckId,
+        /// Success, or the reason of the failure.
+        outcome: Result<(), CommandFailure>,
+    },
+    /// Of the commands of `notify`.
+    Notified {
+        /// The transition that the commands ran for.
+        change: Arc<StateChange>,
+        /// Why a command failed.
+        failure: Option<String>,
+    },
+}
+
+/// Receives the reports on the health thread, so it must not block.
+pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
+
+/// Controls the health thread. Dropping it stops all checks and kills their commands, after a short wait for those of `notify`.
+#[derive(Debug)]
+pub struct HealthChecks {
+    /// `None` only while this is dropped: the thread ends when the channel is closed.
+    orders: Option<UnboundedSender<Order>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug)]
+enum Order {
+    Replace { backends: Vec<Target>, commands: Vec<Check> },
+    CheckNow(BackendId),
+    Pause { backend: BackendId, pause: bool },
+    Notify(Arc<StateChange>),
+}
+
+impl HealthChecks {
+    /// Starts the thread. It has nothing to check until [`replace`](Self::replace) is called.
+    pub fn start(report: Reporter) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (orders, received) = unbounded_channel();
+        let thread = std::thread::Builder::new().name("health".into()).spawn(move || {
+            runtime.block_on(run(received, report));
+            // A lookup of a name can't be cancelled; it must not delay the end of the process.
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { orders: Some(orders), thread: Some(thread) })
+    }
+
+    /// Replaces the backends and the commands. Those with the same settings as before keep their schedule, the others are
+    /// checked at once.
+    pub fn replace(&self, services: &[Service], checks: &[Check]) {
+        self.order(Order::Replace { backends: backends::targets(services), commands: checks.to_vec() });
+    }
+
+    /// Checks a backend now instead of after its interval, but at most once in 20 ms. Does nothing if the backend is
+    /// paused or unknown.
+    pub fn check_now(&self, backend: BackendId) {
+        self.order(Order::CheckNow(backend));
+    }
+
+    /// Pauses a backend's health checks, or resumes them at once. A check that is interrupted is not reported.
+    pub fn pause(&self, backend: BackendId, pause: bool) {
+        self.order(Order::Pause { backend, pause });
+    }
+
+    /// Runs the commands of `notify` for a transition.
+    pub fn notify(&self, change: StateChange) {
+        self.order(Order::Notify(Arc::new(change)));
+    }
+
+    fn order(&self, order: Order) {
+        if let Some(orders) = &self.orders {
+            // Fails only if the thread has panicked, which `drop` reports.
+            let _ = orders.send(order);
+        }
+    }
+}
+
+impl Drop for HealthChecks {
+    fn drop(&mut self) {
+        drop(self.orders.take());
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the health thread has panicked");
+        }
+    }
+}
+
+/// Carries out orders until the channel is closed.
+async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
+    let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
+    let mut commands: BTreeMap<CheckId, (Check, Task)> = BTreeMap::new();
+    let mut notifier = notify::Notifier::default();
+    while let Some(order) = orders.recv().await {
+        match order {
+            Order::Replace { backends: targets, commands: checks } => {
+                let mut before = std::mem::take(&mut backends);
+                for target in targets {
+                    let check = match before.remove(&target.id) {
+                        Some(unchanged) if *unchanged.target() == target => unchanged,
+                        before => BackendCheck::start(target, before, &report),
+                    };
+                    backends.insert(check.target().id, check);
+                }
+                let mut before = std::mem::take(&mut commands);
+                for check in checks {
+                    let id = check_id(&check.name);
+                    let unchanged = before.remove(&id).filter(|(running, _)| *running == check);
+                    let command = unchanged.unwrap_or_else(|| {
+                        let task =
+                            Task::spawn(tracked::run_repeatedly(id, check.clone(), Arc::clone(&report)));
+                        (check, task)
+                    });
+                    commands.insert(id, command);
+                }
+            }
+            Order::CheckNow(backend) => {
+                if let Some(check) = backends.get(&backend) {
+                    check.check_now();
+                }
+            }
+            Order::Pause { backend, pause } => {
+                if let Some(check) = backends.get_mut(&backend) {
+                    check.set_paused(pause, &report);
+                }
+            }
+            Order::Notify(change) => notifier.add(change, &report),
+        }
+    }
+    drop((backends, commands));
+    notifier.finish().await;
+}
+
+/// A task that is aborted when this is dropped.
+struct Task(AbortHandle);
+
+impl Task {
+    fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(work).abort_handle())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,1030 @@
+//! `import`: the files of a blog post about keepalived and haproxy, and keywords that real files contain.
+
+use std::fmt::Write as _;
+
+use chinthe_config::options::SETTINGS;
+use chinthe_config::{
+    self as config, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Protocol, Service,
+    Step, Tracked,
+};
+use chinthe_import::{ImportError, Imported, Severity};
+use proptest::prelude::*;
+use toml::de::{DeTable, DeValue};
+
+const HAPROXY: &str = include_str!("../../../tests/fixtures/post/haproxy.cfg");
+const HA1: &str = include_str!("../../../tests/fixtures/post/keepalived-ha1.conf");
+const HA2: &str = include_str!("../../../tests/fixtures/post/keepalived-ha2.conf");
+
+fn files(files: &[(&str, &str)]) -> Vec<(String, String)> {
+    files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
+}
+
+/// Imports on a machine called `this-host`.
+fn import(keepalived: &[(String, String)], haproxy: &[(String, String)]) -> Result<Imported, ImportError> {
+    chinthe_import::import(keepalived, haproxy, "this-host")
+}
+
+/// Imports the files of the blog post.
+fn import_post() -> Imported {
+    let keepalived = files(&[("keepalived-ha1.conf", HA1), ("keepalived-ha2.conf", HA2)]);
+    import(&keepalived, &files(&[("haproxy.cfg", HAPROXY)])).expect("the files make a cluster")
+}
+
+/// Imports one file of each kind. An empty text stands for no file.
+fn import_texts(keepalived: &str, haproxy: &str) -> Result<Imported, ImportError> {
+    let file = |name, text: &str| if text.is_empty() { Vec::new() } else { files(&[(name, text)]) };
+    import(&file("keepalived-n1.conf", keepalived), &file("haproxy.cfg", haproxy))
+}
+
+fn config(imported: &Imported) -> Config {
+    config::parse(&imported.toml, "imported")
+        .unwrap_or_else(|problems| panic!("{problems}\n{}", imported.toml))
+        .0
+}
+
+fn remarks(imported: &Imported, severity: Severity) -> Vec<String> {
+    imported.report.iter().filter(|line| line.severity == severity).map(ToString::to_string).collect()
+}
+
+#[track_caller]
+fn assert_reported(imported: &Imported, expected: &str) {
+    let all: Vec<String> = imported.report.iter().map(ToString::to_string).collect();
+    assert!(all.iter().any(|line| line == expected), "missing: {expected}\n{}", all.join("\n"));
+}
+
+#[test]
+fn the_files_of_the_post_become_config_post_toml() {
+    let imported = import_post();
+    if imported.toml != include_str!("../../../config/post.toml") {
+        let new = std::env::temp_dir().join("chinthe-post.toml");
+        std::fs::write(&new, &imported.toml).expect("the temporary folder is writable");
+        panic!("config/post.toml is out of date; the new text is in {}", new.display());
+    }
+    let (_, lints) = config::parse(&imported.toml, "post.toml").expect("the configuration is valid");
+    assert_eq!(lints, []);
+}
+
+#[test]
+fn the_files_of_the_post_are_carried_over_completely() {
+    let imported = import_post();
+    assert_eq!(remarks(&imported, Severity::LeftOut), Vec::<String>::new());
+    assert!(imported.is_complete());
+}
+
+#[test]
+fn mistakes_in_the_post_are_repaired_and_reported() {
+    let expected = |file: &str, state: &str| {
+        [
+            format!(
+                "repaired: {file}:3: `killall -0 haproxy`: replaced the typographic quotes, which keepalived reads as part of the text"
+            ),
+            format!(
+                "repaired: {file}:11: removed `state {state}`, which keepalived ignores: it only accepts `{}`; the priorities decide",
+                state.to_uppercase()
+            ),
+            format!(
+                "repaired: {file}:22: shortened the password from 14 to 8 characters: keepalived ignores the others"
+            ),
+        ]
+    };
+    let expected =
+        [expected("keepalived-ha1.conf", "master"), expected("keepalived-ha2.conf", "backup")].concat();
+    assert_eq!(remarks(&import_post(), Severity::Repaired), expected);
+}
+
+#[test]
+fn lines_of_the_post_that_are_not_needed_are_explained() {
+    let imported = import_post();
+    for line in [
+        "note: keepalived-ha1.conf:2: script chk_haproxy: replaced by tracking `myweb`, which also notices that all backends are down",
+        "note: keepalived-ha1.conf:13: `advert_int 2`: chinthe nodes use 100ms; kept as a comment",
+        "note: keepalived-ha1.conf:14: `virtual_router_id 101`: only `chinthe adopt` needs it; kept as a comment",
+        "note: haproxy.cfg:4: `chroot /var/lib/haproxy`: only concerns haproxy's own process",
+        "note: haproxy.cfg:23: `option httplog`: haproxy's logs only; see `chinthe events` and the metrics",
+    ] {
+        assert_reported(&imported, line);
+    }
+}
+
+#[test]
+fn the_nodes_of_the_post_keep_their_priorities() {
+    let config = config(&import_post());
+    let vip = &config.vips[0];
+    assert_eq!((vip.priority.on("ha1"), vip.priority.on("ha2")), (Some(&101), Some(&100)));
+    assert_eq!((vip.track[0].what, vip.track[0].weight), (Tracked::Service(0), 2));
+}
+
+#[test]
+fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
+    let imported =
+        import(&files(&[("/etc/keepalived/keepalived-ha1.conf", HA1)]), &[]).expect("the file has a VIP");
+    let config = config(&imported);
+    assert_eq!(config.cluster.seeds.len(), 2);
+    assert_eq!(config.cluster.nodes.keys().collect::<Vec<_>>(), ["ha1"]);
+    // Without haproxy.cfg there is no service that could replace the script.
+    assert_eq!(config.checks[0].kind, CheckKind::Command(vec!["pidof".into(), "haproxy".into()]));
+    assert!(imported.is_complete());
+}
+
+#[test]
+fn haproxy_cfg_alone_makes_services_without_seeds() {
+    let imported = import_texts("", HAPROXY).expect("the file has a service");
+    assert_reported(&imported, "note: haproxy.cfg: no node's address is known: add the nodes to `seeds`");
+    let config = config(&imported);
+    assert!(config.vips.is_empty() && config.cluster.seeds.is_empty());
+    assert_eq!(config.services[0].backends.len(), 2);
+}
+
+#[test]
+fn router_id_names_a_node_unless_two_nodes_have_the_same() {
+    let names = |ids: [&str; 2]| {
+        let [first, second] = [HA1, HA2].map(|text| format!("global_defs {{\n  router_id ID\n}}\n{text}"));
+        let nodes = [first.replace("ID", ids[0]), second.replace("ID", ids[1])];
+        let imported =
+            import(&files(&[("a/keepalived.conf", &nodes[0]), ("b/keepalived.conf", &nodes[1])]), &[]);
+        let imported = imported.expect("the files have a VIP");
+        config(&imported).cluster.nodes.into_keys().collect::<Vec<_>>()
+    };
+    assert_eq!(names(["lb-1", "lb-2"]), ["lb-1", "lb-2"]);
+    // Both have the name of keepalived's example.
+    assert_eq!(names(["LVS_DEVEL", "LVS_DEVEL"]), ["a", "b"]);
+}
+
+#[test]
+fn a_node_without_a_name_has_the_hostname_and_the_report_says_what_depends_on_it() {
+    let text = format!("{INSTANCE}}}\n").replace("unicast_src_ip 10.0.0.1", "");
+    let imported = import(&files(&[("/etc/keepalived/keepalived.conf", &text)]), &[]).expect("it has a VIP");
+    assert_eq!(config(&imported).vips[0].priority.on("this-host"), Some(&150));
+    assert_reported(
+        &imported,
+        "note: /etc/keepalived/keepalived.conf: this node is called `this-host`, which must be its hostname; otherwise start chinthe with `--node this-host`, or rename it in the new file",
+    );
+}
+
+/// An instance whose block is still open.
+const INSTANCE: &str = "vrrp_instance VI_1 {\n  interface eth0\n  priority 150\n  unicast_src_ip 10.0.0.1\n  unicast_peer {\n    10.0.0.2\n  }\n  virtual_ipaddress { 10.0.0.9/24 dev eth0 }\n";
+
+#[test]
+fn scripts_that_do_not_check_haproxy_become_checks() {
+    let text = format!(
+        "vrrp_script apiserver {{\n script \"/usr/local/bin/check arg\"\n interval 3\n weight -20\n fall 10\n rise 2\n timeout 2\n}}\n{INSTANCE}  track_script {{\n    apiserver\n    missing\n  }}\n}}\n"
+    );
+    let imported = import_texts(&text, "").expect("the file has a VIP");
+    let config = config(&imported);
+    let check = &config.checks[0];
+    assert_eq!(check.kind, CheckKind::Command(vec!["/usr/local/bin/check".into(), "arg".into()]));
+    assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (3, 2, 10, 2));
+    assert_eq!((config.vips[0].track[0].what, config.vips[0].track[0].weight), (Tracked::Check(0), -20));
+    assert_reported(
+        &imported,
+        "repaired: keepalived-n1.conf:19: removed `missing`: there is no such script, so keepalived ignores it, too",
+    );
+    assert!(imported.is_complete());
+}
+
+#[test]
+fn every_line_that_is_not_carried_over_is_reported() {
+    let keepalived = format!(
+        "{INSTANCE}  frobnicate 1\n  notify_deleted /bin/x\n  use_vmac\n}}\nvirtual_server_group g {{\n}}\nblah\n"
+    );
+    let haproxy = "orphan\nglobal\n  magic 1\nfrontend f\n  bind *:80\n  acl a path /\n  default_backend b\nbackend b\n  balance hdr(x)\n  timeout server-fin 5s\n  server s1 10.0.0.3:80 check slowstart 5s fastinter 1s\n  server s2 10.0.0.4:80 check inter 5s\npeers p\n";
+    let imported = import_texts(&keepalived, haproxy).expect("the files have a VIP and a service");
+    let expected = [
+        "left out: keepalived-n1.conf:9: `frobnicate 1`: unknown keyword",
+        "left out: keepalived-n1.conf:10: `notify_deleted /bin/x`: not supported; `chinthe events` reports when a VIP moves",
+        "left out: keepalived-n1.conf:11: `use_vmac`: not supported",
+        "left out: keepalived-n1.conf:13: `virtual_server_group g`: not supported; `listen` of a `[[service]]` can have several addresses",
+        "left out: keepalived-n1.conf:15: `blah`: unknown keyword",
+        "left out: haproxy.cfg:1: `orphan`: it is before the first section",
+        "left out: haproxy.cfg:3: `magic 1`: unknown keyword",
+        "left out: haproxy.cfg:9: `balance hdr(x)`: not supported; the default applies",
+        "left out: haproxy.cfg:10: `timeout server-fin 5s`: not supported; `timeout server` ends these connections",
+        "left out: haproxy.cfg:13: `peers p`: not supported",
+    ];
+    assert_eq!(remarks(&imported, Severity::LeftOut), expected);
+    assert_eq!(config(&imported).services.len(), 1);
+}
+
+/// Imports a `listen` section with one server. The last line is the start of the `server` line.
+fn listen(lines: &str) -> Imported {
+    let text = format!(
+        "listen web\n bind *:80\n timeout connect 1s\n timeout client 1s\n timeout server 1s\n{lines}"
+    );
+    import_texts("", &text).expect("the file has a service")
+}
+
+#[track_caller]
+fn only_service(imported: &Imported) -> Service {
+    let config = config(imported);
+    assert_eq!((config.services.len(), config.disabled_services.len()), (1, 0), "{}", imported.toml);
+    config.services.into_iter().next().expect("there is one")
+}
+
+#[test]
+fn a_line_that_protects_something_disables_its_service_and_is_named_in_the_new_file() {
+    let server = " server s 10.0.0.3:5432 check";
+    for (lines, named) in [
+        (
+            " option httpchk GET /\n http-check expect ! string broken\n server s 10.0.0.3:5432 check",
+            "`http-check expect ! string broken`",
+        ),
+        (
+            " option tcp-check\n tcp-check connect\n tcp-check connect port 81\n server s 10.0.0.3:5432 check",
+            "`tcp-check connect port 81`",
+        ),
+        (" option httpchk GET no-slash\n server s 10.0.0.3:5432 check", "`option httpchk GET no-slash`"),
+        (" option spop-check\n server s 10.0.0.3:5432 check", "`option spop-check`"),
+        (" server s 10.0.0.3:5432 check addr 10.0.0.4", "`addr` of server s"),
+        (" option mysql-check\n server s 10.0.0.3:5432 check check-ssl", "`check-ssl` of server s"),
+        (" default-server agent-check\n server s 10.0.0.3:5432 check", "`agent-check` of server s"),
+        (" server s 10.0.0.3:5432 send-proxy-v2-ssl", "`send-proxy-v2-ssl` of server s"),
+        (" server s 10.0.0.3:5432 ssl verify none", "`ssl` of server s"),
+        (" server s $DB:5432", "server s: `$DB:5432`"),
+        (
+            " acl inside src -f /etc/inside\n tcp-request connection reject if !inside\n server s 10.0.0.3:5432",
+            "`tcp-request connection reject if !inside`",
+        ),
+        (
+            " tcp-request connection accept if { src 10.0.0.5 }\n server s 10.0.0.3:5432",
+            "`tcp-request connection accept if { src 10.0.0.5 }`",
+        ),
+        (" bind *:81 interface eth0\n server s 10.0.0.3:5432", "`interface eth0` of `bind *:81`"),
+        (" bind *:81 accept-proxy\n server s 10.0.0.3:5432", "`accept-proxy` of `bind *:81`"),
+        (" bind db.example.net:81\n server s 10.0.0.3:5432", "`db.example.net:81`: not an IP address"),
+        (
+            " mode http\n http-request deny if { path /admin }\n server s 10.0.0.3:5432",
+            "`http-request deny if { path /admin }`",
+        ),
+        (" use_backend %[path,map(/x)]\n server s 10.0.0.3:5432", "`use_backend %[path,map(/x)]`"),
+        (" wizardry on\n server s 10.0.0.3:5432", "`wizardry on`: unknown keyword"),
+    ] {
+        let imported = listen(lines);
+        let config = config(&imported);
+        assert_eq!(
+            (config.services.len(), &config.disabled_services[..]),
+            (0, &["web".to_owned()][..]),
+            "{lines}"
+        );
+        let comment = imported.toml.lines().any(|line| line.starts_with('#') && line.contains(named));
+        assert!(comment, "no comment names {named}:\n{}", imported.toml);
+        assert!(remarks(&imported, Severity::Decide).iter().any(|line| line.contains(named)), "{lines}");
+        assert!(!imported.is_complete());
+        // Once the operator has decided, the service is complete.
+        let decided = imported.toml.replace("enabled = false\n", "");
+        assert!(
+            config::parse(&decided, "decided").is_ok_and(|(config, _)| config.services.len() == 1),
+            "{decided}"
+        );
+    }
+    assert!(listen(server).is_complete());
+}
+
+#[test]
+fn lines_without_an_effect_disable_nothing() {
+    for lines in [
+        // Without `check` there is no health check.
+        " option httpchk GET /\n server s 10.0.0.3:80",
+        // The last one counts.
+        " option httpchk GET /\n option tcp-check\n tcp-check connect port 80\n server s 10.0.0.3:80 check port 80",
+        " default-server backup\n server s 10.0.0.3:80 check no-backup",
+        " http-request deny\n cookie A insert\n server s 10.0.0.3:80 cookie a check",
+        " tcp-request inspect-delay 5s\n tcp-request content accept if WAIT_END\n server s 10.0.0.3:80 check",
+        " stats enable\n stats uri /stats\n server s 10.0.0.3:80 check",
+    ] {
+        let imported = listen(lines);
+        assert_eq!(only_service(&imported).backends.len(), 1, "{lines}");
+        assert!(imported.is_complete(), "{lines}: {:?}", imported.report);
+    }
+}
+
+#[test]
+fn tls_termination_names_the_two_other_ways() {
+    let imported = import_texts("", "listen web\n bind *:443 ssl crt /x.pem\n server s 10.0.0.3:80 check\n");
+    let toml = imported.expect("the file has a service").toml;
+    let comment =
+        toml.lines().find(|line| line.contains("`ssl` of `bind *:443`")).expect("a comment has the reason");
+    assert!(comment.contains("passes through") && comment.contains("a TLS server"), "{comment}");
+    assert!(toml.contains("enabled = false\nlisten = [\"0.0.0.0:443\"]"), "{toml}");
+}
+
+#[test]
+fn bind_takes_all_notations_of_addresses() {
+    for (bind, listens) in [
+        (":80", "0.0.0.0:80"),
+        ("ipv4@*:80", "0.0.0.0:80"),
+        (":::80", "[::]:80 0.0.0.0:80"),
+        ("[::]:80 v4v6", "[::]:80 0.0.0.0:80"),
+        (":::80 v6only", "[::]:80"),
+        ("ipv6@:80", "[::]:80 0.0.0.0:80"),
+        ("*:80,:::80", "0.0.0.0:80 [::]:80"),
+        ("2001:db8::1:80", "[2001:db8::1]:80"),
+        ("localhost:80,10.0.0.1:81-83", "127.0.0.1:80 10.0.0.1:81 10.0.0.1:82 10.0.0.1:83"),
+    ] {
+        let imported = import_texts("", &format!("listen web\n bind {bind}\n server s 10.0.0.3:80 check\n"));
+        let service = only_service(&imported.expect("the file has a service"));
+        let all: Vec<String> = service.listen.iter().map(ToString::to_string).collect();
+        assert_eq!(all.join(" "), listens, "{bind}");
+    }
+    // IPv4 of the first service belongs to the second one, which has it explicitly.
+    let text = "listen a\n bind :::80\n server s 10.0.0.3:80 check\nlisten b\n bind *:80\n server s 10.0.0.3:81 check\n";
+    let config = config(&import_texts("", text).expect("the file has services"));
+    assert_eq!(config.services.iter().map(|service| service.listen.len()).collect::<Vec<_>>(), [1, 1]);
+}
+
+#[test]
+fn servers_without_a_port_make_a_service_for_each_port() {
+    let text = "listen web\n bind *:80-81\n server a 10.0.0.3 check\n server b 10.0.0.3:+8000 check\n";
+    let config = config(&import_texts("", text).expect("the file has a service"));
+    let backends =
+        |index: usize| config.services[index].backends.iter().map(|backend| backend.address.clone());
+    let address = |text: &str| config::parse_endpoint(text, None);
+    assert_eq!(backends(0).map(Some).collect::<Vec<_>>(), [address("10.0.0.3:80"), address("10.0.0.3:8080")]);
+    assert_eq!(backends(1).map(Some).collect::<Vec<_>>(), [address("10.0.0.3:81"), address("10.0.0.3:8081")]);
+    assert_eq!((&*config.services[0].name, &*config.services[1].name), ("web-80", "web-81"));
+}
+
+/// The health checks of a `listen` section's servers, as options of the service or of the backends.
+#[track_caller]
+fn checks(lines: &str) -> Vec<HealthCheck> {
+    let imported = listen(lines);
+    assert!(imported.is_complete(), "{lines}: {:?}", imported.report);
+    only_service(&imported).backends.into_iter().map(|backend| backend.check).collect()
+}
+
+/// The health check that a service with `check = { … }` has.
+fn check_of(check: &str) -> HealthCheck {
+    let text = format!(
+        "[cluster]\nname = 'c'\nseeds = []\n[[service]]\nname = 's'\nlisten = ['*:80']\ncheck = {{ {check} }}\n[[service.backend]]\nname = 'b'\naddress = '10.0.0.3:80'\n"
+    );
+    let (config, _) = config::parse(&text, "check").unwrap_or_else(|problems| panic!("{problems}"));
+    config.services[0].backends[0].check.clone()
+}
+
+#[test]
+fn health_checks_of_haproxy_ask_the_same_questions() {
+    for (lines, expected) in [
+        ("option httpchk", "type = 'http', method = 'OPTIONS'"),
+        ("option httpchk /ready", "type = 'http', method = 'OPTIONS', path = '/ready'"),
+        (
+            r"option httpchk HEAD /x?y=1 HTTP/1.1\r\nHost:\ db.example\r\nUser-Agent:\ haproxy",
+            "type = 'http', method = 'HEAD', path = '/x?y=1', host = 'db.example'",
+        ),
+        (
+            "option httpchk\n http-check connect ssl port 8443\n http-check send meth GET uri /p ver HTTP/1.1 hdr Host a\n http-check expect status 200,204",
+            "type = 'http', port = 8443, tls = true, path = '/p', host = 'a', status = '200,204'",
+        ),
+        ("option httpchk GET /\n http-check expect ! rstatus ^5", "type = 'http', status = '100-499'"),
+        (
+            "option httpchk GET /\n http-check expect status 200\n http-check expect string a.b",
+            r"type = 'http', status = '200', body = 'a\.b'",
+        ),
+        (
+            "option httpchk GET /\n http-check send hdr Authorization x body abc",
+            r#"steps = [{ send = "GET / HTTP/1.0\r\nAuthorization: x\r\nContent-Length: 3\r\nConnection: close\r\n\r\nabc" }, { expect = '^HTTP/1.. (?:2..|3..) ' }]"#,
+        ),
+        (
+            r#"option tcp-check
+ tcp-check connect
+ tcp-check send PING\r\n
+ tcp-check expect string +PONG
+ tcp-check send "info replication\r\n"
+ tcp-check expect rstring ^role:\ ?master$
+ tcp-check send-binary 00ff
+ tcp-check expect binary 0a"#,
+            r#"steps = [{ send = "PING\r\n" }, { expect = '\+PONG' }, { send = "info replication\r\n" }, { expect = '^role: ?master$' }, { send_hex = '00ff' }, { expect_hex = '0a' }]"#,
+        ),
+        ("option tcp-check\n tcp-check connect port 8008", "port = 8008"),
+        ("option ssl-hello-chk", "type = 'tls'"),
+        ("option smtpchk EHLO a", "type = 'smtp'"),
+        ("option mysql-check", "type = 'mysql'"),
+        ("option mysql-check user u post-41", "type = 'mysql', user = 'u'"),
+        ("option pgsql-check user u", "type = 'postgres', user = 'u'"),
+        ("option redis-check", "type = 'redis'"),
+        // The last option counts.
+        ("option httpchk GET /healthz\n option ssl-hello-chk", "type = 'tls'"),
+        ("option tcp-check\n no option tcp-check", ""),
+    ] {
+        assert_eq!(
+            checks(&format!(" {lines}\n server s 10.0.0.3:80 check")),
+            [check_of(expected)],
+            "{lines}"
+        );
+    }
+    let ldap = &checks(" option ldap-check\n server s 10.0.0.3:389 check")[0];
+    let HealthCheckKind::Talk { protocol: Protocol::Steps(steps), .. } = &ldap.kind else {
+        panic!("{ldap:?}")
+    };
+    let Step::Expect(answer) = &steps[1] else { panic!("{ldap:?}") };
+    assert!(answer.is_match(b"0\x0c\x02\x01\x01a\x07\x0a\x01\0\x04\0\x04\0"));
+    assert!(!answer.is_match(b"0\x0c\x02\x01\x01a\x07\x0a\x01\x31\x04\0\x04\0"));
+}
+
+#[test]
+fn a_command_gets_the_arguments_that_haproxy_gives_to_it() {
+    let lines = " option external-check\n external-check command /bin/echo\n server s 10.0.0.3:81 check";
+    let HealthCheckKind::Exec(command) = &checks(lines)[0].kind else { panic!("it has a command") };
+    let mut process = std::process::Command::new(&command[0]);
+    process.args(&command[1..]).env("CHINTHE_ADDRESS", "10.0.0.3").env("CHINTHE_PORT", "81");
+    let output = process.output().expect("the shell runs");
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "0.0.0.0 80 10.0.0.3 81\n");
+}
+
+#[test]
+fn each_server_has_its_own_port_and_intervals() {
+    let lines = " option httpchk GET /\n timeout check 4s\n default-server inter 1s downinter 3s fall 2\n server a 10.0.0.3:80 check port 81 check-ssl\n server b 10.0.0.4:80 check port 80 rise 1\n server c 10.0.0.5:80";
+    let common = "type = 'http', interval = '1s', interval_down = '3s', timeout = '4s', fall = 2";
+    let expected = [format!("{common}, port = 81, tls = true"), format!("{common}, rise = 1")];
+    let all = checks(lines);
+    assert_eq!(all[..2], expected.map(|check| check_of(&check)));
+    // The request is meant for the servers with `check` only.
+    assert_eq!(all[2].kind, HealthCheckKind::None);
+    let plain =
+        checks(" server a 10.0.0.3:80 check\n server b 10.0.0.4:80\n server c 10.0.0.5:80 check check-ssl");
+    assert_eq!(plain, ["", "", "type = 'tls'"].map(check_of));
+}
+
+#[test]
+fn backup_servers_stay_backups() {
+    let backups =
+        |service: Service| service.backends.iter().map(|backend| backend.backup).collect::<Vec<_>>();
+    let imported = listen(" server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check backup");
+    assert!(imported.is_complete());
+    assert_eq!(backups(only_service(&imported)), [false, true]);
+    let text = "virtual_server 10.0.0.9 80 {\n sorry_server 10.0.0.5 80\n real_server 10.0.0.3 80 {\n}\n}\n";
+    assert_eq!(backups(only_service(&import_texts(text, "").expect("it has a service"))), [true, false]);
+}
+
+#[test]
+fn clients_that_stick_to_a_server_stay_there() {
+    let imported = listen(
+        " stick-table type ip size 1m\n stick on src\n balance roundrobin\n server s 10.0.0.3:80 check",
+    );
+    assert_eq!(only_service(&imported).balance, Balance::Source);
+    assert_eq!(remarks(&imported, Severity::LeftOut), [""; 0]);
+}
+
+#[test]
+fn servers_keep_their_limits_of_connections() {
+    let servers = " default-server maxconn 7\n server a 10.0.0.3:80\n server b 10.0.0.4:80 maxconn 8\n server c 10.0.0.5:80 maxconn 0";
+    let service = only_service(&listen(servers));
+    let limits: Vec<_> = service.backends.iter().map(|backend| backend.max_connections).collect();
+    assert_eq!((limits, service.max_connections), (vec![Some(7), Some(8), None], None));
+}
+
+#[test]
+fn the_balance_of_haproxy_is_kept() {
+    for balance in ["leastconn", "source", "first", "random"] {
+        let imported = listen(&format!(" balance {balance}\n server a 10.0.0.3:80"));
+        assert!(imported.toml.contains(&format!("balance = \"{balance}\"")), "{}", imported.toml);
+    }
+}
+
+#[test]
+fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules_disable_the_service() {
+    let limited = |condition: &str| {
+        listen(&format!(" tcp-request connection reject if {condition}\n server a 10.0.0.3:80"))
+    };
+    for condition in [
+        "{ src_conn_cur ge 10 }",
+        "{ src_conn_cur gt 9 }",
+        "{ sc0_conn_cur gt 10 }",
+        "{ sc_conn_cur(0) ge 11 }",
+    ] {
+        assert_eq!(only_service(&limited(condition)).max_connections_per_source, Some(10), "{condition}");
+    }
+    for condition in [
+        "{ src_conn_rate ge 10 }",
+        "{ src_conn_cur ge 10 } !friend",
+        "{ src_conn_cur lt 10 }",
+        "{ src_conn_cur ge 0 }",
+    ] {
+        assert_eq!(remarks(&limited(condition), Severity::Decide).len(), 1, "{condition}");
+    }
+}
+
+#[test]
+fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
+    let with = |rules: &str| {
+        let rules = rules.replace("; ", "\n tcp-request ");
+        listen(&format!(
+            " acl in src 10.0.0.0/8\n acl in src ::1\n tcp-request {rules}\n server a 10.0.0.3:80"
+        ))
+    };
+    let text = |networks: Vec<config::Network>| {
+        networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    };
+    for rules in [
+        "connection reject if !in",
+        "content reject unless in",
+        "session reject if ! { src 10.0.0.0/8 ::1 }",
+        "connection accept if in; connection reject",
+    ] {
+        assert_eq!(text(only_service(&with(rules)).allow), "10.0.0.0/8 ::1/128", "{rules}");
+    }
+    assert_eq!(
+        text(only_service(&with("connection expect-proxy layer4 if in")).accept_proxy),
+        "10.0.0.0/8 ::1/128"
+    );
+    for rules in [
+        "connection reject if in",
+        "connection reject if !unknown",
+        "connection reject if !in; connection reject if !{ src 10.0.0.1 }",
+        "connection reject if !in; content reject if !{ src 10.0.0.1 }",
+        "content accept if WAIT_END; content reject if !in",
+        "connection expect-proxy layer4; connection reject if !in",
+    ] {
+        assert_eq!(config(&with(rules)).disabled_services, ["web"], "{rules}");
+    }
+}
+
+#[test]
+fn a_long_range_of_ports_stays_one_service() {
+    let imported = listen(" bind *:2000-2999\n server a 10.0.0.3 check port 21");
+    assert!(imported.toml.contains("\"0.0.0.0:2000-2999\"]\nkeep_port = true"), "{}", imported.toml);
+    assert_eq!(only_service(&imported).listen.len(), 1001);
+}
+
+#[test]
+fn default_server_applies_to_the_servers_below_it() {
+    let service =
+        only_service(&listen(" server a 10.0.0.3:80\n default-server backup\n server b 10.0.0.4:80"));
+    assert_eq!([service.backends[0].backup, service.backends[1].backup], [false, true]);
+}
+
+const UDP_SERVER: &str = "virtual_server 10.0.0.9 53 {\n protocol UDP\n persistence_timeout 9\n real_server 10.0.0.3 53 {\n UDP_CHECK {\n payload 01 02\n require_reply\n }\n }\n}\n";
+
+#[test]
+fn a_virtual_server_for_udp_shares_its_port_with_one_for_tcp() {
+    let tcp = "virtual_server 10.0.0.9 53 {\n real_server 10.0.0.3 53 {\n }\n}\n";
+    let services =
+        config(&import_texts(&format!("{tcp}{UDP_SERVER}"), "").expect("it has services")).services;
+    assert_eq!(
+        (services[1].transport, services[1].balance),
+        (config::Transport::Udp, config::Balance::Source)
+    );
+    assert!(matches!(&services[1].backends[0].check.kind, HealthCheckKind::Udp(steps) if steps.len() == 2));
+}
+
+#[test]
+fn dispatch_and_server_template_are_backends() {
+    assert_eq!(only_service(&listen(" dispatch 10.0.0.3:80")).backends.len(), 1);
+    let service = only_service(&listen(" server-template web 1-3 web.example.net:80 check weight 7"));
+    assert_eq!((&*service.backends[0].name, service.backends[0].weight), ("web", 7));
+    let service = only_service(&listen(" server-template db 3 _db._tcp.example.net resolvers dns check"));
+    assert_eq!(service.backends[0].address, Endpoint::Service("_db._tcp.example.net".into()));
+}
+
+#[test]
+fn a_backend_that_is_chosen_by_a_condition_becomes_a_disabled_service() {
+    let text = "frontend web\n bind *:80\n use_backend a if { req.ssl_sni a }\n use_backend b\n default_backend a\nbackend a\n server a 10.0.0.3:80 check\nbackend b\n server b 10.0.0.4:80 check\nbackend unused\n server c 10.0.0.5:80\n";
+    let imported = import_texts("", text).expect("the file has services");
+    assert_eq!(config(&imported).disabled_services, ["web", "web-a"]);
+    assert_reported(
+        &imported,
+        "note: haproxy.cfg:10: backend unused: not needed, because no frontend uses it",
+    );
+    // Without a condition, `use_backend` has precedence over `default_backend`.
+    let imported = import_texts("", &text.replace(" if { req.ssl_sni a }", "").replace("use_backend b", ""));
+    assert_eq!(only_service(&imported.expect("the file has a service")).backends[0].name, "a");
+}
+
+#[test]
+fn timeouts_have_the_meaning_that_they_have_in_haproxy() {
+    let service = |timeouts: &str, server: &str| {
+        let text = format!("listen web\n bind *:80\n{timeouts} server s 10.0.0.3:80 check {server}\n");
+        only_service(&import_texts("", &text).expect("the file has a service"))
+    };
+    let seconds = |text: &str, server: &str| {
+        let service = service(text, server);
+        let timeout = service.timeout;
+        [timeout.connect, timeout.client, timeout.server, service.backends[0].check.timeout]
+            .map(|timeout| timeout.as_secs())
+    };
+    let never = chinthe_config::options::NEVER.as_secs();
+    assert_eq!(seconds("", ""), [5, never, never, 2]);
+    assert_eq!(seconds(" contimeout 4000\n clitimeout 60000\n srvtimeout 70000\n", ""), [4, 60, 70, 2]);
+    assert_eq!(seconds(" timeout client 1m\n timeout server 0\n", ""), [5, 60, never, 2]);
+    // `timeout check` concerns the answer, not the connection.
+    assert_eq!(seconds(" timeout connect 3s\n timeout check 10s\n", "inter 20s"), [3, never, never, 3]);
+    assert_eq!(seconds(" timeout connect 3s\n timeout check 10s\n", ""), [3, never, never, 2]);
+    assert_eq!(seconds(" timeout connect 3s\n", "inter 20s"), [3, never, never, 20]);
+    assert_eq!(
+        seconds(" timeout client 5s\n timeout server 6s\n timeout tunnel 1h\n", ""),
+        [5, 3600, 3600, 2]
+    );
+}
+
+#[test]
+fn sections_inherit_from_the_latest_defaults_or_from_named_ones() {
+    let text = "defaults slow\n timeout server 1h\n timeout client 2m\n timeout connect 1500\n option httpchk\ndefaults\n timeout connect 3s\n timeout client 50s\n default-server inter 5s fall 4 rise 1\nlisten one\n bind :::80 v6only\n bind *:81,10.0.0.1:82\n server a 10.0.0.3:80 check weight 7\n server a web.example.net:80 check\nlisten two from slow\n bind :90\n option tcp-check\n server b ipv4@10.0.0.3 check\n";
+    let imported = import_texts("", text).expect("the file has two services");
+    let config = config(&imported);
+    let [one, two] = &config.services[..] else { panic!("expected two services: {}", imported.toml) };
+    assert_eq!((one.timeout.connect.as_secs(), one.timeout.client.as_secs()), (3, 50));
+    assert_eq!(
+        (one.backends[0].check.interval.as_secs(), one.backends[0].check.fall, one.backends[0].check.rise),
+        (5, 4, 1)
+    );
+    assert_eq!((&*one.backends[1].name, one.listen.len()), ("a-2", 3));
+    assert_eq!((two.timeout.connect.as_millis(), two.timeout.server.as_secs()), (1500, 3600));
+    assert_eq!(
+        (two.backends[0].check.interval.as_secs(), two.backends[0].check.fall, two.backends[0].check.rise),
+        (2, 3, 2)
+    );
+}
+
+#[test]
+fn http_becomes_tcp_and_the_report_says_so() {
+    let text = "defaults\n mode http\n timeout connect 1s\n timeout client 1s\n timeout server 1s\nfrontend f\n bind *:80\n http-request set-header A b\n default_backend b\nbackend b\n server s 10.0.0.3:80 check\nlisten stats\n bind *:8404\n stats enable\n";
+    let imported = import_texts("", text).expect("the file has a service");
+    let expected = [
+        "left out: haproxy.cfg:6: frontend f, backend b: `mode http` becomes TCP; chinthe relays HTTP without reading it",
+        "left out: haproxy.cfg:8: `http-request set-header A b`: chinthe relays HTTP without reading it",
+    ];
+    assert_eq!(remarks(&imported, Severity::LeftOut), expected);
+    assert_reported(
+        &imported,
+        "note: haproxy.cfg:12: listen stats: chinthe has its own status page and metrics",
+    );
+    only_service(&imported);
+}
+
+/// Options without a counterpart in the files of keepalived and haproxy.
+const ONLY_IN_CHINTHE: &[&str] = &[
+    "admin",
+    "cluster.expected_nodes",
+    "cluster.quorum",
+    "cluster.witness",
+    "metrics",
+    "service.drain_timeout",
+    "service.forward",
+    "service.send_proxy",
+    "service.max_rate_per_source",
+    "service.timeout.check",
+    "user",
+    "vip.notify_timeout",
+    "vip.placement",
+    "vip.preempt_damping",
+    "vip.preempt_when_connections_below",
+    "vip.probe",
+];
+
+/// Adds the paths of all keys in a table, as in the table of options.
+fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
+    for (key, value) in table {
+        let path = format!("{parent}{}", key.get_ref());
+        let values = match value.get_ref() {
+            DeValue::Array(items) => items.iter().collect(),
+            _ => vec![value],
+        };
+        for value in values {
+            if let DeValue::Table(inner) = value.get_ref() {
+                add_paths(inner, &format!("{path}."), found);
+            }
+        }
+        found.push(path);
+    }
+}
+
+#[test]
+fn every_option_has_its_keyword_in_one_of_the_files() {
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
+    let haproxy = r"
+global
+ maxconn 9000
+ nbthread 2
+ nosplice
+ busy-polling
+ log 10.0.0.9:1514 local0
+listen web
+ log global
+ option tcplog
+ clitcpka-idle 30s
+ bind *:80 backlog 99 cc cubic
+ maxconn 500
+ tcp-request connection reject if { src_conn_cur ge 50 }
+ tcp-request connection reject unless { src 10.0.0.0/8 }
+ balance roundrobin
+ timeout connect 1s
+ timeout check 1s
+ timeout queue 1s
+ option httpchk HEAD /ready HTTP/1.1\r\nHost:\ a
+ http-check expect status 200
+ http-check expect string ready
+ default-server check port 81 check-ssl inter 3s downinter 4s fastinter 1s rise 5 slowstart 5s on-marked-down shutdown-sessions
+ server s 10.0.0.3:80 weight 6 backup maxconn 20 send-proxy
+ server t 10.0.0.4:80 fall 4
+listen redis
+ bind *:6379
+ option tcp-check
+ tcp-check send PING\r\n
+ tcp-check expect string PONG
+ tcp-check send-binary 00
+ tcp-check expect binary 00
+ server s 10.0.0.3:6379 check
+listen mysql
+ bind *:3306
+ option mysql-check user haproxy
+ server s 10.0.0.3:3306 check
+listen script
+ bind *:82
+ option external-check
+ external-check command /bin/true
+ server s 10.0.0.3:82 check port 83
+listen ftp
+ bind *:2000-2099 accept-proxy
+ server s 10.0.0.3
+listen old
+ disabled
+ bind *:81
+ server s 10.0.0.3:81
+";
+    let keepalived = &format!("{keepalived}{UDP_SERVER}");
+    let imported = import_texts(keepalived, haproxy).expect("the files make a configuration");
+    let mut found = Vec::new();
+    let text = imported.toml.replace("# vrrp", "vrrp");
+    config::parse(&text, "with vrrp").expect("the comment is a valid option");
+    let toml = DeTable::parse(&text).expect("it is TOML");
+    add_paths(toml.get_ref(), "", &mut found);
+    for setting in SETTINGS {
+        let is_excepted = ONLY_IN_CHINTHE.iter().any(|path| {
+            setting.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        });
+        let is_found = found.iter().any(|path| path == setting.path);
+        assert!(
+            is_found != is_excepted,
+            "`{}` has no keyword: add it to src/import, and to this test's files or its exceptions\n{}",
+            setting.path,
+            imported.toml
+        );
+    }
+}
+
+#[test]
+fn a_template_is_recognized_in_one_sentence() {
+    let text = "vrrp_instance x {\n  # {{ a comment }}\n  priority {{ priority }}\n}\n";
+    let error = import_texts(text, "").expect_err("it is a template");
+    assert_eq!(
+        error.to_string(),
+        "keepalived-n1.conf:3 has a placeholder, `{{ priority }}`: this is a template, not a configuration"
+    );
+}
+
+#[test]
+fn addresses_belong_to_the_interface_that_they_name() {
+    let text = "vrrp_instance v {\n virtual_ipaddress {\n 10.0.0.9 dev eth1\n 10.0.0.8 dev eth1 label eth1:1\n 10.1.0.9\n }\n interface eth0\n}\n";
+    let imported = import_texts(text, "").expect("the file has VIPs");
+    let vips = config(&imported).vips;
+    let on = |index: usize| (vips[index].interface.on("n1").cloned(), vips[index].addresses.len());
+    assert_eq!((on(0), on(1)), ((Some("eth1".into()), 2), (Some("eth0".into()), 1)));
+    // keepalived's default interface is eth0.
+    let other = text.replace("interface eth0", "");
+    assert_eq!(import_texts(&other, "").expect("it has VIPs").toml, imported.toml);
+    let other = format!("global_defs {{\n default_interface eth1\n}}\n{other}");
+    assert_eq!(config(&import_texts(&other, "").expect("it has a VIP")).vips.len(), 1);
+}
+
+#[test]
+fn everything_that_keepalived_can_track_becomes_a_check() {
+    let text = format!(
+        "vrrp_track_process web {{\n process nginx\n weight 5\n}}\nvrrp_track_file pause {{\n file /run/pause\n weight 0\n}}\n{INSTANCE} track_interface {{\n eth9 weight -20\n}}\n track_process {{ web }}\n track_file {{\n pause\n pause2 weight -1\n}}\n}}\n"
+    );
+    let imported = import_texts(&text, "").expect("the file has a VIP");
+    let config = config(&imported);
+    let tracks: Vec<String> = config.vips[0]
+        .track
+        .iter()
+        .map(|track| {
+            let Tracked::Check(index) = track.what else { panic!("there is no service") };
+            format!("{:?} {} {}", config.checks[index].kind, track.weight, track.reverse)
+        })
+        .collect();
+    assert_eq!(
+        tracks,
+        [
+            r#"Interface("eth9") -20 false"#,
+            r#"Command(["pidof", "nginx"]) 5 false"#,
+            r#"File("/run/pause") 0 false"#
+        ]
+    );
+}
+
+#[test]
+fn notify_keeps_its_arguments_but_not_its_user_and_a_command_for_root_is_reported() {
+    let lines =
+        " notify /bin/all root\n notify_master \"/bin/one 'a b' c\"\n notify_backup \"systemctl stop x\"\n";
+    let imported = import_texts(&format!("{INSTANCE}{lines}}}\n"), "").expect("the file has a VIP");
+    let notify = &config(&imported).vips[0].notify;
+    assert_eq!(notify.always, ["/bin/all"]);
+    assert_eq!(notify.master, ["/bin/one", "a b", "c"]);
+    assert!(notify.backup.is_empty());
+    assert_eq!(remarks(&imported, Severity::LeftOut).len(), 1);
+}
+
+#[test]
+fn the_instances_of_a_sync_group_become_a_group_with_all_their_interfaces() {
+    let group = "vrrp_sync_group G {\n group {\n VI_1\n VI_2\n }\n track_interface { eth9 }\n notify_master /bin/up\n}\n";
+    let second = "vrrp_instance VI_2 {\n priority 150\n virtual_ipaddress {\n 10.1.0.9 dev eth1\n 10.2.0.9 dev eth2\n }\n}\n";
+    let imported = import_texts(&format!("{group}{INSTANCE}}}\n{second}"), "").expect("the file has VIPs");
+    assert!(imported.is_complete(), "{:?}", imported.report);
+    let vips = config(&imported).vips;
+    let found: Vec<_> =
+        vips.iter().map(|vip| (vip.elected_as(), vip.track.len(), vip.notify.master.len())).collect();
+    assert_eq!(found, [("VI_1", 1, 1), ("VI_1", 1, 0), ("VI_1", 1, 0)]);
+}
+
+#[test]
+fn a_virtual_server_becomes_a_service() {
+    let text = "virtual_server 10.0.0.9 80 {\n delay_loop 6\n lb_algo wrr\n lb_kind NAT\n protocol TCP\n real_server 10.0.0.3 8080 {\n weight 3\n TCP_CHECK {\n connect_timeout 3\n retry 2\n }\n }\n real_server 2001:db8::4 80 {\n }\n}\n";
+    let service = only_service(&import_texts(text, "").expect("the file has a service"));
+    assert_eq!(
+        (&*service.name, service.listen[0].to_string()),
+        ("virtual-10.0.0.9-80", "10.0.0.9:80".to_owned())
+    );
+    assert_eq!((service.backends.len(), service.backends[0].weight), (2, 3));
+    let check = &service.backends[0].check;
+    assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (6, 3, 3, 1));
+    for line in ["protocol SCTP", "real_server web 80"] {
+        let imported = import_texts(&text.replace("protocol TCP", line), "").expect("the file has a service");
+        assert_eq!(config(&imported).disabled_services.len(), 1, "{line}");
+    }
+}
+
+#[test]
+fn health_checks_of_virtual_servers_ask_the_same_questions() {
+    let import = |check: &str| {
+        let text = format!(
+            "virtual_server 10.0.0.9 80 {{\n delay_loop 6\n virtualhost v\n real_server 10.0.0.3 80 {{\n{check}\n}}\n}}\n"
+        );
+        import_texts(&text, "").expect("the file has a service")
+    };
+    for (check, expected) in [
+        ("TCP_CHECK {\n retry 3\n connect_port 81\n}", "port = 81, fall = 4"),
+        (
+            "HTTP_GET {\n url {\n path /a\n status_code 200 301-302\n regex ^ok\n}\n connect_timeout 3\n nb_get_retry 2\n delay_before_retry 1\n}",
+            "type = 'http', path = '/a', host = 'v', status = '200,301-302', body = '^ok', timeout = '3s', fall = 3",
+        ),
+        (
+            "SSL_GET {\n url { path /\n virtualhost a }\n}",
+            "type = 'http', path = '/', host = 'a', status = '200-299', tls = true, fall = 2",
+        ),
+        (
+            "MISC_CHECK {\n misc_path \"/bin/check 'a b' c\"\n misc_timeout 5\n}",
+            "type = 'exec', command = ['/bin/check', 'a b', 'c'], timeout = '5s', fall = 1",
+        ),
+        ("SMTP_CHECK {\n helo_name a\n host {\n connect_port 26\n}\n}", "type = 'smtp', port = 26, fall = 2"),
+        ("PING_CHECK {\n}", "fall = 2"),
+        ("", "fall = 2"),
+    ] {
+        let service = only_service(&import(check));
+        assert_eq!(
+            service.backends[0].check,
+            check_of(&format!("interval = '6s', rise = 1, {expected}")),
+            "{check}"
+        );
+    }
+    for check in [
+        "HTTP_GET {\n url {\n path /\n digest 9b3a\n}\n}",
+        "HTTP_GET {\n url {\n path /\n}\n url {\n path /b\n}\n}",
+        "MISC_CHECK {\n misc_path /bin/check\n misc_dynamic\n}",
+        "MISC_CHECK {\n}",
+        "DNS_CHECK {\n}",
+    ] {
+        assert_eq!(config(&import(check)).disabled_services.len(), 1, "{check}");
+    }
+}
+
+#[test]
+fn a_service_that_is_down_everywhere_never_takes_the_vip_from_the_last_node() {
+    // In keepalived, the script has no weight: without a running haproxy, the node releases the address.
+    let haproxy = "listen a\n bind *:80\n server s 10.0.0.3:80 check\nlisten b\n bind *:81\n server s 10.0.0.3:81 check\n";
+    let keepalived = format!(
+        "vrrp_script c {{\n script 'killall -0 haproxy'\n}}\n{INSTANCE} track_script {{\n c\n }}\n}}\n"
+    );
+    let imported = import_texts(&keepalived, haproxy).expect("the files have a VIP and services");
+    let vip = &config(&imported).vips[0];
+    // More than the distance to a node with the default priority 100.
+    assert_eq!(vip.track.iter().map(|track| track.weight).collect::<Vec<_>>(), [-51, -51]);
+
+    // No check waits for the haproxy process, which chinthe replaces as soon as the service is enabled.
+    let imported = import_texts(&keepalived, &haproxy.replace(" check", " check send-proxy-v2-ssl"));
+    let imported = imported.expect("the files have a VIP and services");
+    assert_eq!((config(&imported).services.len(), config(&imported).checks.len()), (0, 0));
+    assert!(imported.toml.contains("track = [{ service = \"a\", weight = -51 }"), "{}", imported.toml);
+}
+
+#[test]
+fn interface_and_nopreempt_are_kept_per_node() {
+    let other = HA2.replace("eth1", "ens3").replace("state backup", "nopreempt");
+    let nodes = files(&[("ha1.conf", HA1), ("ha2.conf", &other)]);
+    let imported = import(&nodes, &[]).expect("the files have a VIP");
+    let vip = &config(&imported).vips[0];
+    assert_eq!(vip.interface.on("ha1").map(String::as_str), Some("eth1"));
+    assert_eq!(vip.interface.on("ha2").map(String::as_str), Some("ens3"));
+    assert_eq!((vip.preempt.on("ha1"), vip.preempt.on("ha2")), (Some(&true), Some(&false)));
+}
+
+#[test]
+fn the_same_haproxy_cfg_on_two_nodes_makes_one_service() {
+    let keepalived = files(&[("keepalived-ha1.conf", HA1), ("keepalived-ha2.conf", HA2)]);
+    let haproxy = files(&[("ha1/haproxy.cfg", HAPROXY), ("ha2/haproxy.cfg", HAPROXY)]);
+    let imported = import(&keepalived, &haproxy).expect("the files make a cluster");
+    assert!(imported.is_complete());
+    assert_eq!(config(&imported).services.len(), 1);
+}
+
+#[test]
+fn weights_that_would_exceed_the_highest_priority_become_negative() {
+    let haproxy = "listen a\n bind *:80\n server s 10.0.0.3:80 check\nlisten b\n bind *:81\n server s 10.0.0.3:81 check\n";
+    let keepalived = format!(
+        "vrrp_script c {{\n script 'pidof haproxy'\n weight 60\n}}\n{INSTANCE} track_script {{\n c\n }}\n}}\n"
+    );
+    let imported = import_texts(&keepalived, haproxy).expect("the files have a VIP and services");
+    let weights: Vec<i16> = config(&imported).vips[0].track.iter().map(|track| track.weight).collect();
+    assert_eq!(weights, [-60, -60]);
+}
+
+#[test]
+fn files_without_vip_and_service_are_an_error_with_a_report() {
+    let error =
+        import_texts("vrrp_instance x {\n}\n", "global\n daemon\n").expect_err("there is nothing to import");
+    assert!(matches!(error, ImportError::Nothing { .. }));
+    assert_eq!(error.report().len(), 2);
+    assert!(matches!(import(&[], &[]), Err(ImportError::NoFile)));
+    let large = "#".repeat(config::LARGEST_FILE + 1);
+    assert!(matches!(import_texts(&large, ""), Err(ImportError::TooLarge { .. })));
+}
+
+/// Any input gives a valid configuration, or an error because there is nothing to convert.
+fn assert_never_refused(keepalived: &str, haproxy: &str) -> Result<(), TestCaseError> {
+    match import_texts(keepalived, haproxy) {
+        Err(error @ ImportError::Refused { .. }) => Err(TestCaseError::fail(error.to_string())),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Replaces about `length` bytes at `position` by `insert`.
+fn mutate(text: &str, position: usize, length: usize, insert: &str) -> String {
+    let boundary = |position: usize| (0..=position).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    let start = boundary(position % text.len());
+    let end = boundary((start + length).min(text.len())).max(start);
+    format!("{}{insert}{}", &text[..start], &text[end..])
+}
+
+proptest! {
+    #[test]
+    fn no_text_causes_a_panic(keepalived in ".{0,200}", haproxy in ".{0,200}") {
+        let _ = import_texts(&keepalived, &haproxy);
+    }
+
+    #[test]
+    fn a_changed_file_never_gives_an_invalid_configuration(
+        position in any::<usize>(), length in 0_usize..60, insert in "[a-z0-9{}#!\"'“ \n./:-]{0,16}"
+    ) {
+        assert_never_refused(&mutate(HA1, position, length, &insert), HAPROXY)?;
+        assert_never_refused(HA1, &mutate(HAPROXY, position, length, &insert))?;
+    }
+
+    #[test]
+    fn any_instances_on_two_nodes_give_a_valid_configuration(
+        instances in proptest::collection::vec((0_usize..2, 0..3_u8, 1..4_u8, 1..4_u8, 0..3_i16, any::<bool>()), 1..6)
+    ) {
+        let scripts = "vrrp_script s0 {\n script x\n}\nvrrp_script s1 {\n script \"pidof haproxy\"\n}\n";
+        let mut texts = [scripts.to_owned(), scripts.to_owned()];
+        for (node, name, address, source, weight, nopreempt) in instances {
+            let preempt = if nopreempt { "nopreempt" } else { "preempt" };
+            let _ = write!(
+                texts[node],
+                "vrrp_instance v{name} {{\n interface e{source}\n priority 25{name}\n {preempt}\n unicast_src_ip 10.0.1.{source}\n virtual_ipaddress {{\n 10.0.0.{address}\n 10.0.0.{}/8\n}}\n track_script {{\n s{} weight {weight}\n}}\n}}\n",
+                address + 1,
+                name % 2
+            );
+        }
+        let nodes = files(&[("n1.conf", &texts[0]), ("n2.conf", &texts[1])]);
+        let imported = import(&nodes, &files(&[("haproxy.cfg", HAPROXY)])).expect("haproxy.cfg has a service");
+        prop_assert!(config(&imported).vips.len() <= 6);
+    }
+
+    #[test]
+    fn keywords_in_any_order_never_give_an_invalid_configuration(
+        keepalived in proptest::collection::vec(proptest::sample::select(vec![
+            "vrrp_instance", "a", "b.c", "é é", "{", "}", "\n", "\n", "virtual_ipaddress", "10.0.0.1/24", "127.0.0.1", "fe80::1",
+            "priority", "255", "interface", "eth0", "track_script", "weight", "-3", "vrrp_script", "script", "\"x y\"", "unicast_peer",
+            "unicast_src_ip", "router_id", "global_defs", "advert_int", "0.01", "virtual_router_id", "7", "nopreempt",
+        ]), 0..80),
+        haproxy in proptest::collection::vec(proptest::sample::select(vec![
+            "listen", "frontend", "backend", "defaults", "x", "y.z", "\n", "\n", "\n", "bind", "*:80", ":::80", "10.0.0.1:7781", "*:1-9",
+            "server", "use_backend", "if", "option", "httpchk", "dispatch", "server-template", "10.0.0.2:80", "host", "[::1]:9", "check", "inter", "1", "5s", "999h", "fall", "0", "rise", "weight", "300",
+            "default_backend", "timeout", "client", "connect", "tunnel", "mode", "http", "tcp", "balance", "from", "ssl", "backup",
+        ]), 0..80),
+    ) {
+        assert_never_refused(&keepalived.join(" "), &haproxy.join(" "))?;
+        // Three nodes whose files have parts in common.
+        let (first, second) = keepalived.split_at(keepalived.len() / 2);
+        let nodes = files(&[("a.conf", &second.join(" ")), ("b.conf", &keepalived.join(" ")), ("c.conf", &first.join(" "))]);
+        if let Err(error @ ImportError::Refused { .. }) = import(&nodes, &[]) {
+            return Err(TestCaseError::fail(error.to_string()));
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! A whole cluster on one machine, without root: nodes, web servers and a client, each in its own network namespace, on
+//! one virtual switch. `chinthe lab` and the end-to-end tests use it.
+//!
+//! ```text
+//!   192.168.56.0/24      .21     .22        .11      .12        .100      .101
+//!                        ha1     ha2   …    web1     web2  …    client    monitor
+//!                         └───────┴──────────┴────────┴───────────┴──────────┘
+//!                                        switch, hub .1 ── port forward ── 127.0.0.1:8080 of the host
+//! ```
+//!
+//! [`enter`] creates the sandbox, [`Lab`] the cluster in it. A [`Node`] runs the real daemon and can cause its failures, from
+//! a killed process to a power loss. A [`Client`] measures gaps in the service, an [`ArpMonitor`] records which machines
+//! answer for the VIP. The kernel removes everything with the sandbox's namespaces, however the lab ends.
+
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the lab is a command, and no node runs its code"
+)]
+
+mod arp;
+mod arp_monitor;
+mod client;
+mod cluster;
+mod command;
+mod demo;
+mod discovery;
+mod http;
+mod logs;
+mod machine;
+mod namespace;
+mod net;
+mod node;
+mod port_forward;
+mod preflight;
+mod processes;
+mod runner;
+mod sandbox;
+mod script;
+mod sessions;
+mod settings;
+mod signals;
+mod wait;
+mod web;
+
+use std::io;
+use std::time::Duration;
+
+pub use arp_monitor::{ArpMonitor, DoubleAnswer, Span};
+pub use client::{Client, ClientPlan, Exchange, Failure, Tally};
+pub use cluster::{Builder, ConfigSource, Lab, MOST_BACKENDS, MOST_NODES, show_logs};
+pub use command::{Options, run};
+pub use machine::{INTERFACE, Machine};
+pub use namespace::Namespace;
+pub use net::Mac;
+pub use node::{Node, PrepareHost};
+pub use preflight::Step;
+pub use sandbox::{EnterError, Sandbox, enter};
+pub use script::ScriptError;
+pub use sessions::{SESSIONS_PORT, Sessions, Survivors};
+pub use settings::{TARGET, TARGET_IPV6};
+pub use wait::holds_within;
+pub use web::Web;
+
+/// An error in a lab.
+#[derive(Debug, thiserror::Error)]
+pub enum LabError {
+    /// The lab has no machine with this name.
+    #[error("there is no {what} `{name}`")]
+    Unknown {
+        /// Node, web server or machine.
+        what: &'static str,
+        /// The name.
+        name: String,
+    },
+    /// A script refers to `holder` or `victim`, but there is none.
+    #[error("{0}")]
+    NoSuchRole(&'static str),
+    /// More machines than the network has addresses for.
+    #[error(
+        "{nodes} nodes and {backends} backends are too many: the network has addresses for {MOST_NODES} and {MOST_BACKENDS}"
+    )]
+    TooMany {
+        /// The requested nodes.
+        nodes: usize,
+        /// The requested backends.
+        backends: usize,
+    },
+    /// A system call failed, or the kernel refused a change of the network.
+    #[error("{doing}: {source}")]
+    System {
+        /// The attempted action.
+        doing: String,
+        /// The kernel's error.
+        source: io::Error,
+    },
+    /// The daemon already runs.
+    #[error("{node} already runs")]
+    Running {
+        /// The daemon's node.
+        node: String,
+    },
+    /// The process doesn't run.
+    #[error("{what} doesn't run")]
+    NotRunning {
+        /// The process.
+        what: String,
+    },
+    /// The daemon didn't answer, or answered with an error.
+    #[error("{node}: {problem}")]
+    Answer {
+        /// The daemon's node.
+        node: String,
+        /// What was wrong.
+        problem: String,
+    },
+    /// An expected condition didn't become true.
+    #[error("waited {after:?} for {what}")]
+    TimedOut {
+        /// The expected condition.
+        what: String,
+        /// The time limit.
+        after: Duration,
+    },
+}

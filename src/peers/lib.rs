@@ -1,0 +1,457 @@
+//! Datagrams from and to the other nodes.
+//!
+//! | port | datagrams | from | to |
+//! |---|---|---|---|
+//! | 7780/udp | advertisements, peer queries, resignations, votes | daemon | each member |
+//! | 7780/udp | the resignation for a dead daemon | its guard | each member |
+//! | 7780/udp | gossip | gossip thread | members |
+//! | 7781/udp | beacons: the advertisements of a holder | daemon | multicast group 239.255.77.81 |
+//!
+//! Beacons use the interfaces of the VIPs, all other datagrams the node's own address. So a member that can't receive the
+//! holder on one network can receive it on the other.
+//!
+//! The path of a received datagram:
+//!
+//! ```text
+//!   socket ──> Peers::receive ──> Envelope::open ──┬──> message::decode ──> core::Input
+//!                   │                              ├──> handshake with a new node: a reply, or nothing
+//!                   └──> gossip, still sealed      └──> rejected, with the reason
+//! ```
+//!
+//! Only the driver's thread reads the sockets, and no call blocks.
+
+pub mod gossip;
+mod sockets;
+pub mod vrrp;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::io;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use chinthe_config as config;
+use chinthe_core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Message, Time};
+use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route, SavedEnvelope};
+use chinthe_wire::{member_id, message};
+
+use self::sockets::{BeaconSockets, UnicastSocket};
+
+/// The port of all datagrams except beacons.
+pub const PORT: u16 = 7780;
+
+/// An advertisement has all VIPs.
+const _: () = assert!(config::MAX_VIPS <= message::MAX_ITEMS);
+/// This node sends to no more addresses than this.
+const MAX_ADDRESSES: usize = 128;
+/// A member that another one received less than this ago is probably running.
+const RECENTLY_SEEN: Duration = Duration::from_secs(1);
+/// How long this node sends to an address that another member has mentioned. In this time the new node proves itself, or
+/// it is mentioned again.
+const MENTION_VALID: Duration = Duration::from_secs(5);
+
+/// More than fit into the usual buffer of a socket.
+const MAX_QUEUED_BEACONS: usize = 1024;
+/// The shortest time between two answers to refused datagrams.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The sockets, and the addresses of the other nodes.
+pub struct Peers {
+    unicast: UnicastSocket,
+    /// The same socket for the gossip thread.
+    gossip_socket: Arc<Mutex<UdpSocket>>,
+    beacons: BeaconSockets,
+    envelope: Envelope,
+    beacon_envelope: Envelope,
+    guard_envelope: Envelope,
+    connections_envelope: Envelope,
+    own_address: SocketAddr,
+    addresses: BTreeMap<SocketAddr, Source>,
+    /// From where each member sends to this node's own address. The source of a beacon is an address of another interface,
+    /// and can be a VIP.
+    senders: BTreeMap<MemberId, IpAddr>,
+    /// When this node last answered a refused datagram.
+    refusal_sent_at: Option<Time>,
+}
+
+/// Why this node sends to an address. The later variants outrank the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Source {
+    /// Another member has received a node from there lately.
+    Mentioned { until: Time },
+    /// A node there has the cluster's secret. Removed together with the member.
+    Proven,
+    /// The configuration names it. Never removed: the node may come back at any time.
+    Configured,
+}
+
+/// What a datagram was.
+#[derive(Debug)]
+pub enum Received {
+    /// A message for the core.
+    Input(Channel, Input),
+    /// A new node has proven that it has the secret. It does not know this node's state yet.
+    Proven,
+    /// Another part of the handshake. Nothing is left to do.
+    Handshake,
+    /// The datagram from this address was refused.
+    Rejected(Channel, Reject, SocketAddr),
+    /// A datagram for gossip, still sealed, and its sender's address.
+    Gossip(Vec<u8>, SocketAddr),
+    /// A message of the forwarder on the node with this address.
+    Connections(IpAddr, Vec<u8>),
+}
+
+/// What the other nodes know this node by.
+pub struct Identity {
+    /// The hash of the node's name.
+    pub id: MemberId,
+    /// Where the other nodes reach this node.
+    pub address: IpAddr,
+    /// Random, and new at every start.
+    pub incarnation: Incarnation,
+    /// Random, and new at every start. Only this node can recognize the challenges that it sends.
+    pub cookies: [u8; 32],
+}
+
+/// Why the sockets can't be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum PeersError {
+    /// Another program has the node's port.
+    #[error("{0} is in use")]
+    InUse(SocketAddr),
+    /// No interface has the node's address.
+    #[error("{0} is not an address of this machine")]
+    NotHere(IpAddr),
+    /// A system call failed for another reason.
+    #[error("{what}: {source}")]
+    Other {
+        /// The step that failed.
+        what: String,
+        /// The error of the system call.
+        source: io::Error,
+    },
+}
+
+impl Peers {
+    /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same address.
+    pub fn open(
+        identity: &Identity,
+        keyring: &Keyring,
+        interfaces: &[String],
+        inherited: Option<UdpSocket>,
+    ) -> Result<Self, PeersError> {
+        let envelope = |channel| {
+            Envelope::new(keyring.clone(), channel, identity.id, identity.incarnation, identity.cookies)
+        };
+        let own_address = SocketAddr::new(identity.address, PORT);
+        let (unicast, gossip_socket) = open_unicast(own_address, inherited)?;
+        Ok(Self {
+            unicast,
+            gossip_socket: Arc::new(Mutex::new(gossip_socket)),
+            beacons: BeaconSockets::open(interfaces)?,
+            envelope: envelope(Channel::Advertisement),
+            beacon_envelope: envelope(Channel::Beacon),
+            guard_envelope: envelope(Channel::Guard),
+            connections_envelope: envelope(Channel::Connections),
+            own_address,
+            addresses: BTreeMap::new(),
+            senders: BTreeMap::new(),
+            refusal_sent_at: None,
+        })
+    }
+
+    /// The socket that a new daemon inherits.
+    pub fn own_socket(&self) -> BorrowedFd<'_> {
+        self.unicast.as_fd()
+    }
+
+    /// The state of each channel, for a new daemon.
+    pub fn save(&self) -> Vec<SavedEnvelope> {
+        [&self.envelope, &self.beacon_envelope, &self.guard_envelope, &self.connections_envelope]
+            .map(Envelope::save)
+            .into()
+    }
+
+    /// Continues the old daemon's incarnation, so that the other nodes need no handshake and their grants stay valid.
+    pub fn restore(&mut self, saved: &[SavedEnvelope], senders: BTreeMap<MemberId, IpAddr>, now: Time) {
+        let envelopes = [
+            &mut self.envelope,
+            &mut self.beacon_envelope,
+            &mut self.guard_envelope,
+            &mut self.connections_envelope,
+        ];
+        envelopes.into_iter().zip(saved).for_each(|(envelope, saved)| envelope.restore(saved, now));
+        self.add(senders.values().map(|ip| SocketAddr::new(*ip, PORT)));
+        self.senders = senders;
+        // The old daemon has received the same beacons. They would count as repeated ones.
+        for _ in 0..MAX_QUEUED_BEACONS {
+            if self.beacons.receive().is_none() {
+                break;
+            }
+        }
+    }
+
+    /// Sends and receives with another own address from now on.
+    pub fn set_address(&mut self, address: IpAddr) -> Result<(), PeersError> {
+        let own_address = SocketAddr::new(address, PORT);
+        let (unicast, gossip_socket) = open_unicast(own_address, None)?;
+        // The gossip thread holds the lock only while it sends one datagram, which doesn't block.
+        *self.gossip_socket.lock().unwrap_or_else(PoisonError::into_inner) = gossip_socket;
+        (self.unicast, self.own_address) = (unicast, own_address);
+        self.addresses.remove(&own_address);
+        Ok(())
+    }
+
+    /// Opens the sockets for beacons again on interfaces that were replaced.
+    pub fn follow_interfaces(&mut self) -> Result<(), PeersError> {
+        self.beacons.follow_interfaces()
+    }
+
+    /// Sends and receives beacons on these interfaces from now on.
+    pub fn set_interfaces(&mut self, interfaces: &[String]) -> Result<(), PeersError> {
+        self.beacons.set_interfaces(interfaces)
+    }
+
+    /// Adds addresses of running members. True if one of them is new.
+    pub fn add(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
+        self.add_from(Source::Proven, addresses)
+    }
+
+    /// Adds addresses from the configuration. True if one of them is new.
+    pub fn add_configured(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
+        self.add_from(Source::Configured, addresses)
+    }
+
+    fn add_from(&mut self, source: Source, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
+        let before = self.addresses.len();
+        for address in addresses {
+            let is_full = self.addresses.len() >= MAX_ADDRESSES;
+            match self.addresses.entry(address) {
+                Entry::Occupied(mut known) => {
+                    let best = source.max(*known.get());
+                    known.insert(best);
+                }
+                Entry::Vacant(unknown)
+                    if (!is_full || source == Source::Configured) && address != self.own_address =>
+                {
+                    unknown.insert(source);
+                }
+                Entry::Vacant(_) => {}
+            }
+        }
+        self.addresses.len() > before
+    }
+
+    /// Adds members that another member has received lately. So nodes that start together find each other within one
+    /// round trip, without gossip.
+    fn add_mentioned(&mut self, last_seen: &[LastSeen], now: Time) {
+        self.addresses.retain(|_, source| !matches!(source, Source::Mentioned { until } if *until <= now));
+        let recent = last_seen.iter().filter(|member| member.age < RECENTLY_SEEN);
+        let addresses = recent.map(|member| SocketAddr::new(member.address, PORT));
+        self.add_from(Source::Mentioned { until: now + MENTION_VALID }, addresses);
+    }
+
+    /// Removes the address of a member that is gone, unless the configuration names it.
+    pub fn remove(&mut self, address: IpAddr) {
+        self.senders.retain(|_, sender| *sender != address);
+        let address = SocketAddr::new(address, PORT);
+        if self.addresses.get(&address) != Some(&Source::Configured) {
+            self.addresses.remove(&address);
+        }
+    }
+
+    /// How many addresses get this node's advertisements.
+    pub fn count(&self) -> usize {
+        self.addresses.len()
+    }
+
+    /// The addresses that get this node's advertisements.
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.addresses.keys().copied().collect()
+    }
+
+    /// Sends an advertisement to all addresses, and also as a beacon if this node holds a VIP. Returns the number of
+    /// unicast datagrams and of beacons.
+    pub fn advertise(&mut self, advertisement: Advertisement, holder: bool) -> (u64, u64) {
+        let mut beacons = 0;
+        if holder {
+            // First, because the kernel renews the fence's lease when it sees the beacon leave.
+            let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
+            let body = message::encode(&Message::Advertisement(beacon));
+            beacons = self.beacons.send(&self.beacon_envelope.seal(&body, Route::BEACON));
+        }
+        let body = message::encode(&Message::Advertisement(advertisement));
+        for address in self.addresses.keys() {
+            let route = self.route_to(address.ip());
+            self.unicast.send(&self.envelope.seal(&body, route), *address);
+        }
+        (self.addresses.len() as u64, beacons)
+    }
+
+    /// Sends a message to one member.
+    pub fn send(&mut self, to: IpAddr, message: &Message) {
+        let datagram = self.envelope.seal(&message::encode(message), self.route_to(to));
+        self.unicast.send(&datagram, SocketAddr::new(to, PORT));
+    }
+
+    /// Sends a message of this node's forwarder to that of the node with this address.
+    pub fn send_connections(&mut self, to: IpAddr, message: &[u8]) {
+        let datagram = self.connections_envelope.seal(message, self.route_to(to));
+        self.unicast.send(&datagram, SocketAddr::new(to, PORT));
+    }
+
+    fn route_to(&self, to: IpAddr) -> Route {
+        Route { from: self.own_address.ip(), to }
+    }
+
+    /// For gossip, which uses the same port. It repeats what is lost.
+    pub fn gossip_sender(&self) -> gossip::SendDatagram {
+        let socket = Arc::clone(&self.gossip_socket);
+        Box::new(move |datagram, to| {
+            let socket = socket.lock().unwrap_or_else(PoisonError::into_inner);
+            drop(socket.send_to(datagram, to));
+        })
+    }
+
+    /// The sockets to wait for before [`receive`](Self::receive).
+    pub fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        std::iter::once(self.unicast.as_fd()).chain(self.beacons.as_fds())
+    }
+
+    /// Handles the next datagram. `None` if there is none.
+    pub fn receive(&mut self, now: Time) -> Option<Received> {
+        let mut length = 0;
+        let own = self.own_address.ip();
+        let (channel, opened, from) = if let Some((datagram, from)) = self.unicast.receive() {
+            let route = Route { from: from.ip(), to: own };
+            length = datagram.len();
+            // The third byte of an envelope is its channel.
+            match datagram.get(2) {
+                Some(code) if *code == Channel::Gossip.code() => {
+                    return Some(Received::Gossip(datagram.to_vec(), from));
+                }
+                Some(code) if *code == Channel::Guard.code() => {
+                    (Channel::Guard, self.guard_envelope.open(datagram, route, now), from)
+                }
+                Some(code) if *code == Channel::Connections.code() => {
+                    (Channel::Connections, self.connections_envelope.open(datagram, route, now), from)
+                }
+                _ => (Channel::Advertisement, self.envelope.open(datagram, route, now), from),
+            }
+        } else {
+            let (datagram, from) = self.beacons.receive()?;
+            let opened = match self.beacon_envelope.open(datagram, Route::BEACON, now) {
+                // The handshake takes place by unicast and holds for both.
+                Ok(Opened::Reply(_)) => {
+                    self.contact_holder(from.ip());
+                    Err(Reject::Unproven)
+                }
+                opened => opened,
+            };
+            (Channel::Beacon, opened, from)
+        };
+        Some(match opened {
+            Ok(Opened::Data { body, .. }) if channel == Channel::Connections => {
+                Received::Connections(from.ip(), body)
+            }
+            Ok(Opened::Data { sender, incarnation, body }) => {
+                if channel == Channel::Advertisement {
+                    self.add([SocketAddr::new(from.ip(), PORT)]);
+                }
+                match self.input(channel, sender, incarnation, from.ip(), &body, now) {
+                    Ok(input) => Received::Input(channel, input),
+                    Err(reject) => Received::Rejected(channel, reject, from),
+                }
+            }
+            Ok(Opened::Reply(reply)) => {
+                self.unicast.send(&reply, from);
+                Received::Handshake
+            }
+            Ok(Opened::Proven(_)) => {
+                self.add([SocketAddr::new(from.ip(), PORT)]);
+                Received::Proven
+            }
+            Err(reject) => {
+                self.answer_refused(reject, length, from, now);
+                Received::Rejected(channel, reject, from)
+            }
+        })
+    }
+
+    /// A node without configured peers finds its cluster by the beacon of a holder: the query begins the handshake. It is shorter than
+    /// the beacon, so a recording with a forged sender address does not multiply traffic.
+    fn contact_holder(&mut self, address: IpAddr) {
+        if !self.addresses.values().any(|source| *source == Source::Configured) {
+            self.send(address, &Message::Query);
+        }
+    }
+
+    /// A node with another secret, cluster name or version, or with this node's name, may be unknown here. Then it would
+    /// receive nothing, and could not report why. Any datagram of this node shows it the difference.
+    ///
+    /// The answer is shorter than the datagram. So two nodes do not answer each other again and again, and a forged
+    /// sender address does not multiply traffic.
+    fn answer_refused(&mut self, reject: Reject, length: usize, from: SocketAddr, now: Time) {
+        let is_node =
+            matches!(reject, Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own);
+        let is_due = self.refusal_sent_at.is_none_or(|at| now.since(at) >= REFUSAL_INTERVAL);
+        if is_node && is_due && !self.addresses.contains_key(&from) {
+            let answer = self.envelope.seal(&message::encode(&Message::Query), self.route_to(from.ip()));
+            if answer.len() < length {
+                self.refusal_sent_at = Some(now);
+                self.unicast.send(&answer, from);
+            }
+        }
+    }
+
+    fn input(
+        &mut self,
+        channel: Channel,
+        sender: MemberId,
+        incarnation: Incarnation,
+        address: IpAddr,
+        body: &[u8],
+        now: Time,
+    ) -> Result<Input, Reject> {
+        let message = message::decode(body).map_err(|_| Reject::Malformed)?;
+        if channel == Channel::Guard {
+            return match message {
+                Message::Resignation(resignation) => Ok(Input::GuardResigned { of: sender, resignation }),
+                _not_for_guards => Err(Reject::Malformed),
+            };
+        }
+        if let Message::Advertisement(advertisement) = &message {
+            if member_id(&advertisement.name) != sender {
+                return Err(Reject::Name);
+            }
+            // So its other channels need no handshake of their own.
+            self.beacon_envelope.accept_incarnation(sender, incarnation, now);
+            self.guard_envelope.accept_incarnation(sender, advertisement.guard, now);
+            self.connections_envelope.accept_incarnation(sender, incarnation, now);
+            self.add_mentioned(&advertisement.last_seen, now);
+        }
+        let address = if channel == Channel::Beacon {
+            self.senders.get(&sender).copied().unwrap_or(address)
+        } else {
+            self.senders.insert(sender, address);
+            address
+        };
+        Ok(Input::Received { from: sender, address, incarnation, message })
+    }
+}
+
+fn open_unicast(
+    address: SocketAddr,
+    inherited: Option<UdpSocket>,
+) -> Result<(UnicastSocket, UdpSocket), PeersError> {
+    let unicast = UnicastSocket::open(address, inherited)?;
+    let copy = unicast.try_clone();
+    let copy = copy.map_err(|source| PeersError::Other { what: "can't copy a socket".into(), source })?;
+    Ok((unicast, copy))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,286 @@
+//! The kernel's entries of forwarded connections: read, added, changed and removed over netlink.
+//!
+//! The constants have the names and values of the kernel's `linux/netfilter/nfnetlink_conntrack.h`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use crate::netlink::{
+    Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, attributes, message,
+};
+use chinthe_config::Transport;
+
+use super::protocol::Connection;
+use super::replica::KernelChange;
+use super::table::ENDED;
+
+const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
+const IPCTNL_MSG_CT_NEW: u16 = 0;
+const IPCTNL_MSG_CT_GET: u16 = 1;
+const IPCTNL_MSG_CT_DELETE: u16 = 2;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_NAT_SRC: u16 = 6;
+const CTA_TIMEOUT: u16 = 7;
+const CTA_MARK: u16 = 8;
+const CTA_ID: u16 = 12;
+const CTA_NAT_DST: u16 = 13;
+const CTA_MARK_MASK: u16 = 21;
+
+/// Bits of `CTA_STATUS`: an answer was seen, the handshake is complete, and the entry is in use.
+const IPS_SEEN_REPLY: u32 = 1 << 1;
+const IPS_ASSURED: u32 = 1 << 2;
+const IPS_CONFIRMED: u32 = 1 << 3;
+
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
+const TCP_CONNTRACK_CLOSE: u8 = 8;
+/// Accept any sequence number. This node has not seen all packets of a connection that another one has forwarded.
+const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
+
+/// How long the kernel keeps the entry of a silent connection, as it does by default.
+const fn lifetime(transport: Transport) -> Duration {
+    Duration::from_secs(match transport {
+        Transport::Tcp => 432_000,
+        Transport::Udp => 120,
+    })
+}
+
+/// The kernel's report of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Entry {
+    /// The addresses with both translations.
+    pub connection: Connection,
+    /// How far the connection has come.
+    pub state: EntryState,
+}
+
+/// The stages in the life of an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryState {
+    /// The handshake is not complete.
+    Opening,
+    /// The connection is established.
+    Open,
+    /// Both sides have ended it.
+    Ended,
+    /// The kernel has removed the entry.
+    Removed,
+}
+
+/// Reads a report or a part of a list. `None` if it is about something else than a forwarded connection, or has no news.
+pub(super) fn read(report: &Message<'_>) -> Option<Entry> {
+    let is_removal = report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE;
+    let is_entry = is_removal || report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_NEW;
+    let mut entry = read_entry(report.body).filter(|_| is_entry)?;
+    if is_removal {
+        // The end was reported before. By now the same client port can have a new connection.
+        if entry.state == EntryState::Ended {
+            return None;
+        }
+        entry.state = EntryState::Removed;
+    }
+    Some(entry)
+}
+
+/// Reads an entry without the netlink header.
+pub(super) fn read_entry(body: &[u8]) -> Option<Entry> {
+    // Family, version and resource come first.
+    let entry = body.get(4..)?;
+    let (transport, client, entrance) = read_tuple(entry, CTA_TUPLE_ORIG)?;
+    let (_, backend, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
+    // The backend answers to the VIP. Other software, for example Docker, only translates the target.
+    if backend == entrance || source.ip() != entrance.ip() {
+        return None;
+    }
+    let number = |kind| {
+        let value = attributes(entry, kind).next()?.first_chunk()?;
+        Some(u32::from_be_bytes(*value))
+    };
+    let state = if number(CTA_MARK).unwrap_or(0) & ENDED == ENDED {
+        EntryState::Ended
+    } else if number(CTA_STATUS).unwrap_or(0) & IPS_ASSURED != 0 {
+        EntryState::Open
+    } else {
+        EntryState::Opening
+    };
+    Some(Entry {
+        connection: Connection { transport, client, entrance, backend, source_port: source.port() },
+        state,
+    })
+}
+
+/// The transport, the source and the target of one direction.
+fn read_tuple(entry: &[u8], kind: u16) -> Option<(Transport, SocketAddr, SocketAddr)> {
+    let tuple = attributes(entry, kind).next()?;
+    let (addresses, ports) = (attributes(tuple, 1).next()?, attributes(tuple, 2).next()?);
+    let number = attributes(ports, 1).next()?;
+    let transport = [Transport::Tcp, Transport::Udp].into_iter().find(|known| number == [known.number()])?;
+    let address = |ipv4, ipv6| -> Option<IpAddr> {
+        let ipv4 = attributes(addresses, ipv4).next().and_then(|bytes| <[u8; 4]>::try_from(bytes).ok());
+        let ipv6 = attributes(addresses, ipv6).next().and_then(|bytes| <[u8; 16]>::try_from(bytes).ok());
+        ipv4.map(IpAddr::from).or(ipv6.map(IpAddr::from))
+    };
+    let port = |kind| Some(u16::from_be_bytes(attributes(ports, kind).next()?.try_into().ok()?));
+    let (source, target) = (address(1, 3)?, address(2, 4)?);
+    Some((transport, SocketAddr::new(source, port(2)?), SocketAddr::new(target, port(3)?)))
+}
+
+/// A request for all entries.
+pub(super) fn list() -> Vec<u8> {
+    message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
+}
+
+/// A request for the entries of connections that both sides have ended.
+pub(super) fn list_ended() -> Vec<u8> {
+    let ended = Attributes::new().number(CTA_MARK, ENDED).number(CTA_MARK_MASK, ENDED);
+    message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &ended)
+}
+
+/// A request that removes a listed entry, but no newer one of the same client port. `None` if a last acknowledgement is still due.
+pub(super) fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
+    let (header, entry) = body.split_first_chunk()?;
+    let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, 1).next()?;
+    if !matches!(attributes(tcp, 1).next()?, [TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE]) {
+        return None;
+    }
+    let (transport, client, entrance) = read_tuple(entry, CTA_TUPLE_ORIG)?;
+    let key =
+        tuple(CTA_TUPLE_ORIG, transport, client, entrance).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
+    Some(message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, *header, &key))
+}
+
+/// The changes as one request. The sequence number of a change is its index. The kernel acknowledges only the last one.
+pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (index, change) in changes.iter().enumerate() {
+        let (transport, client, entrance) = change.key();
+        let key = tuple(CTA_TUPLE_ORIG, transport, client, entrance);
+        let loosened = |key: Attributes| key.append(&state(transport, Attributes::new()));
+        let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
+        let (kind, flags, attributes) = match change {
+            KernelChange::Add(connection) => {
+                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection))
+            }
+            KernelChange::Loosen(_) => (IPCTNL_MSG_CT_NEW, 0, loosened(key)),
+            KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, loosened(renewed(key))),
+            KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
+        };
+        let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };
+        let family = if entrance.is_ipv4() { 2 } else { 10 };
+        bytes.extend(message(NFNL_SUBSYS_CTNETLINK | kind, flags, index, [family, 0, 0, 0], &attributes));
+    }
+    bytes
+}
+
+/// Completes the entry of a connection that another node forwards.
+fn established(entry: Attributes, connection: &Connection) -> Attributes {
+    let Connection { transport, client, entrance, backend, source_port } = *connection;
+    entry
+        // The answer as it is without translation. The kernel applies the two translations to it.
+        .append(&tuple(CTA_TUPLE_REPLY, transport, entrance, client))
+        .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED)
+        .append(&state(transport, Attributes::new().bytes(1, &[TCP_CONNTRACK_ESTABLISHED])))
+        .nested(CTA_NAT_DST, &translation(backend))
+        .nested(CTA_NAT_SRC, &translation(SocketAddr::new(entrance.ip(), source_port)))
+}
+
+fn tuple(kind: u16, transport: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {
+    let addresses = match (from.ip(), to.ip()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            Attributes::new().bytes(1, &from.octets()).bytes(2, &to.octets())
+        }
+        (from, to) => Attributes::new().bytes(3, &ipv6_bytes(from)).bytes(4, &ipv6_bytes(to)),
+    };
+    let ports = Attributes::new()
+        .bytes(1, &[transport.number()])
+        .bytes(2, &from.port().to_be_bytes())
+        .bytes(3, &to.port().to_be_bytes());
+    Attributes::new().nested(kind, &Attributes::new().nested(1, &addresses).nested(2, &ports))
+}
+
+fn translation(to: SocketAddr) -> Attributes {
+    let port = Attributes::new().bytes(1, &to.port().to_be_bytes()).bytes(2, &to.port().to_be_bytes());
+    let address = match to.ip() {
+        IpAddr::V4(ip) => Attributes::new().bytes(1, &ip.octets()).bytes(2, &ip.octets()),
+        IpAddr::V6(ip) => Attributes::new().bytes(4, &ip.octets()).bytes(5, &ip.octets()),
+    };
+    address.nested(3, &port)
+}
+
+fn ipv6_bytes(ip: IpAddr) -> [u8; 16] {
+    match ip {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
+}
+
+/// The state of a TCP connection, which accepts any sequence number in both directions. UDP has no state.
+fn state(transport: Transport, tcp: Attributes) -> Attributes {
+    if transport == Transport::Udp {
+        return Attributes::new();
+    }
+    let flags = [IP_CT_TCP_FLAG_BE_LIBERAL; 2];
+    let tcp = tcp.bytes(4, &flags).bytes(5, &flags);
+    Attributes::new().nested(CTA_PROTOINFO, &Attributes::new().nested(1, &tcp))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn address(text: &str) -> SocketAddr {
+        text.parse().expect("an address")
+    }
+
+    /// An entry as the kernel describes it.
+    fn entry(connection: &Connection, status: u32, mark: u32) -> Vec<u8> {
+        let source = SocketAddr::new(connection.entrance.ip(), connection.source_port);
+        let attributes = tuple(CTA_TUPLE_ORIG, connection.transport, connection.client, connection.entrance)
+            .append(&tuple(CTA_TUPLE_REPLY, connection.transport, connection.backend, source))
+            .number(CTA_STATUS, status)
+            .number(CTA_MARK, mark);
+        [&[2, 0, 0, 0], attributes.as_bytes()].concat()
+    }
+
+    #[test]
+    fn an_entry_has_both_translations_and_its_state() {
+        for (host, transport) in [("192.0.2.", Transport::Tcp), ("[2001:db8::", Transport::Udp)] {
+            let address = |end: &str| {
+                let close = if host.starts_with('[') { "]" } else { "" };
+                let (last, port) = end.split_once(':').expect("a port");
+                address(&format!("{host}{last}{close}:{port}"))
+            };
+            let (client, entrance, backend) = (address("1:40000"), address("69:80"), address("11:8080"));
+            let connection = Connection { transport, client, entrance, backend, source_port: 40_001 };
+            let state = |status, mark| {
+                let entry = read_entry(&entry(&connection, status, mark)).expect("it is forwarded");
+                assert_eq!(entry.connection, connection);
+                entry.state
+            };
+            assert_eq!(state(IPS_CONFIRMED, 0), EntryState::Opening);
+            assert_eq!(state(IPS_ASSURED, 0), EntryState::Open);
+            assert_eq!(state(IPS_ASSURED, ENDED), EntryState::Ended);
+            let direct = Connection { backend: entrance, ..connection };
+            assert_eq!(read_entry(&entry(&direct, IPS_ASSURED, 0)), None);
+            let foreign = tuple(CTA_TUPLE_ORIG, transport, client, entrance).append(&tuple(
+                CTA_TUPLE_REPLY,
+                transport,
+                backend,
+                client,
+            ));
+            assert_eq!(read_entry(&[&[2, 0, 0, 0], foreign.as_bytes()].concat()), None);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn random_entries_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            let _ = (read_entry(&bytes), remove_if_closed(&bytes));
+        }
+    }
+}

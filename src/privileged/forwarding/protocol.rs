@@ -1,0 +1,193 @@
+//! The messages between the daemon and its forwarder, and between the forwarders of two nodes.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use chinthe_config::Transport;
+use chinthe_core::Transfers;
+
+/// What the forwarder has to do.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// The number of the daemon in its network namespace.
+    pub instance: u8,
+    /// Where clients connect.
+    pub entrances: Vec<Entrance>,
+    /// The interfaces of the VIPs.
+    pub interfaces: BTreeSet<String>,
+    /// The own addresses of the nodes that get copies of the connections.
+    pub peers: BTreeSet<IpAddr>,
+    /// The addresses of the VIPs that this node holds.
+    pub held: BTreeSet<IpAddr>,
+}
+
+/// An address of a VIP with the port of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entrance {
+    /// TCP or UDP.
+    pub transport: Transport,
+    /// Where clients connect.
+    pub address: SocketAddr,
+    /// The backends in the order in which they get connections. One with twice the weight of another occurs twice as often.
+    pub backends: Vec<SocketAddr>,
+    /// All backends, also those that get no new connections but may have open ones.
+    pub all_backends: BTreeSet<SocketAddr>,
+    /// Backends that are down. UDP clients change to another one, because they notice nothing.
+    pub down: BTreeSet<SocketAddr>,
+}
+
+/// A message from the daemon.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Order {
+    /// Replaces the task.
+    Do(Task),
+    /// A message of another node's forwarder.
+    Deliver { from: IpAddr, message: Vec<u8> },
+    /// Remove the rules and end. The VIPs have left this node.
+    Stop,
+    /// The socket of the [`SpareOwner`](crate::netlink::SpareOwner) is attached.
+    UseSpareOwner,
+}
+
+/// A message from the forwarder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Report {
+    /// Send this message to the forwarder of another node.
+    Send {
+        /// The node's own address.
+        to: IpAddr,
+        /// What only forwarders understand.
+        message: Vec<u8>,
+    },
+    /// The state: after each change, and every second while connections come and go.
+    State(State),
+}
+
+/// The state of a forwarder.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    /// Why the kernel does not forward; `None` if it does.
+    pub missing: Option<Missing>,
+    /// The chains of the host's firewall that dropped forwarded packets by default when the forwarder started.
+    pub dropping_chains: Vec<String>,
+    /// The state of the copies of connections between this node and its peers.
+    #[serde(with = "TransfersFormat")]
+    pub transfers: Transfers,
+    /// The time until the slowest peer confirms a change.
+    pub delay: Duration,
+    /// Open connections through VIPs that this node does not hold.
+    pub copies: u64,
+    /// How many changes of connections a peer has not confirmed yet. If this node died now, these connections would end.
+    pub unconfirmed: u64,
+    /// The connections of each entrance to each backend.
+    pub counts: Vec<Count>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Transfers")]
+struct TransfersFormat {
+    received: BTreeSet<IpAddr>,
+    confirmed: BTreeSet<IpAddr>,
+    progress: u64,
+}
+
+/// What the kernel needs to forward.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Missing {
+    /// Why it does not forward.
+    pub reason: String,
+    /// What an operator can do.
+    pub hint: String,
+}
+
+impl Missing {
+    /// Before the first report of the forwarder.
+    pub fn starting() -> Self {
+        Self { reason: "the forwarder has just started".into(), hint: "ask again in a few seconds".into() }
+    }
+}
+
+/// The connections from one entrance to one backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Count {
+    pub entrance: SocketAddr,
+    pub backend: SocketAddr,
+    /// Connections that are open and that this node forwards.
+    pub open: u64,
+    /// Connections that began on this node.
+    pub begun: u64,
+}
+
+/// A connection from a client by way of a VIP to a backend. With UDP, it lasts as long as datagrams pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Connection {
+    /// TCP or UDP.
+    pub transport: Transport,
+    /// The client's address and port.
+    pub client: SocketAddr,
+    /// The VIP with the service's port.
+    pub entrance: SocketAddr,
+    /// The backend's address and port.
+    pub backend: SocketAddr,
+    /// The backend sees the VIP as its client, with this port.
+    pub source_port: u16,
+}
+
+impl Connection {
+    /// What distinguishes it from all others.
+    pub fn key(&self) -> Key {
+        (self.transport, self.client, self.entrance)
+    }
+}
+
+/// The transport, the client and the entrance of a connection.
+pub type Key = (Transport, SocketAddr, SocketAddr);
+
+/// A change of a node's connections.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// The node holds the VIPs with these addresses, and no others.
+    Held(BTreeSet<IpAddr>),
+    /// A transfer begins: all connections that the node has follow.
+    Begin,
+    /// A connection is established.
+    Open(Connection),
+    /// A connection has ended.
+    Closed(Key),
+    /// The transfer ends. The VIPs that the node holds have no other connections.
+    Complete,
+}
+
+/// A message between forwarders. `stream.rs` describes their order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Message {
+    /// Begin a stream.
+    Start {
+        /// An id that the recipient of the changes has not used before.
+        stream: u64,
+    },
+    /// A confirmation.
+    Next {
+        /// The id from `Start`.
+        stream: u64,
+        /// All messages before this one have arrived.
+        number: u64,
+    },
+    /// The sender has no such stream.
+    Unknown {
+        /// The id from `Next`.
+        stream: u64,
+    },
+    /// A part of a stream.
+    Changes {
+        /// The id from `Start`.
+        stream: u64,
+        /// The position in the stream, from 0.
+        number: u64,
+        /// In the order in which they happened.
+        changes: Vec<Change>,
+    },
+}

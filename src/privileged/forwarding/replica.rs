@@ -1,0 +1,604 @@
+//! All connections of the cluster, as this node knows them.
+//!
+//! Each node has the kernel's entries of all connections, also of those that another node forwards. So a takeover costs no time,
+//! however many there are: the packets arrive, and the kernel knows what to do with them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::conntrack::{Entry, EntryState};
+use super::protocol::{Change, Connection, Count, Key, Message};
+use super::stream::{Incoming, Outgoing};
+use chinthe_config::Transport;
+use chinthe_core::Transfers;
+
+/// The last changes of a failed holder may have reached only some nodes. So its successor transfers all connections again, after this
+/// time, when none of these changes is on its way any more.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+
+/// What the kernel has to change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KernelChange {
+    /// Add the entry of this connection, in place of any other with the same key.
+    Add(Connection),
+    /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
+    Loosen(Key),
+    /// The same, and keep the entry for a long time.
+    Renew(Key),
+    /// Remove the entry.
+    Remove(Key),
+}
+
+impl KernelChange {
+    /// The connection that changes.
+    pub(super) fn key(&self) -> Key {
+        match self {
+            Self::Add(connection) => connection.key(),
+            Self::Loosen(key) | Self::Renew(key) | Self::Remove(key) => *key,
+        }
+    }
+}
+
+/// The connections, and the streams of their changes from and to other nodes.
+#[derive(Default)]
+pub struct Replica {
+    open: HashMap<Key, Connection>,
+    /// For each entrance and backend how many connections are open, and how many began on this node.
+    counts: BTreeMap<(SocketAddr, SocketAddr), (u64, u64)>,
+    peers: BTreeMap<IpAddr, Peer>,
+    /// Where clients connect to the services that the kernel forwards.
+    entrances: BTreeSet<(Transport, SocketAddr)>,
+    /// The addresses of the VIPs that this node holds.
+    held: BTreeSet<IpAddr>,
+    /// When this node transfers its connections again, because it has taken a VIP.
+    transfer_at: Option<Instant>,
+    /// A holder has begun its first transfer to this node, and no transfer has ended since. If this node has to take a VIP now,
+    /// the other nodes have more connections.
+    lacks_connections: bool,
+    /// Counts the steps of transfers.
+    progress: u64,
+    kernel_changes: Vec<KernelChange>,
+    replies: Vec<(IpAddr, Message)>,
+}
+
+struct Peer {
+    /// `None` until the peer asks for it.
+    outgoing: Option<Outgoing>,
+    incoming: Incoming,
+    /// The addresses of the VIPs that the peer holds.
+    held: BTreeSet<IpAddr>,
+    /// The connections in the transfer that is arriving.
+    transferred: Option<BTreeSet<Key>>,
+    /// A transfer has arrived.
+    is_complete: bool,
+}
+
+impl Replica {
+    /// Sets the other nodes. `random` returns the ids of their streams.
+    pub fn set_peers(&mut self, peers: &BTreeSet<IpAddr>, random: impl Fn() -> u64) {
+        self.peers.retain(|peer, _| peers.contains(peer));
+        for peer in peers {
+            self.peers.entry(*peer).or_insert_with(|| Peer {
+                outgoing: None,
+                incoming: Incoming::new(random()),
+                held: BTreeSet::new(),
+                transferred: None,
+                is_complete: false,
+            });
+        }
+    }
+
+    /// Sets where clients connect. Returns whether that has changed: the kernel may have connections that are not known yet.
+    /// Connections through a removed entrance stay in the holder's kernel until they end, but the other nodes forget them.
+    pub fn set_entrances(&mut self, entrances: BTreeSet<(Transport, SocketAddr)>) -> bool {
+        if entrances == self.entrances {
+            return false;
+        }
+        // Copies stay until the holder ends them, because its configuration may still have the service.
+        let is_removed = |key: &&Key| {
+            let place = (key.0, key.2);
+            self.held.contains(&key.2.ip()) && self.entrances.contains(&place) && !entrances.contains(&place)
+        };
+        let removed: Vec<Key> = self.open.keys().filter(is_removed).copied().collect();
+        for key in removed {
+            self.close_everywhere(key);
+        }
+        self.entrances = entrances;
+        true
+    }
+
+    /// Sets the addresses of the VIPs that this node holds.
+    pub fn set_held(&mut self, held: &BTreeSet<IpAddr>, now: Instant) {
+        if *held == self.held {
+            return;
+        }
+        let taken: BTreeSet<IpAddr> = held.difference(&self.held).copied().collect();
+        if !taken.is_empty() {
+            self.transfer_at = Some(now + SETTLE_TIME);
+        }
+        self.held.clone_from(held);
+        self.send_to_peers(&Change::Held(held.clone()));
+        // Entries of silent connections have aged while another node forwarded them.
+        let renewed = self.open.keys().filter(|(_, _, entrance)| taken.contains(&entrance.ip()));
+        self.kernel_changes.extend(renewed.map(|key| KernelChange::Renew(*key)));
+    }
+
+    /// Handles the kernel's report of a connection.
+    pub fn handle_entry(&mut self, entry: &Entry) {
+        let Entry { connection, state } = entry;
+        let key = connection.key();
+        match state {
+            EntryState::Opening => {}
+            EntryState::Open if self.open.get(&key) == Some(connection) => {}
+            // Other software on this host translates addresses, too.
+            EntryState::Open if !self.entrances.contains(&(connection.transport, connection.entrance)) => {}
+            EntryState::Open => {
+                self.insert(*connection);
+                self.count(connection).1 += 1;
+                if connection.transport == Transport::Tcp {
+                    self.kernel_changes.push(KernelChange::Loosen(key));
+                }
+                self.send_to_peers(&Change::Open(*connection));
+            }
+            // The kernel has guessed a backend for a packet that came before the copy.
+            EntryState::Ended | EntryState::Removed if self.open.get(&key) != Some(connection) => {}
+            EntryState::Ended => self.close_everywhere(key),
+            // The kernel removes an entry that sees no packets for days. On the holder the connection has ended.
+            EntryState::Removed if self.held.contains(&key.2.ip()) => self.close_everywhere(key),
+            EntryState::Removed => self.kernel_changes.push(KernelChange::Add(*connection)),
+        }
+    }
+
+    /// The kernel has these entries and no others. Some reports were lost.
+    pub fn handle_list(&mut self, entries: &[Entry]) {
+        let keys: BTreeSet<Key> = entries.iter().map(|entry| entry.connection.key()).collect();
+        let missing: Vec<Connection> =
+            self.open.values().filter(|known| !keys.contains(&known.key())).copied().collect();
+        for connection in missing {
+            self.handle_entry(&Entry { connection, state: EntryState::Removed });
+        }
+        for entry in entries {
+            self.handle_entry(entry);
+        }
+    }
+
+    /// Handles a message of another node's forwarder.
+    pub fn handle_message(&mut self, from: IpAddr, message: Message, now: Instant) {
+        match message {
+            Message::Start { stream } => self.start_stream(from, stream),
+            Message::Next { stream, number } => {
+                let Some(peer) = self.peers.get_mut(&from) else { return };
+                match peer.outgoing.as_mut().filter(|outgoing| outgoing.stream() == stream) {
+                    Some(outgoing) => self.progress += u64::from(outgoing.confirm(number, now)),
+                    None => self.replies.push((from, Message::Unknown { stream })),
+                }
+            }
+            Message::Unknown { stream } => {
+                if let Some(peer) = self.peers.get_mut(&from) {
+                    peer.incoming.restart(stream);
+                }
+            }
+            Message::Changes { stream, number, changes } => {
+                let Some(peer) = self.peers.get_mut(&from) else { return };
+                let changes = peer.incoming.receive(stream, number, changes);
+                self.progress += u64::from(!peer.is_complete && !changes.is_empty());
+                for change in changes {
+                    self.apply(from, change, now);
+                }
+            }
+        }
+    }
+
+    /// Begins a stream to a peer with a transfer.
+    fn start_stream(&mut self, to: IpAddr, stream: u64) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream() != stream) {
+            peer.outgoing = Some(Outgoing::new(stream, transfer(&self.held, &self.open)));
+        }
+    }
+
+    /// Whether this node or a peer that has sent its connections holds the VIP with this address. It knows them best.
+    fn is_known_by_holder(&self, vip: IpAddr) -> bool {
+        self.held.contains(&vip) && !self.lacks_connections
+            || self.peers.values().any(|peer| peer.is_complete && peer.held.contains(&vip))
+    }
+
+    fn apply(&mut self, from: IpAddr, change: Change, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        match change {
+            Change::Held(held) => peer.held = held,
+            Change::Begin => {
+                peer.transferred = Some(BTreeSet::new());
+                self.lacks_connections |= !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
+            }
+            Change::Open(connection) => {
+                let key = connection.key();
+                if let Some(transferred) = &mut peer.transferred {
+                    transferred.insert(key);
+                    // The connection may have ended while the peer's forwarder did not run.
+                    if !peer.held.contains(&key.2.ip()) && self.is_known_by_holder(key.2.ip()) {
+                        return;
+                    }
+                }
+                if self.insert(connection) != Some(connection) {
+                    self.kernel_changes.push(KernelChange::Add(connection));
+                }
+            }
+            Change::Closed(key) => self.remove_copy(key),
+            Change::Complete => {
+                let Some(transferred) = peer.transferred.take() else { return };
+                peer.is_complete = true;
+                if std::mem::take(&mut self.lacks_connections) && !self.held.is_empty() {
+                    // Its earlier transfers have removed the missing connections from the other nodes.
+                    self.transfer_at.get_or_insert(now);
+                }
+                let is_over = |key: &&Key| {
+                    let ip = key.2.ip();
+                    peer.held.contains(&ip) && !self.held.contains(&ip) && !transferred.contains(*key)
+                };
+                let ended: Vec<Key> = self.open.keys().filter(is_over).copied().collect();
+                for key in ended {
+                    self.remove_copy(key);
+                }
+            }
+        }
+    }
+
+    /// The messages to send now.
+    pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
+        if self.transfer_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
+            let changes = transfer(&self.held, &self.open);
+            for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
+                outgoing.add_transfer(&changes);
+            }
+        }
+        let mut messages = std::mem::take(&mut self.replies);
+        for (address, peer) in &mut self.peers {
+            messages.extend(peer.incoming.due(now).map(|message| (*address, message)));
+            if let Some(outgoing) = &mut peer.outgoing {
+                messages.extend(outgoing.due(now).into_iter().map(|message| (*address, message)));
+            }
+            // The peer gets a transfer instead.
+            if peer.outgoing.as_ref().is_some_and(Outgoing::is_too_long) {
+                peer.outgoing = None;
+            }
+        }
+        messages
+    }
+
+    /// What the kernel has to change since the last call.
+    pub fn take_kernel_changes(&mut self) -> Vec<KernelChange> {
+        std::mem::take(&mut self.kernel_changes)
+    }
+
+    /// With which peers all connections are exchanged.
+    pub fn transfers(&self, now: Instant) -> Transfers {
+        let select = |is_meant: &dyn Fn(&Peer) -> bool| {
+            self.peers.iter().filter(|(_, peer)| is_meant(peer)).map(|(address, _)| *address).collect()
+        };
+        Transfers {
+            received: select(&|peer| peer.is_complete),
+            confirmed: select(&|peer| peer.outgoing.as_ref().is_some_and(|stream| stream.is_up_to_date(now))),
+            progress: self.progress,
+        }
+    }
+
+    /// The time until the slowest peer confirms a change.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        let streams = self.peers.values().filter_map(|peer| peer.outgoing.as_ref());
+        streams.map(|stream| stream.delay(now)).max().unwrap_or_default()
+    }
+
+    /// Removes all connections from this node's kernel. The other nodes keep them.
+    pub(super) fn remove_all(&mut self) {
+        self.kernel_changes = self.open.drain().map(|(key, _)| KernelChange::Remove(key)).collect();
+        self.counts.clear();
+    }
+
+    /// The number of open connections through VIPs that this node does not hold.
+    pub(super) fn copies(&self) -> u64 {
+        let counts = self.counts.iter().filter(|((entrance, _), _)| !self.held.contains(&entrance.ip()));
+        counts.map(|(_, (open, _))| open).sum()
+    }
+
+    /// The number of changes that the slowest peer has not confirmed.
+    pub(super) fn unconfirmed(&self) -> usize {
+        let peers = self.peers.values().filter_map(|peer| peer.outgoing.as_ref());
+        peers.map(Outgoing::unconfirmed).max().unwrap_or(0)
+    }
+
+    pub(super) fn counts(&self) -> Vec<Count> {
+        let count = |((entrance, backend), (open, begun)): (&(SocketAddr, SocketAddr), &(u64, u64))| Count {
+            entrance: *entrance,
+            backend: *backend,
+            open: if self.held.contains(&entrance.ip()) { *open } else { 0 },
+            begun: *begun,
+        };
+        self.counts.iter().map(count).collect()
+    }
+
+    /// Returns the connection that had the same client and entrance.
+    fn insert(&mut self, connection: Connection) -> Option<Connection> {
+        let before = self.open.insert(connection.key(), connection);
+        if let Some(before) = &before {
+            self.count(before).0 -= 1;
+        }
+        self.count(&connection).0 += 1;
+        before
+    }
+
+    /// Ends a connection whose backend is unusable, if this node holds its VIP. Another holder may still reach the backend.
+    pub(super) fn end(&mut self, key: Key) {
+        if self.held.contains(&key.2.ip()) {
+            self.kernel_changes.push(KernelChange::Remove(key));
+            self.close_everywhere(key);
+        }
+    }
+
+    /// A connection of this node has ended.
+    fn close_everywhere(&mut self, key: Key) {
+        if let Some(connection) = self.open.remove(&key) {
+            self.count(&connection).0 -= 1;
+            self.send_to_peers(&Change::Closed(key));
+        }
+    }
+
+    /// A connection of another node has ended.
+    fn remove_copy(&mut self, key: Key) {
+        if let Some(connection) = self.open.remove(&key) {
+            self.count(&connection).0 -= 1;
+            self.kernel_changes.push(KernelChange::Remove(key));
+        }
+    }
+
+    fn count(&mut self, connection: &Connection) -> &mut (u64, u64) {
+        self.counts.entry((connection.entrance, connection.backend)).or_default()
+    }
+
+    fn send_to_peers(&mut self, change: &Change) {
+        for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
+            outgoing.add(change.clone());
+        }
+    }
+}
+
+/// The changes that give a peer all connections.
+fn transfer(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Connection>) -> Vec<Change> {
+    let mut connections: Vec<Connection> = open.values().copied().collect();
+    // The simulator needs the same order in each run.
+    connections.sort_unstable();
+    let connections = connections.into_iter().map(Change::Open);
+    [Change::Held(held.clone()), Change::Begin]
+        .into_iter()
+        .chain(connections)
+        .chain([Change::Complete])
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 69));
+
+    fn address(host: u8, port: u16) -> SocketAddr {
+        ([192, 0, 2, host], port).into()
+    }
+
+    fn connection(port: u16, backend: u8) -> Connection {
+        Connection {
+            transport: Transport::Tcp,
+            client: address(1, port),
+            entrance: SocketAddr::new(VIP, 80),
+            backend: address(backend, 80),
+            source_port: port,
+        }
+    }
+
+    /// Some nodes, whose messages all arrive.
+    struct Cluster {
+        nodes: BTreeMap<IpAddr, Replica>,
+        now: Instant,
+    }
+
+    impl Cluster {
+        /// Nodes with these last bytes of their addresses. The first one holds the VIP.
+        fn new(hosts: &[u8]) -> Self {
+            let mut cluster = Self { nodes: BTreeMap::new(), now: Instant::now() };
+            for host in hosts {
+                cluster.start(*host);
+            }
+            cluster.node(hosts[0]).set_held(&[VIP].into(), Instant::now());
+            cluster.settle();
+            cluster
+        }
+
+        fn start(&mut self, host: u8) {
+            let mut node = Replica::default();
+            node.set_entrances([(Transport::Tcp, SocketAddr::new(VIP, 80))].into());
+            self.nodes.insert(address(host, 0).ip(), node);
+            let all: BTreeSet<IpAddr> = self.nodes.keys().copied().collect();
+            for (ip, node) in &mut self.nodes {
+                let others = all.iter().filter(|other| *other != ip).copied().collect();
+                node.set_peers(&others, || rand_id(host));
+            }
+        }
+
+        fn node(&mut self, host: u8) -> &mut Replica {
+            self.nodes.get_mut(&address(host, 0).ip()).expect("the node runs")
+        }
+
+        fn settle(&mut self) {
+            self.exchange(500);
+        }
+
+        fn exchange(&mut self, rounds: usize) {
+            for _ in 0..rounds {
+                self.now += Duration::from_millis(5);
+                let mut messages = Vec::new();
+                for (from, node) in &mut self.nodes {
+                    let due = node.due_messages(self.now).into_iter();
+                    messages.extend(due.map(|(to, message)| (*from, to, message)));
+                }
+                for (from, to, message) in messages {
+                    if let Some(node) = self.nodes.get_mut(&to) {
+                        node.handle_message(from, message, self.now);
+                    }
+                }
+            }
+        }
+
+        /// What the node tells its kernel, in an order of its own.
+        fn kernel_changes(&mut self, host: u8) -> Vec<KernelChange> {
+            self.settle();
+            let mut changes = self.node(host).take_kernel_changes();
+            changes.sort_by_key(|change| format!("{change:?}"));
+            changes
+        }
+    }
+
+    /// Differs between the starts of one node.
+    fn rand_id(host: u8) -> u64 {
+        use std::sync::atomic::{AtomicU64, Ordering};
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        NEXT.fetch_add(256, Ordering::Relaxed) + u64::from(host)
+    }
+
+    fn open(connection: Connection) -> Entry {
+        Entry { connection, state: EntryState::Open }
+    }
+
+    #[test]
+    fn each_node_has_the_entries_of_all_open_connections() {
+        let mut cluster = Cluster::new(&[21, 22, 23]);
+        let (one, two) = (connection(1, 11), connection(2, 12));
+        cluster.node(21).handle_entry(&open(one));
+        cluster.node(21).handle_entry(&open(two));
+        for other in [22, 23] {
+            assert_eq!(cluster.kernel_changes(other), [KernelChange::Add(one), KernelChange::Add(two)]);
+        }
+        cluster.node(21).handle_entry(&Entry { state: EntryState::Ended, ..open(one) });
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+        cluster.start(24);
+        assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 0);
+        assert_eq!(cluster.kernel_changes(24), [KernelChange::Add(two)]);
+        assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 3);
+    }
+
+    #[test]
+    fn an_entry_ends_on_the_holder_and_is_kept_on_the_other_nodes() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let one = connection(1, 11);
+        cluster.node(21).handle_entry(&open(one));
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
+        cluster.node(22).handle_entry(&Entry { state: EntryState::Removed, ..open(one) });
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
+        cluster.node(21).handle_entry(&Entry { state: EntryState::Removed, ..open(one) });
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+    }
+
+    #[test]
+    fn connections_that_the_holder_has_closed_meanwhile_are_removed_by_its_transfer() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let (one, two) = (connection(1, 11), connection(2, 12));
+        cluster.node(21).handle_entry(&open(one));
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
+        // The holder's forwarder starts again. Its kernel has another connection now.
+        cluster.start(21);
+        cluster.node(21).set_held(&[VIP].into(), Instant::now());
+        cluster.node(21).handle_entry(&open(two));
+        let changes = cluster.kernel_changes(22);
+        assert_eq!(changes, [KernelChange::Add(two), KernelChange::Remove(one.key())]);
+        assert_eq!(cluster.kernel_changes(21), [KernelChange::Loosen(two.key())]);
+    }
+
+    #[test]
+    fn connections_that_other_software_translates_are_ignored_also_after_a_reload() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let (own, other) = (connection(1, 11), Connection { entrance: address(69, 81), ..connection(2, 11) });
+        cluster.node(21).handle_entry(&open(own));
+        cluster.node(21).handle_entry(&open(other));
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(own)]);
+        // From now on the kernel forwards only the other one.
+        let entrances = || [(other.transport, other.entrance)].into();
+        assert!(cluster.node(22).set_entrances(entrances()) && !cluster.node(22).set_entrances(entrances()));
+        assert_eq!(cluster.kernel_changes(22), []);
+        cluster.node(21).set_entrances(entrances());
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(own.key())]);
+    }
+
+    #[test]
+    fn a_standby_that_starts_again_does_not_bring_back_closed_connections() {
+        let mut cluster = Cluster::new(&[21, 22, 23]);
+        let one = connection(1, 11);
+        cluster.node(21).handle_entry(&open(one));
+        assert_eq!(cluster.kernel_changes(23), [KernelChange::Add(one)]);
+        cluster.node(21).handle_entry(&Entry { state: EntryState::Ended, ..open(one) });
+        assert_eq!(cluster.kernel_changes(23), [KernelChange::Remove(one.key())]);
+        // The forwarder of this node did not run when the connection ended.
+        cluster.start(22);
+        cluster.node(22).handle_list(&[open(one)]);
+        assert_eq!(cluster.kernel_changes(23), []);
+        assert!(cluster.kernel_changes(22).contains(&KernelChange::Remove(one.key())));
+        assert_eq!(cluster.node(21).counts()[0].open, 0);
+    }
+
+    #[test]
+    fn a_node_that_sees_a_backend_down_does_not_end_the_connections_of_the_holder() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let one = connection(1, 11);
+        cluster.node(21).handle_entry(&open(one));
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
+        cluster.node(22).end(one.key());
+        assert_eq!(cluster.kernel_changes(22), []);
+        assert_eq!(cluster.node(21).counts()[0].open, 1);
+        cluster.node(21).end(one.key());
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+    }
+
+    #[test]
+    fn the_end_of_an_entry_with_a_guessed_backend_does_not_end_the_connection() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let (real, guessed) = (connection(1, 11), connection(1, 12));
+        cluster.node(22).handle_entry(&open(real));
+        assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
+        for state in [EntryState::Ended, EntryState::Removed] {
+            cluster.node(21).handle_entry(&Entry { connection: guessed, state });
+        }
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Loosen(real.key())]);
+    }
+
+    #[test]
+    fn a_node_that_takes_a_vip_during_its_first_transfer_gets_the_rest_when_the_old_holder_continues() {
+        let mut cluster = Cluster::new(&[21]);
+        (1..=5000).for_each(|port| cluster.node(21).handle_entry(&open(connection(port, 11))));
+        cluster.start(22);
+        cluster.exchange(2);
+        assert!((1..5000).contains(&cluster.node(22).copies()));
+        let now = cluster.now;
+        cluster.node(22).set_peers(&BTreeSet::new(), || 0);
+        cluster.node(22).set_held(&[VIP].into(), now);
+        cluster.node(21).set_held(&BTreeSet::new(), now);
+        cluster.node(22).set_peers(&[address(21, 0).ip()].into(), || rand_id(22));
+        cluster.settle();
+        assert_eq!((cluster.node(22).counts()[0].open, cluster.node(21).copies()), (5000, 5000));
+    }
+
+    #[test]
+    fn open_connections_are_counted_by_backend() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        for port in 1..=3 {
+            cluster.node(21).handle_entry(&open(connection(port, 11 + (port % 2) as u8)));
+        }
+        // The client uses its port again.
+        cluster.node(21).handle_entry(&open(connection(1, 11)));
+        cluster.settle();
+        let counts = |node: &Replica| -> Vec<(u64, u64)> {
+            node.counts().iter().map(|count| (count.open, count.begun)).collect()
+        };
+        assert_eq!(counts(cluster.node(21)), [(2, 2), (1, 2)]);
+        assert_eq!((counts(cluster.node(22)), cluster.node(22).copies()), (vec![(0, 0), (0, 0)], 3));
+        assert_eq!(cluster.node(21).unconfirmed(), 0);
+    }
+}

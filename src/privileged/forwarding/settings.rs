@@ -1,0 +1,81 @@
+//! What the operator of a host has to allow before the kernel forwards packets.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+
+use rustix::net::netlink::NETFILTER;
+
+use crate::netlink::nf_tables::{TableName, list_chains};
+use crate::netlink::{attributes, open_socket, request};
+use chinthe_config::{Config, Forward, interface_setting};
+
+use super::protocol::Missing;
+use super::table::Table;
+
+/// The number of the place where forwarded packets pass the firewall.
+const NF_INET_FORWARD: u32 = 2;
+const NF_DROP: u32 = 0;
+
+/// What keeps the kernel of `node` from forwarding the services with `forward = "kernel"`.
+pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
+    let services = config.services.iter().filter(|service| service.forward == Forward::Kernel);
+    let interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
+    missing_setting(&interfaces, services.flat_map(|service| &service.listen))
+}
+
+/// The first setting that keeps the kernel from forwarding. `interfaces` are those of the VIPs.
+pub(super) fn missing_setting<'a>(
+    interfaces: &BTreeSet<String>,
+    entrances: impl IntoIterator<Item = &'a SocketAddr>,
+) -> Option<Missing> {
+    let (ipv4, ipv6): (Vec<&SocketAddr>, Vec<&SocketAddr>) =
+        entrances.into_iter().partition(|address| address.is_ipv4());
+    let ipv4 = interfaces.iter().filter(|_| !ipv4.is_empty()).map(|name| ("ipv4", name.as_str()));
+    // For IPv6, this one setting decides for all interfaces.
+    let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));
+    let is_off = |(version, name): &(&str, &str)| {
+        let path = format!("/proc/sys/net/{version}/conf/{name}/forwarding");
+        fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
+    };
+    let (version, name) = settings.find(is_off)?;
+    let setting = interface_setting(version, name, "forwarding");
+    // This setting changes those of all interfaces, if it changes itself. The backends' answers may arrive on another one.
+    let is_off_everywhere =
+        fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0");
+    let all = if version == "ipv4" && is_off_everywhere { "net.ipv4.ip_forward" } else { &setting };
+    Some(Missing {
+        reason: format!("`{setting}` is 0"),
+        hint: format!("`sysctl -w {all}=1`, and the same in /etc/sysctl.d"),
+    })
+}
+
+/// The firewall's chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has such a chain.
+pub fn dropping_chains() -> io::Result<Vec<String>> {
+    let socket = open_socket(Some(NETFILTER), 0)?;
+    let chains = request(&socket, &list_chains())?.accepted()?;
+    Ok(chains.iter().filter_map(|chain| dropping_chain(chain)).collect())
+}
+
+/// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
+pub fn has_flowtables() -> io::Result<bool> {
+    let socket = open_socket(Some(NETFILTER), 0)?;
+    match request(&socket, &Table(TableName::new("chinthe_trial")).try_flowtable().encode())?.accepted() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
+        result => Ok(result.is_ok()),
+    }
+}
+
+fn dropping_chain(chain: &[u8]) -> Option<String> {
+    let chain = chain.get(4..)?;
+    let number = |bytes: &[u8]| Some(u32::from_be_bytes(*bytes.first_chunk()?));
+    let name = |kind| {
+        Some(String::from_utf8_lossy(attributes(chain, kind).next()?).trim_end_matches('\0').to_owned())
+    };
+    let place = attributes(attributes(chain, 4).next()?, 1).next().and_then(number)?;
+    let policy = attributes(chain, 5).next().and_then(number)?;
+    let drops = (place, policy) == (NF_INET_FORWARD, NF_DROP);
+    // Only chains of the firewall decide about packets.
+    (drops && name(7)? == "filter").then(|| Some(format!("`{} {}`", name(1)?, name(3)?)))?
+}

@@ -1,0 +1,274 @@
+//! Changes of connections on their way to another node: each arrives once and in order, although datagrams get lost.
+//!
+//! The recipient chooses the id of a stream. The sender numbers its messages, and sends up to 64 before the first one has to be
+//! confirmed. `Next` confirms all messages before its number.
+//!
+//! ```text
+//!   recipient                               sender
+//!     │ ── Start { stream } ──────────────> │  the stream begins with a transfer
+//!     │ <─ Changes { stream, number: 0 } ── │
+//!     │ <─ Changes { stream, number: 1 } ── │
+//!     │ ── Next { stream, number: 2 } ────> │  the first two have arrived
+//! ```
+//!
+//! The recipient repeats its last message while nothing arrives. A sender that was started again answers `Unknown`. Then the
+//! recipient starts a stream with another id, so that messages of the old one, which may still arrive, can't get into it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::protocol::{Change, Message};
+
+/// The number of changes per message. A message fits into an Ethernet frame.
+const MAX_CHANGES: usize = 18;
+/// How many messages can be on their way.
+const WINDOW: u64 = 64;
+/// A message that is not confirmed after this time was probably lost.
+const REPEAT_AFTER: Duration = Duration::from_millis(10);
+/// A recipient that has not confirmed a message after this time is behind.
+const MAX_DELAY: Duration = Duration::from_millis(100);
+/// How often the recipient repeats its last message while nothing arrives.
+const ASK_INTERVAL: Duration = Duration::from_millis(250);
+/// A stream with more waiting changes than this, beside those of the transfer, [is too long](Outgoing::is_too_long).
+const MAX_WAITING: usize = 1_000_000;
+
+/// The sender's end.
+pub(super) struct Outgoing {
+    stream: u64,
+    /// The number of the next new message.
+    next: u64,
+    waiting: VecDeque<Change>,
+    max_waiting: usize,
+    /// Messages that are not confirmed, and when they were first sent.
+    sent: BTreeMap<u64, (Vec<Change>, Instant)>,
+    repeated_at: Option<Instant>,
+    /// The number of unconfirmed changes up to the end of the latest transfer.
+    transfer_left: usize,
+    /// How long the latest confirmation took.
+    delay: Duration,
+}
+
+impl Outgoing {
+    /// A stream that begins with these changes.
+    pub(super) fn new(stream: u64, changes: Vec<Change>) -> Self {
+        let max_waiting = changes.len() + MAX_WAITING;
+        Self {
+            stream,
+            next: 0,
+            transfer_left: changes.len(),
+            waiting: changes.into(),
+            max_waiting,
+            sent: BTreeMap::new(),
+            repeated_at: None,
+            delay: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn stream(&self) -> u64 {
+        self.stream
+    }
+
+    pub(super) fn add(&mut self, change: Change) {
+        self.waiting.push_back(change);
+    }
+
+    pub(super) fn add_transfer(&mut self, changes: &[Change]) {
+        self.waiting.extend(changes.iter().cloned());
+        (self.transfer_left, self.max_waiting) = (self.unconfirmed(), changes.len() + MAX_WAITING);
+    }
+
+    /// The recipient is so far behind that the sender has to drop the stream. The recipient then starts another.
+    pub(super) fn is_too_long(&self) -> bool {
+        self.waiting.len() > self.max_waiting
+    }
+
+    /// The recipient has all messages before `number`. Returns whether a transfer has made progress.
+    pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
+        let before = self.transfer_left;
+        let unconfirmed = self.sent.split_off(&number);
+        for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed).into_values().rev() {
+            self.transfer_left = self.transfer_left.saturating_sub(changes.len());
+            (self.delay, self.repeated_at) = (now.duration_since(sent_at), None);
+        }
+        self.transfer_left < before
+    }
+
+    /// Whether the recipient has all connections but the very latest ones.
+    pub(super) fn is_up_to_date(&self, now: Instant) -> bool {
+        self.transfer_left == 0 && self.oldest_age(now) < MAX_DELAY
+    }
+
+    /// How long the latest confirmation took, or the next one has taken so far if that is longer.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        self.delay.max(self.oldest_age(now))
+    }
+
+    fn oldest_age(&self, now: Instant) -> Duration {
+        self.sent.values().next().map_or(Duration::ZERO, |(_, sent_at)| now.duration_since(*sent_at))
+    }
+
+    /// How many changes the recipient has not confirmed.
+    pub(super) fn unconfirmed(&self) -> usize {
+        self.waiting.len() + self.sent.values().map(|(changes, _)| changes.len()).sum::<usize>()
+    }
+
+    /// The messages to send now.
+    pub(super) fn due(&mut self, now: Instant) -> Vec<Message> {
+        let mut due = Vec::new();
+        // Only the first one: the others have probably arrived, and the recipient keeps them.
+        if let Some((number, (changes, sent_at))) = self.sent.first_key_value()
+            && now.duration_since(*sent_at) >= REPEAT_AFTER
+            && self.repeated_at.is_none_or(|at| now.duration_since(at) >= REPEAT_AFTER)
+        {
+            self.repeated_at = Some(now);
+            due.push((*number, changes.clone()));
+        }
+        let first = self.sent.keys().next().copied().unwrap_or(self.next);
+        while !self.waiting.is_empty() && self.next - first < WINDOW {
+            let changes: Vec<Change> = self.waiting.drain(..self.waiting.len().min(MAX_CHANGES)).collect();
+            self.sent.insert(self.next, (changes.clone(), now));
+            due.push((self.next, changes));
+            self.next += 1;
+        }
+        due.into_iter()
+            .map(|(number, changes)| Message::Changes { stream: self.stream, number, changes })
+            .collect()
+    }
+}
+
+/// The recipient's end.
+pub(super) struct Incoming {
+    stream: u64,
+    /// Whether a message has arrived.
+    has_begun: bool,
+    /// The number of the next message.
+    next: u64,
+    /// Messages that arrived before an earlier one.
+    early: BTreeMap<u64, Vec<Change>>,
+    /// When the last message was sent to the sender, and whether something has arrived since.
+    asked_at: Option<Instant>,
+    has_news: bool,
+}
+
+impl Incoming {
+    /// `stream` has to be random: this node may have used small numbers before it was restarted.
+    pub(super) fn new(stream: u64) -> Self {
+        Self { stream, has_begun: false, next: 0, early: BTreeMap::new(), asked_at: None, has_news: false }
+    }
+
+    /// Starts another stream if the sender does not know this one.
+    pub(super) fn restart(&mut self, unknown: u64) {
+        if unknown == self.stream {
+            *self = Self::new(unknown.wrapping_add(1));
+        }
+    }
+
+    /// Handles a message, and returns the changes whose turn it is.
+    pub(super) fn receive(&mut self, stream: u64, number: u64, changes: Vec<Change>) -> Vec<Change> {
+        if stream != self.stream {
+            return Vec::new();
+        }
+        (self.has_begun, self.has_news) = (true, true);
+        if (self.next..self.next.saturating_add(WINDOW)).contains(&number) {
+            self.early.insert(number, changes);
+        }
+        let mut ready = Vec::new();
+        while let Some(changes) = self.early.remove(&self.next) {
+            ready.extend(changes);
+            self.next += 1;
+        }
+        ready
+    }
+
+    /// The message that confirms what has arrived, if it is time for one.
+    pub(super) fn due(&mut self, now: Instant) -> Option<Message> {
+        let is_due = self.has_news || self.asked_at.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
+        is_due.then(|| {
+            (self.asked_at, self.has_news) = (Some(now), false);
+            if self.has_begun {
+                Message::Next { stream: self.stream, number: self.next }
+            } else {
+                Message::Start { stream: self.stream }
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use chinthe_config::Transport;
+
+    fn change(port: u16) -> Change {
+        let client = SocketAddr::from(([192, 0, 2, 1], port));
+        Change::Closed((Transport::Tcp, client, client))
+    }
+
+    /// Passes messages between the two ends until all changes have arrived. `arrives` decides for each datagram.
+    fn exchange(
+        changes: &[Change],
+        (outgoing, incoming): (&mut Outgoing, &mut Incoming),
+        mut arrives: impl FnMut() -> bool,
+    ) -> Vec<Change> {
+        let (mut received, mut now) = (Vec::new(), Instant::now());
+        for change in changes {
+            outgoing.add(change.clone());
+        }
+        for _ in 0..100_000 {
+            if outgoing.unconfirmed() == 0 {
+                break;
+            }
+            now += Duration::from_millis(1);
+            let mut messages = outgoing.due(now);
+            // The last one overtakes the others.
+            let count = messages.len();
+            messages.rotate_right(count.min(1));
+            for message in messages {
+                if let Message::Changes { stream, number, changes } = message
+                    && arrives()
+                {
+                    received.extend(incoming.receive(stream, number, changes));
+                }
+            }
+            if let Some(Message::Next { number, .. }) = incoming.due(now)
+                && arrives()
+            {
+                outgoing.confirm(number, now);
+            }
+        }
+        received
+    }
+
+    proptest! {
+        #[test]
+        fn all_changes_arrive_once_and_in_order_although_datagrams_get_lost(
+            count in 0u16..3000,
+            lost in prop::collection::vec(prop::bool::weighted(0.2), 50),
+        ) {
+            let changes: Vec<Change> = (0..count).map(change).collect();
+            let mut lost = lost.into_iter().chain([false]).cycle();
+            let (mut outgoing, mut incoming) = (Outgoing::new(7, Vec::new()), Incoming::new(7));
+            let received = exchange(&changes, (&mut outgoing, &mut incoming), || !lost.next().unwrap());
+            prop_assert_eq!(received, changes);
+        }
+    }
+
+    #[test]
+    fn messages_of_a_sender_that_has_died_do_not_get_into_the_next_stream() {
+        let mut incoming = Incoming::new(7);
+        let now = Instant::now();
+        assert_eq!(incoming.due(now), Some(Message::Start { stream: 7 }));
+        // The first message is lost, and the sender dies.
+        assert_eq!(incoming.receive(7, 1, vec![change(1)]), []);
+        assert_eq!(incoming.due(now), Some(Message::Next { stream: 7, number: 0 }));
+        incoming.restart(7);
+        assert_eq!(incoming.due(now), Some(Message::Start { stream: 8 }));
+        assert_eq!(incoming.receive(7, 0, vec![change(1)]), []);
+        assert_eq!(incoming.receive(8, 0, vec![change(2)]), [change(2)]);
+        assert_eq!(incoming.due(now), Some(Message::Next { stream: 8, number: 1 }));
+    }
+}

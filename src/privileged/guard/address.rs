@@ -1,0 +1,373 @@
+//! The kernel's addresses and interfaces, read and changed over netlink.
+//!
+//! The addresses of VIPs are added as /32 or /128
+//!
+//! * with a lifetime of two seconds: the kernel removes them if the guard does not renew them;
+//! * as deprecated: the kernel does not choose them as the source of new connections;
+//! * with a protocol number of their own, which `ip -details address` shows.
+//!
+//! If the interface has no other address in the subnet of a VIP, the VIP brings a route to this subnet.
+
+mod batch;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+
+use futures_util::{StreamExt, TryStreamExt};
+use rtnetlink::packet_core::NetlinkPayload;
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use rtnetlink::packet_route::link::{
+    AfSpecInet6, AfSpecUnspec, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
+use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder};
+
+use super::clock;
+use super::requests::Requests;
+use chinthe_core::Mac;
+
+pub(super) use self::batch::Batch;
+
+/// The lifetime of an address without renewal, in seconds. The kernel can remove it up to 1.25 s later.
+pub(super) const LEASE_SECONDS: u32 = 2;
+/// The kernel's number of the loopback interface.
+pub(super) const LOOPBACK: u32 = 1;
+/// The protocol number of the addresses and routes. It marks them as added by this program.
+const PROTOCOL: u8 = 0xc7;
+
+/// An address that no real network has, so that packets to it go to the default gateway: RFC 5737.
+const OTHER_NETWORK: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+/// The connection to the kernel. Interfaces are given by their index.
+#[derive(Clone)]
+pub(super) struct Kernel {
+    /// Reads.
+    handle: Handle,
+    /// Changes addresses and routes.
+    requests: Requests,
+}
+
+/// An address of an interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct InterfaceAddress {
+    pub(super) interface: u32,
+    pub(super) ip: IpAddr,
+    /// The prefix length.
+    pub(super) prefix: u8,
+    /// A guard has added the address, and renews it.
+    pub(super) is_lease: bool,
+    message: AddressMessage,
+}
+
+impl InterfaceAddress {
+    fn new(message: AddressMessage) -> Option<Self> {
+        Some(Self {
+            interface: message.header.index,
+            ip: local_address(&message)?,
+            prefix: message.header.prefix_len,
+            is_lease: is_lease(&message),
+            message,
+        })
+    }
+
+    /// Whether the prefix contains only this address, as it does for a VIP that a guard has added.
+    pub(super) fn is_single(&self) -> bool {
+        self.prefix == batch::host_prefix(self.ip)
+    }
+
+    /// Whether another address belongs to the same subnet.
+    pub(super) fn has_in_subnet(&self, other: IpAddr) -> bool {
+        self.ip.is_ipv4() == other.is_ipv4()
+            && batch::subnet(self.ip, self.prefix) == batch::subnet(other, self.prefix)
+    }
+}
+
+/// A machine behind an interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Neighbour {
+    pub(super) interface: u32,
+    pub(super) address: IpAddr,
+    /// `None` if only the address is known.
+    pub(super) mac: Option<Mac>,
+}
+
+/// A change that the kernel reports. It can be outdated when it is read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Change {
+    /// An address of this interface was added or removed.
+    Address {
+        interface: u32,
+    },
+    /// The state of an interface, which may be the same as before.
+    Link(Link),
+    LinkRemoved {
+        interface: u32,
+    },
+    /// The kernel had to drop some reports, so anything may have changed.
+    Unknown,
+}
+
+/// A network interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Link {
+    pub(super) index: u32,
+    pub(super) name: String,
+    pub(super) mac: Mac,
+    /// The interface is up and has a carrier.
+    pub(super) up: bool,
+    /// The interface can have IPv6 addresses.
+    pub(super) has_ipv6: bool,
+    /// The fence has to cover this interface. False for the loopback interface and for ports of a bridge or a bond: the
+    /// fence covers the bridge or bond itself.
+    pub(super) needs_fence: bool,
+}
+
+impl Kernel {
+    /// Opens the connection, and a stream of changes. Needs a tokio runtime.
+    ///
+    /// Sending a request blocks while other programs lock the kernel's network configuration, for example while a
+    /// container ends. So a thread of its own sends the requests, in the order in which they are made.
+    pub(super) fn open() -> io::Result<(Self, impl futures_util::Stream<Item = Change> + Unpin)> {
+        let (opened, handle) = std::sync::mpsc::sync_channel(1);
+        std::thread::Builder::new().name("netlink".into()).spawn(move || send_requests(&opened))?;
+        let handle = handle.recv().map_err(|_| io::Error::other("the netlink thread has ended"))??;
+        let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
+        let (connection, _handle, messages) = rtnetlink::new_multicast_connection(&groups)?;
+        tokio::spawn(connection);
+        let changes = messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
+        Ok((Self { handle, requests: Requests::start("addresses", None)? }, changes))
+    }
+
+    /// The interface with this name.
+    pub(super) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
+        match self.handle.link().get().match_name(name).execute().try_next().await {
+            Ok(message) => Ok(message.map(|message| link(&message))),
+            Err(error) if has_code(&error, &[libc::ENODEV]) => Ok(None),
+            Err(error) => Err(io_error(&error)),
+        }
+    }
+
+    /// All interfaces.
+    pub(super) async fn links(&self) -> io::Result<Vec<Link>> {
+        let messages = self.handle.link().get().execute().map_ok(|message| link(&message));
+        messages.try_collect().await.map_err(|error| io_error(&error))
+    }
+
+    /// All addresses of an interface that can be used: not those that are still checked for duplicates, or are one.
+    pub(super) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
+        let request = self.handle.address().get().set_link_index_filter(interface);
+        let mut addresses = addresses(request).await?;
+        let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
+        // Some kernels ignore the filter.
+        addresses.retain(|address| {
+            address.interface == interface && !address.message.header.flags.intersects(unusable)
+        });
+        Ok(addresses)
+    }
+
+    /// The addresses of all interfaces.
+    pub(super) async fn all_addresses(&self) -> io::Result<Vec<InterfaceAddress>> {
+        addresses(self.handle.address().get()).await
+    }
+
+    /// Makes changes, and returns the errors by address. The first request is sent when the future is polled for the first
+    /// time.
+    pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = BTreeMap<IpAddr, io::Error>> + use<> {
+        changes.apply(self.requests.clone())
+    }
+
+    /// The machines that the kernel knows behind these interfaces: its neighbour table, and the gateways. Without an answer
+    /// of the kernel there are none.
+    pub(super) async fn neighbours(self, interfaces: Vec<u32>) -> Vec<Neighbour> {
+        let messages = self.handle.neighbours().get().execute().map_ok(|message| neighbour(&message));
+        let known: Vec<Option<Neighbour>> = messages.try_collect().await.unwrap_or_default();
+        let mut neighbours: Vec<Neighbour> =
+            known.into_iter().flatten().filter(|known| interfaces.contains(&known.interface)).collect();
+        for interface in interfaces {
+            let gateway = self.gateway(interface).await;
+            neighbours.extend(gateway.map(|address| Neighbour { interface, address, mac: None }));
+        }
+        neighbours
+    }
+
+    /// The gateway behind an interface towards other networks, if there is one.
+    async fn gateway(&self, interface: u32) -> Option<IpAddr> {
+        let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            .destination_prefix(OTHER_NETWORK, 32)
+            .output_interface(interface)
+            .build();
+        // Without a route the kernel reports an error.
+        let route = Box::pin(self.handle.route().get(route).execute()).try_next().await.ok()??;
+        route.attributes.iter().find_map(|attribute| match attribute {
+            RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+            _ => None,
+        })
+    }
+
+    /// Removes the neighbours of an interface that have not answered. To be called when a cable is plugged in again.
+    ///
+    /// Otherwise the kernel would ask for such a neighbour only once a second, and keep all packets for it until then.
+    pub(super) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
+        let mut neighbours = Box::pin(self.handle.neighbours().get().execute());
+        let mut unresolved = Vec::new();
+        while let Some(neighbour) = neighbours.try_next().await.map_err(|error| io_error(&error))? {
+            let is_unresolved =
+                matches!(neighbour.header.state, NeighbourState::Incomplete | NeighbourState::Failed);
+            if neighbour.header.ifindex == interface && is_unresolved {
+                unresolved.push(neighbour);
+            }
+        }
+        for neighbour in unresolved {
+            match self.handle.neighbours().del(neighbour).execute().await {
+                // The kernel has removed it meanwhile.
+                Err(error) if has_code(&error, &[libc::ENOENT]) => {}
+                result => result.map_err(|error| io_error(&error))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn addresses(request: rtnetlink::AddressGetRequest) -> io::Result<Vec<InterfaceAddress>> {
+    let messages =
+        request.execute().try_filter_map(|message| std::future::ready(Ok(InterfaceAddress::new(message))));
+    messages.try_collect().await.map_err(|error| io_error(&error))
+}
+
+/// Runs the thread that sends requests.
+fn send_requests(opened: &std::sync::mpsc::SyncSender<io::Result<Handle>>) {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return drop(opened.send(Err(error))),
+    };
+    // A lease that is renewed late ends, so this thread is as urgent as the guard itself.
+    let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
+    runtime.block_on(async move {
+        match rtnetlink::new_connection() {
+            Ok((connection, handle, _)) => {
+                let _ = opened.send(Ok(handle));
+                connection.await;
+            }
+            Err(error) => drop(opened.send(Err(error))),
+        }
+    });
+}
+
+fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
+    let message = match payload {
+        NetlinkPayload::InnerMessage(message) => message,
+        NetlinkPayload::Overrun(_) => return Some(Change::Unknown),
+        _ => return None,
+    };
+    match message {
+        RouteNetlinkMessage::NewAddress(message) if is_lease(&message) => None,
+        RouteNetlinkMessage::NewAddress(message) | RouteNetlinkMessage::DelAddress(message) => {
+            Some(Change::Address { interface: message.header.index })
+        }
+        RouteNetlinkMessage::NewLink(message) => Some(Change::Link(link(&message))),
+        RouteNetlinkMessage::DelLink(message) => {
+            Some(Change::LinkRemoved { interface: message.header.index })
+        }
+        _ => None,
+    }
+}
+
+/// Whether a message reports a VIP that was added, or whose lease was renewed.
+fn is_lease(message: &AddressMessage) -> bool {
+    message.attributes.iter().any(
+        |attribute| matches!(attribute, AddressAttribute::CacheInfo(lease) if lease.ifa_valid <= LEASE_SECONDS),
+    )
+}
+
+/// A machine that has answered the kernel at some time.
+fn neighbour(message: &NeighbourMessage) -> Option<Neighbour> {
+    let address = message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        _ => None,
+    })?;
+    let mac = message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::LinkLayerAddress(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok().map(Mac),
+        _ => None,
+    })?;
+    let is_machine = !address.is_multicast() && mac != Mac::default() && mac.0[0] & 1 == 0;
+    is_machine.then_some(Neighbour { interface: message.header.ifindex, address, mac: Some(mac) })
+}
+
+/// The address that a message is about. IPv6 messages have it in another attribute.
+fn local_address(message: &AddressMessage) -> Option<IpAddr> {
+    let local = message.attributes.iter().find_map(|attribute| match attribute {
+        AddressAttribute::Local(address) => Some(*address),
+        _ => None,
+    });
+    local.or_else(|| {
+        message.attributes.iter().find_map(|attribute| match attribute {
+            AddressAttribute::Address(address) => Some(*address),
+            _ => None,
+        })
+    })
+}
+
+fn link(message: &LinkMessage) -> Link {
+    let flags = message.header.flags;
+    let mut link = Link {
+        index: message.header.index,
+        name: String::new(),
+        mac: Mac::default(),
+        up: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
+        has_ipv6: false,
+        needs_fence: !flags.contains(LinkFlags::Loopback) && !is_port(message),
+    };
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::Address(bytes) => {
+                if let Ok(mac) = <[u8; 6]>::try_from(bytes.as_slice()) {
+                    link.mac = Mac(mac);
+                }
+            }
+            LinkAttribute::AfSpecUnspec(families) => link.has_ipv6 = has_ipv6(families),
+            _ => {}
+        }
+    }
+    link
+}
+
+/// Whether an interface can have IPv6 addresses. Without support for IPv6, the kernel reports nothing about it.
+fn has_ipv6(families: &[AfSpecUnspec]) -> bool {
+    let ipv6 = families.iter().filter_map(|family| match family {
+        AfSpecUnspec::Inet6(settings) => Some(settings),
+        _ => None,
+    });
+    ipv6.flatten()
+        .any(|setting| matches!(setting, AfSpecInet6::DevConf(settings) if settings.disable_ipv6 == 0))
+}
+
+/// Whether an interface is a port of a bridge or a bond. An interface in a VRF also has a controller, but is no port.
+fn is_port(message: &LinkMessage) -> bool {
+    let has_controller = message
+        .attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::Controller(index) if *index != 0));
+    let is_in_vrf = message.attributes.iter().any(|attribute| match attribute {
+        LinkAttribute::LinkInfo(infos) => infos.contains(&LinkInfo::PortKind(InfoPortKind::Vrf)),
+        _ => false,
+    });
+    has_controller && !is_in_vrf
+}
+
+fn has_code(error: &rtnetlink::Error, codes: &[i32]) -> bool {
+    matches!(error, rtnetlink::Error::NetlinkError(message) if codes.contains(&-message.raw_code()))
+}
+
+fn io_error(error: &rtnetlink::Error) -> io::Error {
+    match error {
+        rtnetlink::Error::NetlinkError(message) => io::Error::from_raw_os_error(-message.raw_code()),
+        other => io::Error::other(other.to_string()),
+    }
+}

@@ -1,0 +1,299 @@
+//! Changes of addresses and routes, many of them in one request.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, AddressScope,
+    CacheInfo,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::{InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL};
+use crate::guard::requests::Requests;
+use chinthe_core::Mac;
+
+/// The number of changes per request. The kernel reports each change to all programs that watch the network, and drops
+/// reports if too many wait.
+const MAX_CHANGES: usize = 100;
+/// How long a route to the subnet of an IPv6 VIP lasts without renewal. The kernel removes an IPv4 route with its address.
+const ROUTE_SECONDS: u32 = LEASE_SECONDS + 1;
+
+/// Changes that the kernel makes in this order. One that it refuses does not stop the others.
+#[derive(Default)]
+pub(in crate::guard) struct Batch(Vec<Change>);
+
+struct Change {
+    /// The address that the change is for.
+    address: IpAddr,
+    message: RouteNetlinkMessage,
+    flags: u16,
+    /// The errors that mean that nothing had to be changed.
+    harmless: &'static [i32],
+}
+
+impl Batch {
+    /// Adds an address of a VIP, or renews its lease.
+    pub(in crate::guard) fn lease(&mut self, interface: u32, address: IpAddr) {
+        self.lease_with(address_message(interface, address, host_prefix(address)), address);
+    }
+
+    /// The same on the loopback interface, where the kernel does not choose the address for new connections.
+    pub(in crate::guard) fn lease_on_loopback(&mut self, address: IpAddr) {
+        let mut message = address_message(LOOPBACK, address, host_prefix(address));
+        message.header.scope = AddressScope::Host;
+        self.lease_with(message, address);
+    }
+
+    fn lease_with(&mut self, mut message: AddressMessage, address: IpAddr) {
+        let mut lease = CacheInfo::default();
+        lease.ifa_valid = LEASE_SECONDS;
+        lease.ifa_preferred = 0;
+        message.attributes.push(AddressAttribute::CacheInfo(lease));
+        message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)));
+        if address.is_ipv6() {
+            // No duplicate address detection by the kernel: it would delay the takeover, and the node has already made
+            // sure that the address is free.
+            message.header.flags |= AddressHeaderFlags::Nodad;
+            message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        }
+        self.push(address, RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE, &[]);
+    }
+
+    /// Adds a route to the subnet of a VIP, or renews it.
+    pub(in crate::guard) fn connect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+        let mut message = route_message(interface, address, prefix);
+        let flags = if address.is_ipv4() {
+            message.attributes.push(RouteAttribute::PrefSource(address.into()));
+            // Each VIP of the subnet has a route of its own.
+            NLM_F_CREATE | NLM_F_APPEND
+        } else {
+            message.attributes.push(RouteAttribute::Expires(ROUTE_SECONDS));
+            NLM_F_CREATE | NLM_F_REPLACE
+        };
+        self.push(address, RouteNetlinkMessage::NewRoute(message), flags, &[libc::EEXIST]);
+    }
+
+    /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route with the address `vip`.
+    pub(in crate::guard) fn add_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr, mac: Mac) {
+        let mut message = NeighbourMessage::default();
+        message.header.family = family(hop);
+        message.header.ifindex = interface;
+        message.header.state = NeighbourState::Reachable;
+        let destination = match hop {
+            IpAddr::V4(hop) => NeighbourAddress::Inet(hop),
+            IpAddr::V6(hop) => NeighbourAddress::Inet6(hop),
+        };
+        message.attributes = vec![
+            NeighbourAttribute::Destination(destination),
+            NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
+        ];
+        // An interface that is gone, down or without IPv6 needs no next hop.
+        let harmless = &[libc::EEXIST, libc::EINVAL, libc::ENODEV, libc::ENETDOWN, libc::EAFNOSUPPORT];
+        self.push(hop, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE, harmless);
+        if let Some(route) = next_hop_route(interface, vip, hop) {
+            self.push(hop, RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_APPEND, harmless);
+        }
+    }
+
+    /// Removes the route of [`add_next_hop`](Self::add_next_hop). The neighbour expires like any other.
+    pub(in crate::guard) fn remove_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr) {
+        if let Some(route) = next_hop_route(interface, vip, hop) {
+            self.push(hop, RouteNetlinkMessage::DelRoute(route), 0, &[libc::ESRCH, libc::ENODEV]);
+        }
+    }
+
+    /// Removes the route to the subnet of an IPv6 VIP.
+    pub(in crate::guard) fn disconnect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+        let message = RouteNetlinkMessage::DelRoute(route_message(interface, address, prefix));
+        self.push(address, message, 0, &[libc::ESRCH, libc::ENODEV]);
+    }
+
+    /// Removes an address of a VIP.
+    pub(in crate::guard) fn remove(&mut self, interface: u32, address: IpAddr) {
+        self.remove_with_prefix(interface, address, host_prefix(address));
+    }
+
+    /// Removes an address that another program has added. `all` are the addresses of this machine.
+    pub(in crate::guard) fn remove_foreign(&mut self, foreign: &InterfaceAddress, all: &[InterfaceAddress]) {
+        // With the first address of a subnet, the kernel also removes the others. So they are added as single addresses
+        // before, which keeps connections and routes, and as they were afterwards.
+        let is_dependent = |address: &&InterfaceAddress| {
+            foreign.ip.is_ipv4()
+                && address.interface == foreign.interface
+                && address.prefix == foreign.prefix
+                && address.ip != foreign.ip
+                && foreign.has_in_subnet(address.ip)
+                && address.prefix < 32
+        };
+        let dependent: Vec<&InterfaceAddress> = all.iter().filter(is_dependent).collect();
+        for address in &dependent {
+            let single = address_message(address.interface, address.ip, 32);
+            self.push(address.ip, RouteNetlinkMessage::NewAddress(single), NLM_F_CREATE, &[libc::EEXIST]);
+        }
+        self.remove_with_prefix(foreign.interface, foreign.ip, foreign.prefix);
+        for address in &dependent {
+            let message = RouteNetlinkMessage::NewAddress(address.message.clone());
+            self.push(address.ip, message, NLM_F_CREATE, &[libc::EEXIST]);
+            let has_single = |other: &InterfaceAddress| {
+                (other.interface, other.ip, other.prefix) == (address.interface, address.ip, 32)
+            };
+            if !all.iter().any(has_single) {
+                self.remove(address.interface, address.ip);
+            }
+        }
+    }
+
+    fn remove_with_prefix(&mut self, interface: u32, address: IpAddr, prefix: u8) {
+        let message = RouteNetlinkMessage::DelAddress(address_message(interface, address, prefix));
+        self.push(address, message, 0, &[libc::EADDRNOTAVAIL, libc::ENODEV]);
+    }
+
+    fn push(&mut self, address: IpAddr, message: RouteNetlinkMessage, flags: u16, harmless: &'static [i32]) {
+        self.0.push(Change { address, message, flags, harmless });
+    }
+
+    /// Sends the changes, and returns the errors by address.
+    pub(super) async fn apply(self, requests: Requests) -> BTreeMap<IpAddr, io::Error> {
+        let mut refused = BTreeMap::new();
+        for changes in self.0.chunks(MAX_CHANGES) {
+            match requests.send(encode(changes)).wait().await {
+                Ok(answer) => {
+                    for (sequence, code) in answer.refused {
+                        let change =
+                            changes.get(sequence as usize).filter(|change| !change.harmless.contains(&code));
+                        refused.extend(
+                            change.map(|change| (change.address, io::Error::from_raw_os_error(code))),
+                        );
+                    }
+                }
+                Err(error) => {
+                    let error = |change: &Change| (change.address, io::Error::other(error.to_string()));
+                    refused.extend(changes.iter().map(error));
+                }
+            }
+        }
+        refused
+    }
+}
+
+/// The changes as one request. The sequence number of a change is its index. The kernel acknowledges only the last one.
+fn encode(changes: &[Change]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (sequence, change) in changes.iter().enumerate() {
+        let mut message = NetlinkMessage::from(change.message.clone());
+        let acknowledge = if sequence + 1 == changes.len() { NLM_F_ACK } else { 0 };
+        message.header.flags = NLM_F_REQUEST | change.flags | acknowledge;
+        message.header.sequence_number = sequence as u32;
+        message.finalize();
+        let start = bytes.len();
+        bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
+        message.serialize(&mut bytes[start..]);
+    }
+    bytes
+}
+
+fn family(address: IpAddr) -> AddressFamily {
+    if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
+}
+
+/// The length of a prefix that contains only this address.
+pub(super) fn host_prefix(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+fn address_message(interface: u32, address: IpAddr, prefix: u8) -> AddressMessage {
+    let mut message = AddressMessage::default();
+    message.header.family = family(address);
+    message.header.prefix_len = prefix;
+    message.header.index = interface;
+    message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
+    message
+}
+
+fn route_message(interface: u32, address: IpAddr, prefix: u8) -> RouteMessage {
+    let mut message = RouteMessage::default();
+    message.header.address_family = family(address);
+    message.header.destination_prefix_length = prefix;
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.protocol = RouteProtocol::Other(PROTOCOL);
+    message.header.scope = if address.is_ipv4() { RouteScope::Link } else { RouteScope::Universe };
+    message.header.kind = RouteType::Unicast;
+    let subnet = subnet(address, prefix);
+    message.attributes = vec![RouteAttribute::Destination(subnet.into()), RouteAttribute::Oif(interface)];
+    message
+}
+
+/// `None` for IPv6, whose next hops are link-local addresses.
+fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessage> {
+    hop.is_ipv4().then(|| {
+        let mut message = route_message(interface, hop, 32);
+        message.attributes.push(RouteAttribute::PrefSource(vip.into()));
+        message
+    })
+}
+
+/// The first address of the subnet.
+pub(super) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
+    match address {
+        IpAddr::V4(address) => {
+            let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);
+            Ipv4Addr::from_bits(address.to_bits() & mask).into()
+        }
+        IpAddr::V6(address) => {
+            let mask = u128::MAX.checked_shl(128 - u32::from(prefix.min(128))).unwrap_or(0);
+            Ipv6Addr::from_bits(address.to_bits() & mask).into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().expect("an address")
+    }
+
+    #[test]
+    fn a_subnet_begins_with_its_prefix_and_zeros() {
+        for (address, prefix, first) in [
+            ("10.9.8.7", 24, "10.9.8.0"),
+            ("10.9.8.7", 32, "10.9.8.7"),
+            ("10.9.8.7", 0, "0.0.0.0"),
+            ("2001:db8::ff:1", 112, "2001:db8::ff:0"),
+            ("2001:db8::1", 0, "::"),
+        ] {
+            assert_eq!(subnet(ip(address), prefix), ip(first), "{address}/{prefix}");
+        }
+    }
+
+    #[test]
+    fn only_the_last_change_of_a_request_is_acknowledged() {
+        let mut batch = Batch::default();
+        batch.lease(7, ip("192.0.2.1"));
+        batch.connect(7, ip("192.0.2.1"), 24);
+        batch.remove(7, ip("2001:db8::1"));
+        let (bytes, mut at, mut flags) = (encode(&batch.0), 0, Vec::new());
+        while let Some(header) = bytes.get(at..).and_then(|rest| rest.first_chunk::<12>()) {
+            let number = |from: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| header[from + byte]));
+            assert_eq!(number(8) as usize, flags.len(), "the sequence number");
+            flags.push(u16::from_ne_bytes([header[6], header[7]]));
+            at += number(0) as usize;
+        }
+        assert_eq!(
+            flags.iter().map(|flags| flags & NLM_F_ACK != 0).collect::<Vec<_>>(),
+            [false, false, true]
+        );
+    }
+}

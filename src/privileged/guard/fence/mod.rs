@@ -1,0 +1,252 @@
+//! The fence: firewall rules that block a held VIP when its node stops sending beacons.
+//!
+//! A node that holds a VIP sends multicast advertisements, the *beacons*. Each beacon that leaves the machine keeps the
+//! fence open for about three intervals. If daemon and guard both hang or die, no beacons leave, and the kernel drops all
+//! packets from and to the VIP. So the VIP is silent long before the kernel removes its addresses.
+//!
+//! The rules are one `nf_tables` table, written over netlink without nft(8). They need Linux 5.16. Without them the lease
+//! of the addresses still ends the hold, after two to three seconds.
+//!
+//! The guard does not wait for the kernel while it renews the fence: the kernel answers only after it has finished the changes
+//! of other programs.
+//!
+//! Each daemon in a network namespace has a table of its own: `chinthe`, `chinthe2`, and so on.
+
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use rustix::net::netlink::NETFILTER;
+
+use crate::netlink::Answer;
+use crate::netlink::nf_tables::{Batch, TableName};
+use chinthe_core::Time;
+
+use self::table::Table;
+use super::address::Link;
+use super::requests::{PendingAnswer, Requests};
+
+pub(super) use self::table::FencedVip;
+
+/// The pause before another attempt to install the fence.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// If other programs remove the fence this often within this time, the guard pauses as well.
+const MAX_REMOVALS: usize = 3;
+const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
+/// How long the fence waits for further interfaces before it is installed on a new one.
+const SETTLE_TIME: Duration = Duration::from_millis(200);
+
+/// The fence of this node. VIPs are given by their index in the guard's list.
+pub(super) struct Fence {
+    table: Table,
+    /// How long one beacon keeps the fence open.
+    timeout: Duration,
+    /// Why there is no fence, or why a part of it may be missing. `None` if it is complete.
+    missing: Option<String>,
+    /// When the guard installs the fence, for the first time or again.
+    install_at: Option<Time>,
+    requests: Requests,
+    /// The interfaces that the fence is installed on, by index.
+    interfaces: BTreeMap<u32, String>,
+    /// When other programs removed the fence.
+    removals: Vec<Time>,
+    /// The request that finds out for which of these VIPs the fence is open.
+    check: Option<(Vec<usize>, PendingAnswer)>,
+    /// The request that installs the fence after another program has removed it.
+    restoration: Option<PendingAnswer>,
+    /// A check has shown that the table does not exist.
+    is_gone: bool,
+}
+
+impl Fence {
+    /// Opens the connection to the kernel. Nothing is changed yet.
+    pub(super) fn open(timeout: Duration, name: TableName, now: Time) -> io::Result<Self> {
+        Ok(Self {
+            table: Table(name),
+            timeout,
+            missing: Some("not installed yet".into()),
+            install_at: Some(now),
+            requests: Requests::start("fence", Some(NETFILTER))?,
+            interfaces: BTreeMap::new(),
+            removals: Vec::new(),
+            check: None,
+            restoration: None,
+            is_gone: false,
+        })
+    }
+
+    /// How long one beacon keeps the fence open.
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    pub(super) fn is_installed(&self) -> bool {
+        self.missing.is_none()
+    }
+
+    /// Why there is no fence; `None` if there is one.
+    pub(super) fn missing(&self) -> Option<&str> {
+        self.missing.as_deref()
+    }
+
+    /// When the guard should install the fence, for the first time or again.
+    pub(super) fn install_at(&self) -> Option<Time> {
+        self.install_at
+    }
+
+    /// Covers an interface that was added or renamed, together with others that follow soon.
+    pub(super) fn update_interface(&mut self, link: &Link, now: Time) {
+        let known = self.interfaces.get(&link.index);
+        let is_outdated = if link.needs_fence { known != Some(&link.name) } else { known.is_some() };
+        if is_outdated && self.is_installed() {
+            self.install_at.get_or_insert(now + SETTLE_TIME);
+        }
+    }
+
+    /// An interface is gone. The kernel has removed the fence from it.
+    pub(super) fn forget_interface(&mut self, index: u32) {
+        self.interfaces.remove(&index);
+    }
+
+    /// Replaces the whole fence.
+    pub(super) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
+        let table = self.prepare_table(vips, links);
+        match self.change(&table).await {
+            Ok(()) => (self.missing, self.install_at) = (None, None),
+            Err(error) => {
+                (self.missing, self.install_at) = (Some(explain(&error)), Some(now + RETRY_INTERVAL));
+            }
+        }
+    }
+
+    /// The same after another program has removed the fence, but without waiting: the kernel is still busy with that program's
+    /// changes, and holds would end meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
+    pub(super) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
+        let table = self.prepare_table(vips, links);
+        self.restoration = Some(self.requests.send(table.encode()));
+    }
+
+    fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
+        (self.check, self.restoration) = (None, None);
+        let covered = links.iter().filter(|link| link.needs_fence);
+        self.interfaces = covered.map(|link| (link.index, link.name.clone())).collect();
+        let names: Vec<String> = self.interfaces.values().cloned().collect();
+        self.table.install(vips, &names, self.timeout)
+    }
+
+    /// Opens the fence for VIPs that this node takes. Fails if another program has removed the fence.
+    pub(super) async fn open_around(&self, vips: &[usize]) -> io::Result<()> {
+        self.change(&self.table.open(&numbers(vips), self.timeout)).await
+    }
+
+    /// Closes the fence for VIPs.
+    pub(super) async fn close_around(&self, vips: &[usize]) -> io::Result<()> {
+        self.change(&self.table.close(&numbers(vips))).await
+    }
+
+    /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the kernel.
+    pub(super) fn remove_around(&mut self, vips: &[usize]) {
+        if let Some((checked, _)) = &mut self.check {
+            checked.retain(|checked| !vips.contains(checked));
+        }
+        if !vips.is_empty() {
+            self.requests.send(self.table.release(&numbers(vips)).encode());
+        }
+    }
+
+    /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for the kernel.
+    pub(super) fn renew_around(&mut self, vips: Vec<usize>) {
+        if vips.is_empty() || self.check.is_some() {
+            return;
+        }
+        self.requests.send(self.table.renew(&numbers(&vips)).encode());
+        self.check = Some((vips, self.requests.send(self.table.list_open())));
+    }
+
+    /// The result of the last check, if the kernel has answered: for which VIPs the fence is open, and for which it is
+    /// closed.
+    pub(super) fn finished_check(&mut self) -> Vec<(usize, bool)> {
+        let Some((vips, answer)) = &mut self.check else { return Vec::new() };
+        let Some(answer) = answer.take() else { return Vec::new() };
+        let vips = std::mem::take(vips);
+        self.check = None;
+        match answer.and_then(Answer::accepted) {
+            Ok(open) => {
+                let open: BTreeSet<u32> = table::open_vips(&open).collect();
+                vips.into_iter().map(|vip| (vip, open.contains(&(vip as u32)))).collect()
+            }
+            Err(error) => {
+                self.is_gone = error.raw_os_error() == Some(libc::ENOENT);
+                Vec::new()
+            }
+        }
+    }
+
+    pub(super) fn is_given_up(&self) -> bool {
+        self.missing.is_some() && self.install_at.is_none()
+    }
+
+    /// Removes the fence for good.
+    pub(super) async fn give_up(&mut self, reason: String) {
+        // If this fails, the fence opens on its own some seconds later.
+        let _ = self.remove().await;
+        (self.missing, self.install_at) = (Some(reason), None);
+    }
+
+    /// Removes the fence.
+    pub(super) async fn remove(&self) -> io::Result<()> {
+        self.change(&self.table.remove()).await
+    }
+
+    /// The port that the kernel names in its reports of the fence's own changes.
+    pub(super) fn port(&self) -> u32 {
+        self.requests.port()
+    }
+
+    /// Whether another program has removed or changed the fence, and the guard should install it again. If that happens too
+    /// often, the guard waits with that. `is_reported`: the kernel has reported such a change.
+    pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
+        if let Some(answer) = self.restoration.as_mut().and_then(PendingAnswer::take) {
+            self.restoration = None;
+            if answer.and_then(Answer::accepted).is_err() {
+                self.install_at = Some(now);
+            }
+        }
+        let is_gone = std::mem::take(&mut self.is_gone);
+        if !(is_gone || is_reported) || !self.is_installed() {
+            return false;
+        }
+        self.removals.retain(|at| now.since(*at) <= REMOVAL_PERIOD);
+        self.removals.push(now);
+        if self.removals.len() < MAX_REMOVALS {
+            return true;
+        }
+        // The other program may have loaded a saved copy, which would block the VIPs of its time.
+        self.requests.send(self.table.remove().encode());
+        let reason = "another program removes the table again and again".into();
+        (self.missing, self.install_at) = (Some(reason), Some(now + RETRY_INTERVAL));
+        false
+    }
+
+    async fn change(&self, batch: &Batch) -> io::Result<()> {
+        self.requests.send(batch.encode()).wait().await?.accepted().map(drop)
+    }
+}
+
+/// The numbers of VIPs in the table.
+fn numbers(vips: &[usize]) -> Vec<u32> {
+    vips.iter().map(|vip| *vip as u32).collect()
+}
+
+fn explain(error: &io::Error) -> String {
+    match error.raw_os_error() {
+        Some(libc::EOPNOTSUPP | libc::ENOENT | libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT) => {
+            format!(
+                "the kernel has no egress hook for nf_tables (Linux 5.16, CONFIG_NETFILTER_EGRESS): {error}"
+            )
+        }
+        _ => format!("the kernel refused the rules: {error}"),
+    }
+}

@@ -1,0 +1,291 @@
+//! The fence's `nf_tables` table: its sets and rules, and the requests that change it.
+//!
+//! Each VIP of this node has a number in the table. All its addresses are blocked or open together.
+//!
+//! ```text
+//!   vips4, vips6   each address with the chain of its VIP: `vip0`, `vip1`, …
+//!   held           the VIPs that this node holds. The guard renews them. If it is dead, they expire after five seconds,
+//!                  and with them the fence.
+//!   open           those of the `held` that are not blocked. Beacons renew them.
+//! ```
+//!
+//! The rules drop
+//!
+//! ```text
+//!   outgoing   packets from a held VIP, and ARP or ND packets that claim one, unless it is in `open`
+//!              ARP or ND packets that claim a held VIP for a link-layer address other than that of its interface
+//!   incoming   packets to a held VIP, unless it is in `open`
+//! ```
+//!
+//! VIPs that this node does not hold pass, because it may forward packets to the holder. Packets of an open VIP pass on
+//! all interfaces: they can come through a router, a port of a bridge, or the parent of a VLAN.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::netlink::nf_tables::{
+    self, Batch, Family, Key, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_MARK, TableName, VERDICTS, element,
+    verdict_for,
+};
+use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::{Attributes, octets};
+use chinthe_core::Mac;
+use chinthe_wire::beacon;
+
+/// The fence sees all packets of the interfaces.
+pub(super) const FAMILY: Family = Family::Netdev;
+
+/// How long a VIP stays in `held` without renewal: longer than the kernel keeps its addresses.
+const HELD_LIFETIME: Duration = Duration::from_secs(5);
+
+/// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which is 256.
+const MAX_INTERFACES: usize = 250;
+/// The size of each set.
+const SET_SIZE: u32 = 65_536;
+
+const NF_NETDEV_INGRESS: u32 = 0;
+const NF_NETDEV_EGRESS: u32 = 1;
+const NFT_SET_MAP: u32 = 0x8;
+const NFT_SET_TIMEOUT: u32 = 0x10;
+const NFT_SET_EVAL: u32 = 0x20;
+
+const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
+const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
+const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+const UDP: [u8; 1] = [17];
+const ICMPV6: [u8; 1] = [58];
+const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
+/// The kind and the length (in units of eight bytes) of the option with the target's link-layer address.
+const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
+
+/// A VIP for [`Table::install`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::guard) struct FencedVip {
+    pub(in crate::guard) addresses: Vec<IpAddr>,
+    /// The name of the VIP's interface. Only beacons that leave there keep the VIP open.
+    pub(in crate::guard) interface: [u8; 16],
+    /// The link-layer address of that interface.
+    pub(in crate::guard) mac: Mac,
+    /// How long the VIP is open without beacons; `None` if this node does not hold it.
+    pub(in crate::guard) open_for: Option<Duration>,
+}
+
+/// A table, by its name. `nft list table netdev NAME` shows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Table(pub(super) TableName);
+
+impl Table {
+    /// Replaces the table. `timeout` is how long one beacon keeps a VIP open. The number of a VIP is its index.
+    pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String], timeout: Duration) -> Batch {
+        let mut batch = Batch::replacement(FAMILY, &self.0);
+        add_sets(&mut batch);
+        for chain in ["beacons", "outgoing", "incoming"] {
+            batch.add_chain(chain);
+        }
+        for (number, vip) in (0..).zip(vips) {
+            batch.add_rule("beacons", &renew_open(number, vip.interface, timeout));
+            add_chains(&mut batch, number, vip);
+            if let Some(open_for) = vip.open_for {
+                add_open(&mut batch, &[number], open_for);
+            }
+        }
+        batch.change_elements(Operation::AddElements, "vips4", &jumps(vips, IpAddr::is_ipv4, "vip"));
+        batch.change_elements(Operation::AddElements, "vips6", &jumps(vips, IpAddr::is_ipv6, "vip"));
+        for rule in outgoing_rules() {
+            batch.add_rule("outgoing", &rule);
+        }
+        // The offsets are those of the sender's and of the target's address: RFC 826, RFC 4861 section 4.4.
+        let claims = [
+            (arp().load(Header::Network, 14, 4, 0), 4, jumps(vips, IpAddr::is_ipv4, "claim")),
+            (advertisement().load(Header::Transport, 8, 16, 0), 16, jumps(vips, IpAddr::is_ipv6, "claim")),
+        ];
+        for (address, length, jumps) in claims.into_iter().filter(|(_, _, jumps)| !jumps.is_empty()) {
+            let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
+            batch.add_rule("outgoing", &address.verdict_in(map));
+        }
+        for rule in incoming_rules() {
+            batch.add_rule("incoming", &rule);
+        }
+        for (number, interfaces) in interfaces.chunks(MAX_INTERFACES).enumerate() {
+            add_hook(&mut batch, &format!("egress{number}"), NF_NETDEV_EGRESS, interfaces, "outgoing");
+            add_hook(&mut batch, &format!("ingress{number}"), NF_NETDEV_INGRESS, interfaces, "incoming");
+        }
+        batch
+    }
+
+    /// Removes the table, whether it exists or not.
+    pub(super) fn remove(&self) -> Batch {
+        Batch::removal(FAMILY, &self.0)
+    }
+
+    /// Puts the fence around VIPs, and opens it for `time`.
+    pub(super) fn open(&self, vips: &[u32], time: Duration) -> Batch {
+        // Adding an element that exists does not renew it, so it has to be removed.
+        let mut batch = self.release(vips);
+        remove_from(&mut batch, "open", vips);
+        add_open(&mut batch, vips, time);
+        batch
+    }
+
+    /// Closes the fence for VIPs.
+    pub(super) fn close(&self, vips: &[u32]) -> Batch {
+        let mut batch = Batch::new(FAMILY, &self.0);
+        remove_from(&mut batch, "open", vips);
+        batch
+    }
+
+    /// Keeps the fence around held VIPs, open or closed as it is.
+    pub(super) fn renew(&self, vips: &[u32]) -> Batch {
+        let mut batch = Batch::new(FAMILY, &self.0);
+        remove_from(&mut batch, "held", vips);
+        batch.change_elements(Operation::AddElements, "held", &timed(vips, HELD_LIFETIME));
+        batch
+    }
+
+    /// Removes the fence around VIPs that this node does not hold any more.
+    pub(super) fn release(&self, vips: &[u32]) -> Batch {
+        let mut batch = Batch::new(FAMILY, &self.0);
+        // They stay in `open`. Otherwise a packet could find its VIP in `held` before the change, and miss it in `open` after it.
+        remove_from(&mut batch, "held", vips);
+        batch
+    }
+
+    /// A request for the VIPs whose fence is open. [`open_vips`] reads the answer.
+    pub(super) fn list_open(&self) -> Vec<u8> {
+        nf_tables::list_elements(FAMILY, &self.0, "open")
+    }
+}
+
+fn add_sets(batch: &mut Batch) {
+    let number = (TYPE_MARK, 4);
+    let sets = [
+        ("vips4", (TYPE_IPV4, 4), NFT_SET_MAP),
+        ("vips6", (TYPE_IPV6, 16), NFT_SET_MAP),
+        ("held", number, NFT_SET_TIMEOUT),
+        ("open", number, NFT_SET_TIMEOUT | NFT_SET_EVAL),
+    ];
+    for ((name, (kind, length), flags), id) in sets.into_iter().zip(1..) {
+        let size = Attributes::new().number(1, SET_SIZE);
+        let mut set = Attributes::new().name(2, name).number(3, flags).number(4, kind).number(5, length);
+        if flags & NFT_SET_MAP != 0 {
+            set = set.number(6, VERDICTS.0);
+        }
+        batch.add(Operation::AddSet, &set.nested(9, &size).number(10, id));
+    }
+}
+
+/// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that claim it.
+fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
+    let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
+    let if_held = |rule: Rule| rule.load_key(number).in_set("held");
+    batch.add_chain(&packets);
+    batch.add_rule(&packets, &if_held(Rule::new()).not_in_set("open").verdict(Verdict::Drop));
+    batch.add_chain(&claims);
+    batch.add_rule(&claims, &Rule::new().verdict(Verdict::Jump(&packets)));
+    if vip.addresses.iter().any(IpAddr::is_ipv4) {
+        let for_another_mac = arp().bytes_are_not(Header::Network, 8, &vip.mac.0);
+        batch.add_rule(&claims, &if_held(for_another_mac).verdict(Verdict::Drop));
+    }
+    if vip.addresses.iter().any(IpAddr::is_ipv6) {
+        let with_mac = advertisement().bytes_are(Header::Transport, 24, &TARGET_LINK_ADDRESS);
+        let for_another_mac = with_mac.bytes_are_not(Header::Transport, 26, &vip.mac.0);
+        batch.add_rule(&claims, &if_held(for_another_mac).verdict(Verdict::Drop));
+    }
+}
+
+/// The elements of a map that leads from the addresses of one IP version to a chain of their VIPs.
+fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Vec<Attributes> {
+    let addresses = vips
+        .iter()
+        .enumerate()
+        .flat_map(|(number, vip)| vip.addresses.iter().map(move |address| (number, address)));
+    let jump = |(number, address): (usize, &IpAddr)| {
+        verdict_for(&octets(*address), Verdict::Jump(&format!("{chain}{number}")))
+    };
+    addresses.filter(|(_, address)| is_version(address)).map(jump).collect()
+}
+
+fn add_open(batch: &mut Batch, vips: &[u32], open_for: Duration) {
+    batch.change_elements(Operation::AddElements, "held", &timed(vips, HELD_LIFETIME));
+    batch.change_elements(Operation::AddElements, "open", &timed(vips, open_for));
+}
+
+/// Removes VIPs from a set, whether they are in it or not.
+fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
+    // The kernel refuses to remove an element that does not exist, so this adds it before.
+    batch.change_elements(Operation::AddElements, set, &timed(vips, HELD_LIFETIME));
+    let keys: Vec<Attributes> = vips.iter().map(|vip| element(&key(*vip))).collect();
+    batch.change_elements(Operation::RemoveElements, set, &keys);
+}
+
+/// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
+fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], target: &str) {
+    let names = interfaces.iter().fold(Attributes::new(), |all, name| all.name(1, name));
+    batch.add_base_chain(chain, "filter", &Attributes::new().number(1, hook).number(2, 0).nested(4, &names));
+    batch.add_rule(chain, &Rule::new().verdict(Verdict::Jump(target)));
+}
+
+/// Reads the kernel's answer to [`Table::list_open`].
+pub(super) fn open_vips(answer: &[Vec<u8>]) -> impl Iterator<Item = u32> {
+    let keys = answer.iter().flat_map(|part| nf_tables::keys(part));
+    keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?)))
+}
+
+fn outgoing_rules() -> Vec<Rule> {
+    let ports = [beacon::PORT.to_be_bytes(), beacon::PORT.to_be_bytes()].concat();
+    let beacon = Rule::new()
+        .meta_is(Meta::EtherType, &ETHERTYPE_IPV4)
+        .meta_is(Meta::IpProtocol, &UDP)
+        .bytes_are(Header::Network, 16, &beacon::GROUP.octets())
+        .bytes_are(Header::Transport, 0, &ports)
+        .verdict(Verdict::Jump("beacons"));
+    vec![beacon, load_ipv4(12).verdict_of("vips4"), load_ipv6(8).verdict_of("vips6")]
+}
+
+fn arp() -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_ARP)
+}
+
+fn advertisement() -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).meta_is(Meta::IpProtocol, &ICMPV6).bytes_are(
+        Header::Transport,
+        0,
+        &NEIGHBOUR_ADVERTISEMENT,
+    )
+}
+
+/// ARP packets may arrive: the guard has to see which other machines claim a VIP.
+fn incoming_rules() -> Vec<Rule> {
+    vec![load_ipv4(16).verdict_of("vips4"), load_ipv6(24).verdict_of("vips6")]
+}
+
+/// Loads the address at this offset of an IPv4 header.
+fn load_ipv4(offset: u32) -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV4).load(Header::Network, offset, 4, 0)
+}
+
+/// Loads the address at this offset of an IPv6 header.
+fn load_ipv6(offset: u32) -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).load(Header::Network, offset, 16, 0)
+}
+
+/// Lets a beacon that leaves through this interface keep the VIP open. A closed one stays closed.
+fn renew_open(vip: u32, interface: [u8; 16], timeout: Duration) -> Rule {
+    Rule::new()
+        .meta_is(Meta::OutputInterface, &interface)
+        .load_key(vip)
+        .in_set("held")
+        .in_set("open")
+        .renew_in("open", timeout)
+}
+
+fn key(vip: u32) -> [u8; 4] {
+    vip.to_ne_bytes()
+}
+
+/// Elements that expire.
+fn timed(vips: &[u32], lifetime: Duration) -> Vec<Attributes> {
+    // With zero, the kernel would keep the elements forever.
+    let lifetime = lifetime.max(Duration::from_millis(1));
+    vips.iter().map(|vip| element(&key(*vip)).duration(4, lifetime)).collect()
+}

@@ -1,0 +1,152 @@
+//! Packet filters (classic BPF) that the kernel runs for the guard's packet sockets.
+//!
+//! Without them the guard would have to read all ARP packets of the network, and all IPv6 traffic of the machine.
+
+use std::net::IpAddr;
+
+use socket2::SockFilter;
+
+/// How many bytes of a packet the guard reads.
+pub(super) const MAX_PACKET: usize = 256;
+
+/// The offsets of the IPv4 addresses in an ARP packet, RFC 826.
+const ARP_SENDER: u32 = 14;
+const ARP_TARGET: u32 = 24;
+/// The largest number of addresses in a filter. Older kernels refuse programs of more than 20 KiB.
+const MAX_ADDRESSES: usize = 512;
+
+/// Accepts neighbour advertisements (RFC 4861 section 4.4), and the solicitations that machines send before they use an
+/// address: those from the unspecified address (RFC 4862 section 5.4.3).
+pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
+    const ICMPV6: u32 = 58;
+    const SOLICITATION: u32 = 135;
+    const ADVERTISEMENT: u32 = 136;
+    [
+        load_byte(6),
+        skip_unless(ICMPV6, 7),
+        load_byte(40),
+        skip_unless(ADVERTISEMENT, 1),
+        accept(MAX_PACKET as u32),
+        skip_unless(SOLICITATION, 3),
+        // No other address on the local network begins with four zeros.
+        load_word(8),
+        skip_unless(0, 1),
+        accept(MAX_PACKET as u32),
+        accept(0),
+    ]
+}
+
+/// Accepts ARP packets whose sender claims one of the addresses, or probes one: RFC 5227 section 2.1.1. It is empty, and so
+/// accepts all packets, if there are too many addresses.
+pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
+    // A probe has no sender's address. Then the target's counts.
+    let mut filter = vec![load_word(ARP_SENDER), skip_unless(0, 1), load_word(ARP_TARGET)];
+    for address in addresses {
+        if let IpAddr::V4(address) = address {
+            filter.extend([skip_unless(address.to_bits(), 1), accept(MAX_PACKET as u32)]);
+        }
+    }
+    filter.push(accept(0));
+    if filter.len() > 2 * MAX_ADDRESSES + 4 { Vec::new() } else { filter }
+}
+
+fn load_byte(offset: u32) -> SockFilter {
+    SockFilter::new((libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16, 0, 0, offset)
+}
+
+fn load_word(offset: u32) -> SockFilter {
+    SockFilter::new((libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16, 0, 0, offset)
+}
+
+/// Skips the next instructions, `count` of them, unless the loaded number is `value`.
+fn skip_unless(value: u32, count: u8) -> SockFilter {
+    SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16, 0, count, value)
+}
+
+/// Accepts the first `length` bytes of the packet. Zero drops it.
+fn accept(length: u32) -> SockFilter {
+    SockFilter::new((libc::BPF_RET | libc::BPF_K) as u16, 0, 0, length)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{ErrorKind, Read};
+    use std::net::Ipv4Addr;
+
+    use socket2::{Domain, Socket, Type};
+
+    use super::*;
+    use chinthe_core::Mac;
+    use chinthe_wire::arp;
+
+    const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
+
+    /// The indexes of the packets that a socket with this filter receives.
+    fn accepted(filter: &[SockFilter], packets: &[Vec<u8>]) -> Vec<usize> {
+        let (sender, receiver) =
+            Socket::pair(Domain::UNIX, Type::DGRAM.nonblocking(), None).expect("a socket pair");
+        receiver.attach_filter(filter).expect("the kernel accepts the filter");
+        let mut accepted = Vec::new();
+        for (index, packet) in packets.iter().enumerate() {
+            // For a packet that the filter drops, sending can fail.
+            let _ = sender.send(packet);
+            let mut buffer = [0; MAX_PACKET];
+            match (&receiver).read(&mut buffer) {
+                Ok(length) => {
+                    assert_eq!(buffer[..length], packet[..]);
+                    accepted.push(index);
+                }
+                Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+            }
+        }
+        accepted
+    }
+
+    fn announcement(address: Ipv4Addr) -> Vec<u8> {
+        arp::announcement(address, MAC).to_vec()
+    }
+
+    #[test]
+    fn only_arp_packets_that_claim_or_probe_one_of_the_addresses_are_accepted() {
+        let vips = [Ipv4Addr::new(192, 0, 2, 10), Ipv4Addr::new(192, 0, 2, 11)];
+        let other = Ipv4Addr::new(192, 0, 2, 12);
+        let addresses = [vips[0].into(), IpAddr::from([0x20, 1, 0xd, 0xb8, 0, 0, 0, 1]), vips[1].into()];
+        let packets = [
+            announcement(vips[0]),
+            announcement(other),
+            announcement(vips[1]),
+            arp::probe(vips[0], MAC).to_vec(),
+            arp::probe(other, MAC).to_vec(),
+            vec![0; 10],
+        ];
+        assert_eq!(accepted(&super::arp(&addresses), &packets), [0, 2, 3]);
+        assert!(accepted(&super::arp(&[]), &packets).is_empty());
+    }
+
+    #[test]
+    fn there_is_no_filter_for_more_than_512_addresses() {
+        let addresses = |count: u32| -> Vec<IpAddr> {
+            (0..count).map(|n| Ipv4Addr::from_bits(0xc000_0200 + n).into()).collect()
+        };
+        let last = announcement(Ipv4Addr::from_bits(0xc000_0200 + MAX_ADDRESSES as u32 - 1));
+        assert_eq!(accepted(&super::arp(&addresses(MAX_ADDRESSES as u32)), &[last]), [0]);
+        assert!(super::arp(&addresses(MAX_ADDRESSES as u32 + 1)).is_empty());
+    }
+
+    #[test]
+    fn only_neighbour_advertisements_and_probes_are_accepted_of_ipv6() {
+        let packet = |protocol: u8, kind: u8, source: u8| {
+            let mut packet = vec![0; 64];
+            (packet[6], packet[8], packet[40]) = (protocol, source, kind);
+            packet
+        };
+        let packets = [
+            packet(58, 136, 0xfe),
+            packet(58, 135, 0),
+            packet(58, 135, 0xfe),
+            packet(6, 136, 0xfe),
+            vec![0; 20],
+        ];
+        assert_eq!(accepted(&neighbour_discovery(), &packets), [0, 1]);
+    }
+}

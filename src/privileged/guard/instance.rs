@@ -1,0 +1,56 @@
+//! The number of a daemon in its network namespace.
+//!
+//! Several daemons can run in one network namespace, each with its own addresses and ports. The number tells apart what
+//! they change in the kernel.
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
+/// A number that no other running daemon in this network namespace has.
+pub struct Instance {
+    number: u8,
+    /// Its name contains the number. The kernel allows each name once per network namespace, and frees it when the daemon
+    /// ends.
+    socket: Option<UnixDatagram>,
+}
+
+impl Instance {
+    /// Takes the lowest free number. Usually that is 1.
+    pub fn claim() -> Self {
+        let claim = |number| {
+            let name = SocketAddr::from_abstract_name(format!("chinthe-instance-{number}")).ok()?;
+            Some(Self { number, socket: Some(UnixDatagram::bind_addr(&name).ok()?) })
+        };
+        // Only another program could take all names. Then the daemon works as if it were the only one.
+        (1..=u8::MAX).find_map(claim).unwrap_or(Self { number: 1, socket: None })
+    }
+
+    /// The number of the old daemon, from its [`socket`](Self::socket).
+    pub fn inherit(socket: UnixDatagram) -> Option<Self> {
+        let address = socket.local_addr().ok()?;
+        let (_, number) = str::from_utf8(address.as_abstract_name()?).ok()?.rsplit_once('-')?;
+        Some(Self { number: number.parse().ok()?, socket: Some(socket) })
+    }
+
+    /// The socket that reserves the number. An upgrade passes it on.
+    pub fn socket(&self) -> Option<BorrowedFd<'_>> {
+        self.socket.as_ref().map(AsFd::as_fd)
+    }
+
+    /// The number, from 1.
+    pub fn number(&self) -> u8 {
+        self.number
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_daemons_have_different_numbers() {
+        let (first, second) = (Instance::claim(), Instance::claim());
+        assert_ne!(first.number(), second.number());
+    }
+}

@@ -1,0 +1,256 @@
+//! The guard: a small child process that puts VIPs on the network and takes them off again.
+//!
+//! The daemon decides which VIPs this node holds, and does everything else without privileges. The guard uses
+//! `CAP_NET_ADMIN` (addresses, fence) and `CAP_NET_RAW` (ARP, ND and ICMP probes, announcements).
+//!
+//! ```text
+//!   daemon ── orders: Hold, Release, Announce, Probe, … ──> guard ── netlink ──────> kernel: addresses, fence
+//!          <── reports: Held, Expired, Answered, Link, … ──       ── ARP, ND, ICMP ─> network
+//! ```
+//!
+//! A *hold* is the time during which the guard keeps the addresses of a VIP on this node. It has a deadline, a fraction of a
+//! second away. The daemon renews it with each advertisement, and the guard confirms that. This covers all failures:
+//!
+//! * The daemon dies: the channel closes. The guard removes the addresses and resigns in the daemon's name, so that a peer
+//!   takes over at once.
+//! * The daemon hangs: it does not renew its holds. The guard does the same at their deadlines.
+//! * The guard dies or hangs: the daemon gets no answer. It lets the launcher start another guard, which continues the holds.
+//! * Both die or hang: no beacons leave this node any more, and so the [`fence`] in the kernel blocks the VIPs after about
+//!   three intervals. The addresses also have a lifetime of two seconds, the *lease*. As no guard renews it, the kernel
+//!   removes them.
+
+mod address;
+pub mod clock;
+mod draining;
+mod echo;
+mod fence;
+mod filter;
+mod instance;
+mod neighbours;
+mod process;
+mod protocol;
+mod requests;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::launcher::channel::{Channel, Received};
+use crate::launcher::{Launcher, Role, log};
+use chinthe_core::{Mac, Time, VipId};
+use chinthe_wire::seal::Sealer;
+
+use self::protocol::{Order, VipOrder};
+
+pub use crate::netlink::SpareOwner;
+
+pub use self::instance::Instance;
+pub use self::protocol::{GuardConfig, GuardVip, InheritedHold, OldHolders, Report, VipReport};
+
+/// How long the daemon waits for the guard's answer during its own start.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs the guard process: `chinthe guard`, whose standard input is the channel to the daemon.
+pub fn main() -> ExitCode {
+    match io::stdin().as_fd().try_clone_to_owned() {
+        Ok(socket) => process::main(socket),
+        Err(error) => {
+            log::error(format!("the guard has no connection to a daemon: {error}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// The daemon's handle on its guard process.
+pub struct Guard {
+    launcher: Arc<Launcher>,
+    channel: Channel,
+    /// Reports that arrived while the daemon waited for another one.
+    early: Vec<Report>,
+}
+
+/// Why the daemon has no working guard.
+#[derive(Debug, thiserror::Error)]
+pub enum GuardError {
+    /// The guard can't work on this machine. It has changed nothing.
+    #[error("{error}")]
+    Refused {
+        /// What failed, and why.
+        error: String,
+        /// The next step for the operator.
+        hint: String,
+    },
+    /// The guard process has ended.
+    #[error("the guard process has ended")]
+    Ended,
+    /// The guard process does not answer.
+    #[error("the guard process does not answer")]
+    Hung,
+    /// The guard could not be started, or the channel failed.
+    #[error("no connection to the guard process: {0}")]
+    Unreachable(#[from] io::Error),
+}
+
+impl Guard {
+    /// Starts a guard, and waits until it has removed the addresses that an earlier process left behind.
+    pub fn start(
+        launcher: Arc<Launcher>,
+        config: GuardConfig,
+        owner: Option<&SpareOwner>,
+    ) -> Result<Self, GuardError> {
+        let mut guard = Self::start_in_background(launcher, config, owner)?;
+        let is_answer = |report: &Report| matches!(report, Report::Started | Report::Refused { .. });
+        match guard.wait_for(is_answer)? {
+            Report::Refused { error, hint } => Err(GuardError::Refused { error, hint }),
+            _started => Ok(guard),
+        }
+    }
+
+    /// Starts a guard without waiting for it. Its first report is [`Report::Started`] or [`Report::Refused`]. It
+    /// accepts orders immediately.
+    pub fn start_in_background(
+        launcher: Arc<Launcher>,
+        config: GuardConfig,
+        owner: Option<&SpareOwner>,
+    ) -> Result<Self, GuardError> {
+        let (channel, socket) = Channel::pair()?;
+        launcher.start(Role::Guard, socket.as_fd())?;
+        let guard = Self { launcher, channel, early: Vec::new() };
+        guard.channel.send(&Order::Start(config), owner.map(|owner| owner.0.as_fd()))?;
+        Ok(guard)
+    }
+
+    /// Sets the nodes that receive the guard's resignations when the daemon is dead, and this node's own address.
+    pub fn set_peers(&self, address: IpAddr, peers: Vec<SocketAddr>) -> Result<(), GuardError> {
+        self.add(&Order::SetPeers { address, peers })
+    }
+
+    /// Sets what seals the guard's resignations.
+    pub fn set_sealer(&self, sealer: Sealer) -> Result<(), GuardError> {
+        self.add(&Order::SetSealer(sealer))
+    }
+
+    /// Starts or renews a hold. The guard answers [`VipReport::Held`]. `old_holders` still have open connections through the VIP.
+    pub fn hold(
+        &self,
+        vip: VipId,
+        until: Time,
+        term: u32,
+        old_holders: OldHolders,
+    ) -> Result<(), GuardError> {
+        self.add(&Order::Vip(vip, VipOrder::Hold { until, term, old_holders }))
+    }
+
+    /// Ends a hold. The guard answers [`VipReport::Released`]. With `drain`, open connections continue until the next call.
+    pub fn release(&self, vip: VipId, drain: bool) -> Result<(), GuardError> {
+        self.add(&Order::Vip(vip, VipOrder::Release { drain }))
+    }
+
+    /// Announces a VIP again, if this node holds it. `anew` restarts a series of announcements that has just begun.
+    pub fn announce(&self, vip: VipId, anew: bool) -> Result<(), GuardError> {
+        self.add(&Order::Vip(vip, VipOrder::Announce { anew }))
+    }
+
+    /// Asks all machines on the network, and `mac` in particular, whether they use a VIP. The guard answers
+    /// [`VipReport::Probed`].
+    pub fn probe(&self, vip: VipId, mac: Option<Mac>) -> Result<(), GuardError> {
+        self.add(&Order::Vip(vip, VipOrder::Probe { mac: mac.map(|mac| mac.0) }))
+    }
+
+    /// Sets the link-layer addresses of the cluster's nodes.
+    pub fn set_nodes(&self, macs: &BTreeSet<Mac>) -> Result<(), GuardError> {
+        self.add(&Order::SetNodes(macs.iter().map(|mac| mac.0).collect()))
+    }
+
+    /// Sets whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
+    pub fn set_forwarding(&self, has_forwarder: bool) -> Result<(), GuardError> {
+        self.add(&Order::SetForwarding(has_forwarder))
+    }
+
+    /// Asks a machine on a VIP's network for its address. The guard sends [`VipReport::Neighbour`] if it answers.
+    pub fn try_neighbour(&self, vip: VipId, address: IpAddr) -> Result<(), GuardError> {
+        self.add(&Order::Vip(vip, VipOrder::TryNeighbour { address }))
+    }
+
+    /// The next reports, if some have arrived.
+    pub fn receive(&mut self) -> Result<Vec<Report>, GuardError> {
+        if !self.early.is_empty() {
+            return Ok(std::mem::take(&mut self.early));
+        }
+        match self.channel.receive()? {
+            Received::Messages(reports, _) => Ok(reports),
+            Received::Nothing => Ok(Vec::new()),
+            Received::Closed => Err(GuardError::Ended),
+        }
+    }
+
+    /// Sends the orders since the last call.
+    pub fn send_orders(&self) -> Result<(), GuardError> {
+        self.channel.flush().map_err(lost)
+    }
+
+    /// Kills a guard that does not work. Its addresses stay for the next guard, or until the kernel removes them.
+    pub fn kill(self) {
+        // Fails if the launcher is dead. Then this process dies, too.
+        let _ = self.launcher.kill(Role::Guard);
+        // A guard that is not dead yet would remove its addresses when the channel closes. It can be stuck in the kernel for a
+        // while, so another thread waits for its end.
+        let _ =
+            std::thread::Builder::new().name("reaper".into()).spawn(move || self.channel.wait_for_end(None));
+    }
+
+    /// Closes the channel, and waits until the guard has released all VIPs and has ended.
+    pub fn stop(self) {
+        self.channel.finish();
+    }
+
+    /// Waits for a report. [`receive`](Self::receive) returns the others that arrive meanwhile.
+    fn wait_for(&mut self, is_awaited: impl Fn(&Report) -> bool) -> Result<Report, GuardError> {
+        let deadline = clock::now() + START_TIMEOUT;
+        loop {
+            match self.channel.receive()? {
+                Received::Messages(reports, _) => self.early.extend(reports),
+                Received::Closed => return Err(GuardError::Ended),
+                Received::Nothing => {}
+            }
+            if let Some(at) = self.early.iter().position(&is_awaited) {
+                return Ok(self.early.remove(at));
+            }
+            let left = deadline.since(clock::now());
+            if left.is_zero() {
+                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+            }
+            let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
+            let mut ready = [PollFd::new(&self.channel, PollFlags::IN)];
+            match poll(&mut ready, Some(&timeout)) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(io::Error::from(error).into()),
+            }
+        }
+    }
+
+    /// Adds an order to those that [`send_orders`](Self::send_orders) sends.
+    fn add(&self, order: &Order) -> Result<(), GuardError> {
+        self.channel.add(order).map_err(lost)
+    }
+}
+
+fn lost(error: io::Error) -> GuardError {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => GuardError::Ended,
+        _ => error.into(),
+    }
+}
+
+/// Readable when the guard has sent a report or has ended.
+impl AsFd for Guard {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.channel.as_fd()
+    }
+}

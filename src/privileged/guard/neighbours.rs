@@ -1,0 +1,267 @@
+//! Announcements and probes on one interface: ARP for IPv4, neighbour discovery (ND) for IPv6.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::task::{Context, Poll};
+
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SocketAddrAny, recvfrom};
+use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
+use tokio::io::unix::AsyncFd;
+
+use super::filter::{self, MAX_PACKET};
+use crate::launcher::channel::async_socket;
+use chinthe_core::Mac;
+use chinthe_wire::{AddressUse, arp, ndp};
+
+/// How many packets are read at once from each socket. The daemon's orders come first, even if packets flood the network.
+const MAX_READS: usize = 256;
+
+const BROADCAST: Mac = Mac([0xff; 6]);
+const ETHERTYPE_ARP: u16 = 0x0806;
+const ETHERTYPE_IPV6: u16 = 0x86dd;
+
+/// The sockets for ARP and ND on one interface.
+pub(super) struct Neighbours {
+    /// The link-layer address of the interface.
+    mac: Mac,
+    arp: AsyncFd<PacketSocket>,
+    /// Receives all ARP packets. They are read from time to time, and don't wake the guard.
+    all_arp: PacketSocket,
+    /// The sender's address in questions to neighbours. Unspecified if the interface has none.
+    own_ipv4: Ipv4Addr,
+    own_ipv6: Ipv6Addr,
+    /// `None` if the interface has no IPv6 VIP.
+    ndp: Option<AsyncFd<PacketSocket>>,
+    /// Receives nothing, but is a member of the multicast groups to which other machines send their probes.
+    _groups: Option<Socket>,
+}
+
+impl Neighbours {
+    /// Opens the sockets. Needs a tokio runtime. [`set_sources`](Self::set_sources) has to follow.
+    pub(super) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
+        let arp = PacketSocket::open(interface, ETHERTYPE_ARP, &filter::arp(vips))?;
+        let ndp = if vips.iter().any(IpAddr::is_ipv6) {
+            let socket = PacketSocket::open(interface, ETHERTYPE_IPV6, &filter::neighbour_discovery())?;
+            Some(async_socket(socket)?)
+        } else {
+            None
+        };
+        Ok(Self {
+            mac: Mac::default(),
+            arp: async_socket(arp)?,
+            all_arp: PacketSocket::open(interface, ETHERTYPE_ARP, &[])?,
+            own_ipv4: Ipv4Addr::UNSPECIFIED,
+            ndp,
+            own_ipv6: Ipv6Addr::UNSPECIFIED,
+            _groups: join_groups(interface, vips),
+        })
+    }
+
+    /// Sets the link-layer address and the own addresses of the interface, the preferred one first.
+    pub(super) fn set_sources(&mut self, mac: Mac, own: &[IpAddr]) {
+        self.mac = mac;
+        let ipv4 = own.iter().find_map(|address| match address {
+            IpAddr::V4(address) => Some(*address),
+            IpAddr::V6(_) => None,
+        });
+        let ipv6 = own.iter().filter_map(|address| match address {
+            IpAddr::V4(_) => None,
+            IpAddr::V6(address) => Some(*address),
+        });
+        self.own_ipv4 = ipv4.unwrap_or(Ipv4Addr::UNSPECIFIED);
+        // All neighbours can reply to a link-local address without a route.
+        let ipv6 = ipv6.min_by_key(|address| !address.is_unicast_link_local());
+        self.own_ipv6 = ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED);
+    }
+
+    /// Announces to all machines that this interface has an address.
+    pub(super) fn announce(&self, address: IpAddr) -> io::Result<()> {
+        match address {
+            IpAddr::V4(address) => self.arp.get_ref().send(&arp::announcement(address, self.mac), BROADCAST),
+            IpAddr::V6(address) => self.send_ndp(&ndp::announcement(address, self.mac), ndp::ALL_NODES_MAC),
+        }
+    }
+
+    /// Asks the machine with this address, or only `mac`, for a sign of life.
+    pub(super) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+        match address {
+            IpAddr::V4(address) => {
+                let packet = arp::request(address, self.own_ipv4, self.mac);
+                self.arp.get_ref().send(&packet, mac.unwrap_or(BROADCAST))
+            }
+            IpAddr::V6(address) => {
+                let packet = ndp::solicitation(address, self.own_ipv6, self.mac);
+                self.send_ndp(&packet, mac.unwrap_or(ndp::solicited_node_mac(address)))
+            }
+        }
+    }
+
+    /// Checks whether a machine has an address that this one is about to use: any machine, or only `mac`.
+    pub(super) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+        match address {
+            IpAddr::V4(address) => {
+                self.arp.get_ref().send(&arp::probe(address, self.mac), mac.unwrap_or(BROADCAST))
+            }
+            IpAddr::V6(address) => {
+                self.send_ndp(&ndp::probe(address), mac.unwrap_or(ndp::solicited_node_mac(address)))
+            }
+        }
+    }
+
+    /// Reads which machines have or probe which addresses, and whether more packets may wait.
+    pub(super) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
+        let (mut packets, mut more) = (BTreeSet::new(), false);
+        for socket in std::iter::once(&self.arp).chain(&self.ndp) {
+            let mut reads = 0;
+            while reads < MAX_READS && socket.get_ref().read_packet(&mut packets) {
+                reads += 1;
+            }
+            more |= reads == MAX_READS;
+        }
+        packets.retain(|(_, mac)| *mac != self.mac);
+        (packets, more)
+    }
+
+    /// Reads from which machines ARP packets have arrived, with the addresses that they claim.
+    pub(super) fn read_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
+        let mut packets = BTreeSet::new();
+        let mut reads = 0;
+        while reads < MAX_READS && self.all_arp.read_packet(&mut packets) {
+            reads += 1;
+        }
+        let others = packets.into_iter().filter(|(_, mac)| *mac != self.mac);
+        let claims = others.filter_map(|(shown, mac)| match shown {
+            AddressUse::Claimed(address) => Some((address, mac)),
+            AddressUse::Probed(_) => None,
+        });
+        claims.collect()
+    }
+
+    /// Ready if a packet has arrived.
+    pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<()> {
+        for socket in std::iter::once(&self.arp).chain(&self.ndp) {
+            if let Poll::Ready(ready) = socket.poll_read_ready(context) {
+                if let Ok(mut ready) = ready {
+                    ready.clear_ready();
+                }
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    }
+
+    fn send_ndp(&self, packet: &[u8], to: Mac) -> io::Result<()> {
+        match &self.ndp {
+            Some(socket) => socket.get_ref().send(packet, to),
+            None => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+}
+
+/// A packet socket for one protocol on one interface. Needs `CAP_NET_RAW`.
+struct PacketSocket {
+    socket: Socket,
+    interface: u32,
+    ethertype: u16,
+}
+
+impl PacketSocket {
+    /// Opens a socket that receives the packets that `filter` accepts; all packets if it is empty.
+    fn open(interface: u32, ethertype: u16, filter: &[SockFilter]) -> io::Result<Self> {
+        // Without a protocol it receives nothing until the filter is attached.
+        let kind = Type::DGRAM.nonblocking().cloexec();
+        let socket = Socket::new(Domain::PACKET, kind, Some(Protocol::from(0)))?;
+        if !filter.is_empty() {
+            socket.attach_filter(filter)?;
+        }
+        socket.bind(&link_address(interface, ethertype, Mac::default())?)?;
+        Ok(Self { socket, interface, ethertype })
+    }
+
+    fn send(&self, packet: &[u8], to: Mac) -> io::Result<()> {
+        let to = link_address(self.interface, self.ethertype, to)?;
+        let sent = match self.socket.send_to(packet, &to) {
+            // The first call after the link was down only reports that.
+            Err(error) if error.raw_os_error() == Some(libc::ENETDOWN) => self.socket.send_to(packet, &to),
+            other => other,
+        };
+        sent.map(drop)
+    }
+
+    /// Reads one packet, and adds what it shows. False if there is no packet.
+    fn read_packet(&self, packets: &mut BTreeSet<(AddressUse, Mac)>) -> bool {
+        let mut buffer = [0; MAX_PACKET];
+        loop {
+            match recvfrom(&self.socket, &mut buffer[..], RecvFlags::empty()) {
+                Ok((length, _, sender)) => {
+                    let packet = &buffer[..length];
+                    packets.extend(if self.ethertype == ETHERTYPE_ARP {
+                        arp::read(packet)
+                    } else {
+                        ndp::read(packet, sender.as_ref().map(sender_mac).unwrap_or_default())
+                    });
+                    return true;
+                }
+                // The link is or was down. Packets that arrived before can still be read.
+                Err(Errno::INTR | Errno::NETDOWN) => {}
+                Err(_would_block) => return false,
+            }
+        }
+    }
+}
+
+/// Joins the multicast groups of all IPv6 addresses, so that switches and this machine let other machines' probes pass.
+fn join_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM.cloexec(), None).ok()?;
+    for vip in vips {
+        if let IpAddr::V6(vip) = vip {
+            // Without IPv6 on this interface the node can't have the VIP.
+            let _ = socket.join_multicast_v6(&ndp::solicited_node(*vip), interface);
+        }
+    }
+    Some(socket)
+}
+
+impl AsFd for PacketSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+impl AsRawFd for PacketSocket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.socket.as_raw_fd()
+    }
+}
+
+/// The link-layer address in the address of a packet socket's sender.
+#[allow(unsafe_code)]
+fn sender_mac(sender: &SocketAddrAny) -> Mac {
+    if sender.addr_len() as usize != size_of::<libc::sockaddr_ll>() {
+        return Mac::default();
+    }
+    // SAFETY: the kernel has written a `sockaddr_ll`, as the length shows.
+    let address = unsafe { sender.as_ptr().cast::<libc::sockaddr_ll>().read_unaligned() };
+    Mac(std::array::from_fn(|byte| address.sll_addr[byte]))
+}
+
+#[allow(unsafe_code)]
+fn link_address(interface: u32, ethertype: u16, mac: Mac) -> io::Result<SockAddr> {
+    // SAFETY: `sockaddr_ll` fits into the storage, which is zeroed, and `length` is set to its size.
+    let ((), address) = unsafe {
+        SockAddr::try_init(|storage, length| {
+            let address = &mut *storage.cast::<libc::sockaddr_ll>();
+            address.sll_family = libc::AF_PACKET as u16;
+            address.sll_protocol = ethertype.to_be();
+            address.sll_ifindex = interface.cast_signed();
+            address.sll_halen = 6;
+            address.sll_addr[..6].copy_from_slice(&mac.0);
+            *length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+            Ok(())
+        })?
+    };
+    Ok(address)
+}

@@ -1,0 +1,347 @@
+//! Whether the interfaces of the VIPs still reach other machines.
+//!
+//! A switch port can be dead although the link is up. The guard therefore asks a machine on each network a few times per
+//! second for its address, by ARP or ND. If no packet arrives, it asks all machines that it knows there in quick succession,
+//! and reports after about a second that it reaches none. The daemon compares this with the other nodes.
+//!
+//! The guard learns of machines from ARP packets, from the kernel's neighbour table and routes, and from other nodes. The
+//! cluster's nodes don't count: if two nodes don't reach each other, neither knows whose port is dead.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::task::JoinHandle;
+
+use super::GuardProcess;
+use crate::guard::address;
+use crate::guard::clock::now;
+use crate::guard::protocol::VipReport;
+use chinthe_core::{Mac, Time};
+
+/// The time between two rounds. In each round the guard reads what has arrived since the last one, and asks again.
+const ROUND: Duration = Duration::from_millis(400);
+/// The same while it is not clear whether any machine answers.
+const QUICK_ROUND: Duration = Duration::from_millis(50);
+/// After this many rounds without a packet, the interface reaches no machine. With 30 % packet loss, one machine's answers are
+/// missing in so many rounds once in 800 cases.
+const SILENT_ROUNDS: u32 = 10;
+/// After this many rounds without a packet, the rounds slow down again. The daemon has decided by then.
+const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
+/// The machine that the guard asks is replaced by another one after it has been silent for this many rounds.
+const PATIENCE: u32 = 2;
+/// How many machines the guard remembers for each interface.
+const MAX_KNOWN: usize = 16;
+
+/// The watch over all interfaces.
+#[derive(Debug, Default)]
+pub(super) struct ReachabilityWatch {
+    /// In the order of the guard's interfaces.
+    interfaces: Vec<Reachability>,
+    /// The link-layer addresses of the cluster's nodes.
+    nodes: BTreeSet<Mac>,
+    /// When the current round ends.
+    round_ends_at: Time,
+    /// Reads which machines the kernel knows. The kernel can take long while other programs lock its configuration.
+    exploration: Option<JoinHandle<Vec<address::Neighbour>>>,
+}
+
+impl ReachabilityWatch {
+    /// When [`GuardProcess::watch_reachability`] is due.
+    pub(super) fn deadline(&self) -> Time {
+        self.round_ends_at
+    }
+
+    /// Sets the link-layer addresses of the cluster's nodes.
+    pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>) {
+        for interface in &mut self.interfaces {
+            interface.remove(&nodes);
+        }
+        self.nodes = nodes;
+        self.round_ends_at = Time::ZERO;
+    }
+
+    /// Asks a machine at once, because another node reaches it.
+    pub(super) fn try_neighbour(&mut self, interface: usize, address: IpAddr) {
+        self.interface(interface).try_neighbour(address);
+        self.round_ends_at = Time::ZERO;
+    }
+
+    /// A packet has arrived from a machine that claims this address, which is not a VIP.
+    pub(super) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac) {
+        if !address.is_unspecified() && !self.nodes.contains(&mac) {
+            self.interface(interface).record_packet(address, mac);
+        }
+    }
+
+    fn interface(&mut self, interface: usize) -> &mut Reachability {
+        if self.interfaces.len() <= interface {
+            self.interfaces.resize_with(interface + 1, Reachability::default);
+        }
+        &mut self.interfaces[interface]
+    }
+}
+
+impl GuardProcess {
+    /// Ends the current round if it is time, reports what has changed, and starts the next one.
+    pub(super) fn watch_reachability(&mut self) {
+        if now() < self.reachability.round_ends_at {
+            return;
+        }
+        self.read_senders();
+        self.take_explored();
+        let mut changed = Vec::new();
+        let mut unexplored = Vec::new();
+        for at in self.connected_interfaces() {
+            let interface = self.reachability.interface(at);
+            changed.extend(interface.end_round().map(|Answering(neighbour)| (at, neighbour)));
+            if interface.silent == 1 {
+                unexplored.push(at);
+            }
+        }
+        if !unexplored.is_empty() {
+            let interfaces = unexplored.into_iter().map(|at| self.interfaces[at].index()).collect();
+            let exploration = tokio::spawn(self.kernel.clone().neighbours(interfaces));
+            self.reachability.exploration = Some(exploration);
+        }
+        let mut is_any_unclear = false;
+        for at in self.connected_interfaces() {
+            let Some(open) = &self.interfaces[at].open else { continue };
+            let interface = self.reachability.interface(at);
+            is_any_unclear |= interface.is_unclear();
+            for (address, mac) in interface.to_ask() {
+                // A packet that can't be sent has no answer either.
+                let _ = open.neighbours.ask(address, mac);
+            }
+        }
+        self.reachability.round_ends_at = now() + if is_any_unclear { QUICK_ROUND } else { ROUND };
+        for (at, address) in changed {
+            for vip in (0..self.vips.len()).filter(|vip| self.vips[*vip].interface == at) {
+                self.report_vip(vip, VipReport::Neighbour { address });
+            }
+        }
+    }
+
+    /// The interfaces that exist, are up and have a carrier. For the others the daemon knows that they reach nothing.
+    fn connected_interfaces(&self) -> Vec<usize> {
+        let is_connected = |at: &usize| self.interfaces[*at].open.as_ref().is_some_and(|open| open.link.up);
+        (0..self.interfaces.len()).filter(is_connected).collect()
+    }
+
+    /// Reads from which machines ARP packets have arrived.
+    fn read_senders(&mut self) {
+        for (at, interface) in self.interfaces.iter().enumerate() {
+            let Some(open) = &interface.open else { continue };
+            for (address, mac) in open.neighbours.read_senders() {
+                if !self.vips.iter().any(|vip| vip.addresses.contains(&address)) {
+                    self.reachability.record_packet(at, address, mac);
+                }
+            }
+        }
+    }
+
+    /// Adds the machines that the kernel knows, if it has answered.
+    fn take_explored(&mut self) {
+        let exploration = self.reachability.exploration.as_mut();
+        let Some(found) = exploration.and_then(FutureExt::now_or_never) else { return };
+        self.reachability.exploration = None;
+        for address::Neighbour { interface, address, mac } in found.unwrap_or_default() {
+            let is_vip = self.vips.iter().any(|vip| vip.addresses.contains(&address));
+            let is_node = mac.is_some_and(|mac| self.reachability.nodes.contains(&mac));
+            let at = self.interfaces.iter().position(|known| known.index() == interface);
+            if let Some(at) = at.filter(|_| !is_vip && !is_node) {
+                self.reachability.interface(at).suggest(address, mac);
+            }
+        }
+    }
+}
+
+/// What the guard knows of the machines on one interface's network.
+#[derive(Debug, Default)]
+struct Reachability {
+    /// The machine that was heard last comes first.
+    known: Vec<Neighbour>,
+    /// The machine that the guard asks in each round, and reports.
+    chosen: Option<IpAddr>,
+    /// How many rounds in a row the chosen machine was silent.
+    chosen_silent: u32,
+    /// How many rounds in a row all machines were silent.
+    silent: u32,
+    /// What the daemon knows.
+    reported: Option<Answering>,
+}
+
+/// The machine that answers; `None` if none does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Answering(Option<IpAddr>);
+
+/// A machine on the network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Neighbour {
+    address: IpAddr,
+    /// `None` if only the address is known.
+    mac: Option<Mac>,
+    /// A packet has arrived from it since the last round.
+    heard: bool,
+}
+
+impl Reachability {
+    fn record_packet(&mut self, address: IpAddr, mac: Mac) {
+        self.known.retain(|known| known.address != address);
+        self.make_room();
+        self.known.insert(0, Neighbour { address, mac: Some(mac), heard: true });
+    }
+
+    /// Removes the machine that was silent for the longest time if there are too many.
+    fn make_room(&mut self) {
+        if self.known.len() >= MAX_KNOWN {
+            let oldest = self.known.iter().rposition(|known| Some(known.address) != self.chosen);
+            oldest.map(|oldest| self.known.remove(oldest));
+        }
+    }
+
+    /// Adds a machine that may be on the network.
+    fn suggest(&mut self, address: IpAddr, mac: Option<Mac>) {
+        if self.known.len() < MAX_KNOWN && self.known.iter().all(|known| known.address != address) {
+            self.known.push(Neighbour { address, mac, heard: false });
+        }
+    }
+
+    fn try_neighbour(&mut self, address: IpAddr) {
+        self.make_room();
+        self.suggest(address, None);
+        self.silent = self.silent.min(SILENT_ROUNDS);
+    }
+
+    /// Removes machines that turned out to be nodes of the cluster.
+    fn remove(&mut self, macs: &BTreeSet<Mac>) {
+        self.known.retain(|known| known.mac.is_none_or(|mac| !macs.contains(&mac)));
+        self.chosen = self.chosen.filter(|chosen| self.known.iter().any(|known| known.address == *chosen));
+    }
+
+    /// Ends a round. Returns what has changed for the daemon.
+    fn end_round(&mut self) -> Option<Answering> {
+        let heard =
+            |address: Option<IpAddr>| self.known.iter().any(|n| n.heard && Some(n.address) == address);
+        self.chosen_silent = if heard(self.chosen) { 0 } else { self.chosen_silent + 1 };
+        match self.known.iter().find(|neighbour| neighbour.heard) {
+            Some(latest) => {
+                self.silent = 0;
+                if self.chosen.is_none() || self.chosen_silent >= PATIENCE {
+                    (self.chosen, self.chosen_silent) = (Some(latest.address), 0);
+                }
+            }
+            None => self.silent = self.silent.saturating_add(1),
+        }
+        self.known.iter_mut().for_each(|neighbour| neighbour.heard = false);
+        if self.silent >= SILENT_ROUNDS {
+            self.chosen = None;
+        }
+        // At the start, the daemon gets no result until all machines had time to answer.
+        let is_known = self.chosen.is_some() || self.silent >= SILENT_ROUNDS || self.reported.is_some();
+        let answering = Answering(self.chosen);
+        (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
+    }
+
+    /// The machines to ask in the next round, with their link-layer addresses if the packet should go to them alone.
+    fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+        let (is_silent, chosen) = (self.silent > 0, self.chosen);
+        // A machine may have got another link-layer address.
+        let by_broadcast = self.silent % 2 == 1;
+        self.known
+            .iter()
+            .filter(move |neighbour| is_silent || Some(neighbour.address) == chosen)
+            .map(move |neighbour| (neighbour.address, neighbour.mac.filter(|_| !by_broadcast)))
+    }
+
+    /// Whether it is not clear yet if any machine answers.
+    fn is_unclear(&self) -> bool {
+        !self.known.is_empty() && (1..QUICK_ROUNDS).contains(&self.silent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GATEWAY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 50));
+    const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
+
+    /// Ends a number of rounds in which these machines answer if they are asked. Returns all reports.
+    fn rounds(interface: &mut Reachability, count: u32, answering: &[IpAddr]) -> Vec<Option<IpAddr>> {
+        let mut reports = Vec::new();
+        for _ in 0..count {
+            let asked: Vec<IpAddr> = interface.to_ask().map(|(address, _)| address).collect();
+            for address in asked.iter().filter(|address| answering.contains(address)) {
+                interface.record_packet(*address, MAC);
+            }
+            reports.extend(interface.end_round().map(|Answering(neighbour)| neighbour));
+        }
+        reports
+    }
+
+    #[test]
+    fn an_interface_reaches_a_machine_as_long_as_it_answers() {
+        let mut interface = Reachability::default();
+        interface.record_packet(CLIENT, MAC);
+        assert_eq!(rounds(&mut interface, 1, &[]), [Some(CLIENT)]);
+        assert_eq!(rounds(&mut interface, 100, &[CLIENT]), []);
+        assert!(!interface.is_unclear());
+        assert_eq!(rounds(&mut interface, SILENT_ROUNDS - 1, &[]), []);
+        assert!(interface.is_unclear());
+        assert_eq!(rounds(&mut interface, 1, &[]), [None]);
+        assert_eq!(rounds(&mut interface, QUICK_ROUNDS, &[]), []);
+        assert!(!interface.is_unclear(), "the rounds slow down");
+        assert_eq!(rounds(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
+    }
+
+    #[test]
+    fn when_the_chosen_machine_is_switched_off_another_one_takes_its_place() {
+        let mut interface = Reachability::default();
+        interface.record_packet(CLIENT, MAC);
+        interface.suggest(GATEWAY, None);
+        assert_eq!(rounds(&mut interface, 10, &[CLIENT, GATEWAY]), [Some(CLIENT)]);
+        assert_eq!(rounds(&mut interface, 10, &[GATEWAY]), [Some(GATEWAY)]);
+    }
+
+    #[test]
+    fn a_machine_that_another_node_reaches_is_asked_at_once() {
+        let mut interface = Reachability::default();
+        assert_eq!(rounds(&mut interface, QUICK_ROUNDS, &[GATEWAY]), [None], "it knows no machine");
+        interface.try_neighbour(GATEWAY);
+        assert!(interface.is_unclear());
+        assert_eq!(rounds(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
+    }
+
+    #[test]
+    fn nodes_of_the_cluster_do_not_count() {
+        let mut watch = ReachabilityWatch::default();
+        watch.record_packet(0, CLIENT, MAC);
+        watch.set_nodes([MAC].into());
+        watch.record_packet(0, GATEWAY, MAC);
+        assert!(watch.interfaces[0].known.is_empty());
+    }
+
+    #[test]
+    fn a_machine_that_turns_out_to_be_a_node_is_reported_no_longer() {
+        let mut interface = Reachability::default();
+        interface.record_packet(CLIENT, MAC);
+        assert_eq!(rounds(&mut interface, 1, &[]), [Some(CLIENT)]);
+        interface.remove(&[MAC].into());
+        assert_eq!(rounds(&mut interface, 1, &[]), [None]);
+    }
+
+    #[test]
+    fn the_number_of_known_machines_is_limited() {
+        let mut interface = Reachability::default();
+        for host in 0..=255 {
+            interface.record_packet(IpAddr::from([192, 0, 2, host]), MAC);
+        }
+        interface.try_neighbour(IpAddr::from([198, 51, 100, 1]));
+        assert_eq!(interface.known.len(), MAX_KNOWN);
+        assert_eq!(rounds(&mut interface, 2, &[]).len(), 1, "it reaches the latest one");
+        assert!(interface.to_ask().any(|(address, _)| address == IpAddr::from([198, 51, 100, 1])));
+    }
+}

@@ -1,0 +1,318 @@
+//! One VIP in the guard process: its hold with deadline and lease, and the schedule of its announcements.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::guard::address::LEASE_SECONDS;
+use crate::guard::protocol::{OldHolders, VipReport};
+use chinthe_core::{Mac, Time, VipId};
+
+/// How long the kernel surely keeps an address after a renewal. The last 100 ms of its lifetime are a safety margin.
+const LEASE: Duration = Duration::from_millis(LEASE_SECONDS as u64 * 1000 - 100);
+/// Leases are renewed four times in their lifetime.
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Other machines' probes count for this long.
+const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
+/// How many of these machines the guard remembers for each VIP. The ones with the lowest link-layer addresses matter.
+const MAX_COMPETITORS: usize = 16;
+
+/// If other programs add the addresses of a VIP this often within this time, the guard waits as long before it removes them again.
+const MAX_REMOVALS: usize = 3;
+pub(super) const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// The fence blocks a VIP if this many checks in a row find it closed. One check is made with each lease renewal. A single
+/// closed fence is normal shortly before the end of a hold whose grants run out.
+const CLOSED_CHECKS: u32 = 2;
+/// The fence does harm if it blocks a held VIP this often within this time.
+const MAX_BLOCKS: usize = 2;
+const BLOCK_PERIOD: Duration = Duration::from_secs(30);
+
+/// When a VIP is announced, counted from the takeover. Later announcements replace lost ones, and correct neighbours that
+/// have received an old reply.
+const ANNOUNCEMENTS: [Duration; 5] = [
+    Duration::ZERO,
+    Duration::from_millis(10),
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+    Duration::from_secs(5),
+];
+/// The interval of announcements after that.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between the starts of two series of announcements.
+const SERIES_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A VIP of this node.
+#[derive(Debug)]
+pub(super) struct Vip {
+    pub(super) id: VipId,
+    pub(super) addresses: Vec<IpAddr>,
+    /// Those of the addresses whose subnet is configured, with the prefix length.
+    pub(super) subnets: Vec<(IpAddr, u8)>,
+    /// The addresses are this node's own. It has them whether it holds the VIP or not.
+    pub(super) is_owner: bool,
+    /// The index of its interface in the guard's list.
+    pub(super) interface: usize,
+    /// The last [`VipReport::Link`].
+    pub(super) reported_link: Option<VipReport>,
+    /// The addresses that the kernel has while this node holds the VIP: those that the interface can have.
+    pub(super) leased: Vec<IpAddr>,
+    /// `None` while this node does not hold the VIP.
+    pub(super) hold: Option<Hold>,
+    /// This node has released the VIP, but not its open connections: the kernel has the addresses on the loopback interface.
+    pub(super) is_draining: bool,
+    /// When this node released the VIP or ended its draining, as long as packets for it can still arrive.
+    pub(super) left_at: Option<Time>,
+    pub(super) old_holders: OldHolders,
+    /// The old holders to which the kernel has a route.
+    pub(super) routed: OldHolders,
+    /// When the last ICMP echo request was sent to the VIP.
+    pub(super) pinged_at: Option<Time>,
+    /// When the last ICMP echo reply arrived.
+    pub(super) ping_answered_at: Option<Time>,
+    /// The machines that have probed the VIP, and when they last did.
+    competitors: BTreeMap<Mac, Time>,
+    /// The term of the last hold that has ended.
+    pub(super) ended_term: Option<u32>,
+    /// When other programs added an address.
+    additions: Vec<Time>,
+    /// When the fence blocked the VIP.
+    blocks: Vec<Time>,
+}
+
+impl Vip {
+    pub(super) fn new(id: VipId, addresses: Vec<IpAddr>, interface: usize) -> Self {
+        Self {
+            id,
+            addresses,
+            subnets: Vec::new(),
+            is_owner: false,
+            interface,
+            reported_link: None,
+            leased: Vec::new(),
+            hold: None,
+            is_draining: false,
+            left_at: None,
+            old_holders: OldHolders::default(),
+            routed: OldHolders::default(),
+            pinged_at: None,
+            ping_answered_at: None,
+            competitors: BTreeMap::new(),
+            ended_term: None,
+            additions: Vec::new(),
+            blocks: Vec::new(),
+        }
+    }
+
+    /// Whether this node holds the VIP, and the deadline has not passed.
+    pub(super) fn is_held(&self, now: Time) -> bool {
+        self.hold.as_ref().is_some_and(|hold| now < hold.until)
+    }
+
+    /// Whether the kernel has its addresses, whose leases have to be renewed.
+    pub(super) fn has_addresses(&self) -> bool {
+        self.hold.is_some() || self.is_draining
+    }
+
+    /// Records that another machine has probed the VIP.
+    pub(super) fn record_competitor(&mut self, mac: Mac, now: Time) {
+        self.competitors.insert(mac, now);
+        if self.competitors.len() > MAX_COMPETITORS {
+            self.competitors.pop_last();
+        }
+    }
+
+    /// Returns the machines that have just probed the VIP, and forgets them.
+    pub(super) fn take_competitors(&mut self, now: Time) -> Vec<[u8; 6]> {
+        let all = std::mem::take(&mut self.competitors).into_iter();
+        all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY).map(|(Mac(mac), _)| mac).collect()
+    }
+
+    /// Counts that another program has added an address. True if that happens too often.
+    pub(super) fn is_added_too_often(&mut self, now: Time) -> bool {
+        count_recent(&mut self.additions, REMOVAL_PERIOD, now) > MAX_REMOVALS
+    }
+
+    /// Counts that the fence blocks the VIP although its hold is renewed. True if that happens too often.
+    pub(super) fn blocked_too_often(&mut self, now: Time) -> bool {
+        count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
+    }
+}
+
+/// Adds `now` to the times, removes those older than `period`, and counts the rest.
+fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize {
+    times.retain(|time| now.since(*time) <= period);
+    times.push(now);
+    times.len()
+}
+
+/// A hold. The kernel has the VIP's addresses.
+#[derive(Debug)]
+pub(super) struct Hold {
+    /// The deadline: the guard removes the addresses then, unless the daemon renews the hold.
+    until: Time,
+    /// The term of the election that the hold belongs to.
+    pub(super) term: u32,
+    pub(super) announcements: Announcements,
+    /// Until then the kernel surely keeps the addresses.
+    leased_until: Time,
+    /// How many checks in a row have found the fence closed.
+    closed_checks: u32,
+}
+
+impl Hold {
+    /// A new hold. The kernel has added the addresses; the request was made at `leased_at`.
+    pub(super) fn new(until: Time, term: u32, leased_at: Time, now: Time) -> Self {
+        let leased_until = leased_at + LEASE;
+        let until = until.min(leased_until);
+        Self { until, term, announcements: Announcements::start(now), leased_until, closed_checks: 0 }
+    }
+
+    pub(super) fn until(&self) -> Time {
+        self.until
+    }
+
+    /// Moves the deadline to `until`, but never back, and not beyond the end of the lease.
+    pub(super) fn renew(&mut self, until: Time, term: u32) {
+        self.until = self.until.max(until.min(self.leased_until));
+        self.term = term;
+    }
+
+    pub(super) fn report(&self) -> VipReport {
+        VipReport::Held { until: self.until, term: self.term }
+    }
+
+    /// The kernel has renewed the lease; the request was made at `leased_at`.
+    pub(super) fn lease_renewed(&mut self, leased_at: Time) {
+        self.leased_until = self.leased_until.max(leased_at + LEASE);
+    }
+
+    /// Takes the result of a check of the fence. True if the fence blocks the VIP.
+    pub(super) fn is_blocked(&mut self, fence_is_open: bool) -> bool {
+        self.closed_checks = if fence_is_open { 0 } else { self.closed_checks + 1 };
+        self.closed_checks >= CLOSED_CHECKS
+    }
+}
+
+/// The schedule of a held VIP's announcements.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Announcements {
+    series_started: Time,
+    sent_in_series: usize,
+    next_at: Time,
+    /// No announcement was sent since the takeover.
+    is_first: bool,
+}
+
+impl Announcements {
+    /// The schedule after a takeover.
+    pub(super) fn start(now: Time) -> Self {
+        Self { series_started: now, sent_in_series: 0, next_at: now, is_first: true }
+    }
+
+    /// Starts the series again, because neighbours may have lost or changed their entries.
+    ///
+    /// A series that has just started continues, unless `anew` is set. Otherwise two holders that react to each other's
+    /// announcements would announce without end.
+    pub(super) fn repeat(&mut self, anew: bool, now: Time) {
+        if anew || now.since(self.series_started) >= SERIES_INTERVAL {
+            *self = Self { is_first: self.is_first, ..Self::start(now) };
+        }
+    }
+
+    pub(super) fn next_at(&self) -> Time {
+        self.next_at
+    }
+
+    /// Schedules the next announcement after one was sent. True if that was the first since the takeover.
+    pub(super) fn sent(&mut self, now: Time) -> bool {
+        self.sent_in_series += 1;
+        self.next_at = match ANNOUNCEMENTS.get(self.sent_in_series) {
+            Some(offset) => (self.series_started + *offset).max(now),
+            None => now + REMINDER_INTERVAL,
+        };
+        std::mem::replace(&mut self.is_first, false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Time = Time::from_nanos(1_000_000_000);
+
+    fn after(milliseconds: u64) -> Time {
+        START + Duration::from_millis(milliseconds)
+    }
+
+    #[test]
+    fn a_renewal_moves_the_deadline_forward_up_to_the_end_of_the_lease() {
+        let mut hold = Hold::new(after(300), 1, START, START);
+        hold.renew(after(400), 2);
+        assert_eq!(hold.report(), VipReport::Held { until: after(400), term: 2 });
+        hold.renew(after(350), 2);
+        assert_eq!(hold.until(), after(400), "an earlier deadline changes nothing");
+        hold.renew(after(10_000), 2);
+        assert_eq!(hold.until(), START + LEASE);
+        hold.lease_renewed(after(500));
+        hold.renew(after(10_000), 2);
+        assert_eq!(hold.until(), after(500) + LEASE);
+    }
+
+    #[test]
+    fn a_vip_is_not_held_from_its_deadline_on() {
+        let mut vip = Vip::new(VipId(1), vec![], 0);
+        assert!(!vip.is_held(START));
+        vip.hold = Some(Hold::new(after(300), 1, START, START));
+        assert!(vip.is_held(after(299)));
+        assert!(!vip.is_held(after(300)));
+    }
+
+    #[test]
+    fn the_latest_competitors_are_reported_once_and_only_the_lowest_of_too_many() {
+        let mut vip = Vip::new(VipId(1), vec![], 0);
+        vip.record_competitor(Mac([1; 6]), after(0));
+        vip.record_competitor(Mac([2; 6]), after(50));
+        assert_eq!(vip.take_competitors(after(100)), [[2; 6]]);
+        assert!(vip.take_competitors(after(100)).is_empty());
+        (0..=255).rev().for_each(|number| vip.record_competitor(Mac([number; 6]), after(200)));
+        assert_eq!(
+            vip.take_competitors(after(200)),
+            [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15].map(|n| [n; 6])
+        );
+    }
+
+    #[test]
+    fn a_vip_is_announced_after_0_10_and_100_ms_and_1_and_5_s_and_then_every_minute() {
+        let mut announcements = Announcements::start(START);
+        let mut times = Vec::new();
+        for _ in 0..8 {
+            let at = announcements.next_at();
+            times.push(at.since(START).as_millis());
+            assert_eq!(announcements.sent(at), times.len() == 1, "only one is the first");
+        }
+        assert_eq!(times, [0, 10, 100, 1000, 5000, 65_000, 125_000, 185_000]);
+    }
+
+    #[test]
+    fn a_series_of_announcements_is_repeated_at_most_every_second() {
+        let mut announcements = Announcements::start(START);
+        announcements.sent(START);
+        announcements.repeat(false, after(5));
+        assert_eq!(announcements.next_at(), after(10), "the current series continues");
+        announcements.repeat(false, after(1000));
+        assert_eq!(announcements.next_at(), after(1000));
+        assert!(!announcements.sent(after(1000)), "this is not the first since the takeover");
+    }
+
+    #[test]
+    fn a_series_that_is_started_anew_begins_immediately() {
+        let mut announcements = Announcements::start(START);
+        announcements.sent(START);
+        announcements.repeat(true, after(2));
+        assert_eq!(announcements.next_at(), after(2));
+        announcements.sent(after(2));
+        assert_eq!(announcements.next_at(), after(12));
+    }
+}

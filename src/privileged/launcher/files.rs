@@ -1,0 +1,226 @@
+//! Copies of the configuration file and of the files that it names.
+//!
+//! The configuration decides which files the launcher reads, which ports it binds and which user a daemon gets. So the launcher
+//! uses only copies that it has read itself. The daemon only chooses one of them, by its digest.
+
+use std::cell::OnceCell;
+use std::ffi::OsString;
+use std::fs::{File, Permissions};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use chinthe_config::{self as config, Config, LARGEST_FILE, Lint, LoadError};
+
+/// The launcher stores at most this many copies that no daemon has applied yet.
+const MAX_CANDIDATES: usize = 8;
+
+/// Identifies the content of [`Files`].
+pub type FilesDigest = [u8; 32];
+
+/// The configuration file, secrets, token and certificate at one moment. They can be invalid.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Files {
+    config: Entry,
+    named: Vec<Entry>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    path: OsString,
+    content: Content,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Content {
+    Read { mode: u32, bytes: Vec<u8> },
+    Unreadable { code: Option<i32>, message: String },
+}
+
+impl Files {
+    /// Reads the configuration file `path`, and the files that it names.
+    pub fn read(path: &Path) -> Self {
+        let mut files = Self { config: Entry::read(path), named: Vec::new() };
+        if let Ok((config, _)) = files.load() {
+            files.named = named_files(&config).iter().map(|path| Entry::read(path)).collect();
+        }
+        files
+    }
+
+    /// Parses the configuration file.
+    pub fn load(&self) -> Result<(Config, Vec<Lint>), LoadError> {
+        config::load_opened(Path::new(&self.config.path), self.config.open())
+    }
+
+    /// Opens the copy of a file that the configuration names. It has the permission bits of the original.
+    pub fn open(&self, path: &Path) -> io::Result<File> {
+        self.named.iter().find(|entry| entry.path == path).ok_or(io::ErrorKind::NotFound)?.open()
+    }
+
+    /// A digest of the contents of all files.
+    pub fn digest(&self) -> FilesDigest {
+        let mut digest = Sha256::new();
+        for entry in std::iter::once(&self.config).chain(&self.named) {
+            match &entry.content {
+                Content::Read { mode, bytes } => {
+                    digest.update(mode.to_le_bytes());
+                    digest.update(Sha256::digest(bytes));
+                }
+                Content::Unreadable { code, .. } => digest.update(code.unwrap_or(0).to_be_bytes()),
+            }
+        }
+        digest.finalize().into()
+    }
+}
+
+impl Entry {
+    fn read(path: &Path) -> Self {
+        let read = |file: File| {
+            let (mode, mut bytes) = (file.metadata()?.permissions().mode() & 0o777, Vec::new());
+            file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes)?;
+            Ok(Content::Read { mode, bytes })
+        };
+        let unreadable =
+            |error: io::Error| Content::Unreadable { code: error.raw_os_error(), message: error.to_string() };
+        Self {
+            path: path.into(),
+            content: config::files::open(path).and_then(read).unwrap_or_else(unreadable),
+        }
+    }
+
+    fn open(&self) -> io::Result<File> {
+        match &self.content {
+            Content::Read { mode, bytes } => {
+                let file = memory_file(bytes)?;
+                file.set_permissions(Permissions::from_mode(*mode))?;
+                Ok(file)
+            }
+            Content::Unreadable { code: Some(code), .. } => Err(io::Error::from_raw_os_error(*code)),
+            Content::Unreadable { code: None, message } => Err(io::Error::other(message.clone())),
+        }
+    }
+}
+
+fn named_files(config: &Config) -> Vec<PathBuf> {
+    let secret = config::secret_path(config);
+    let tls_files = config.admin.node_port.iter().filter_map(|node| node.tls_files.clone()).flatten();
+    let secrets = [config::next_secret_path(&secret), secret];
+    secrets.into_iter().chain(config.admin.token_file.clone()).chain(tls_files).collect()
+}
+
+/// The copies that the launcher has read. They outlast its upgrade as JSON, so a new field needs a default.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct FileStore {
+    /// The files with which the daemon runs. After a crash the next daemon starts with them.
+    working: Option<Stored>,
+    /// The files that were read since then, the oldest first.
+    candidates: Vec<Stored>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    files: Files,
+    /// `None` if the file has mistakes.
+    #[serde(skip)]
+    config: OnceCell<Option<Config>>,
+}
+
+impl FileStore {
+    /// Reads the files, and stores them as a candidate.
+    pub(super) fn read(&mut self, path: &Path) -> &Files {
+        let files = Files::read(path);
+        self.candidates.retain(|stored| stored.files != files);
+        if self.candidates.len() >= MAX_CANDIDATES {
+            self.candidates.remove(0);
+        }
+        self.candidates.push(Stored { files, config: OnceCell::new() });
+        &self.candidates[self.candidates.len() - 1].files
+    }
+
+    pub(super) fn working(&self) -> Option<&Files> {
+        self.working.as_ref().map(|stored| &stored.files)
+    }
+
+    /// Makes the files with this digest the working ones. False if the launcher has not read such files.
+    pub(super) fn keep(&mut self, digest: FilesDigest, path: &Path) -> bool {
+        let find = |store: &Self| {
+            let is_meant = |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
+            store.candidates.iter().position(is_meant)
+        };
+        // Before an upgrade, the launcher may not have understood the file, and so not have read the files that it names.
+        let found = find(self).or_else(|| {
+            self.read(path);
+            find(self)
+        });
+        if let Some(at) = found {
+            self.working = self.candidates.drain(..=at).next_back();
+        }
+        self.working().is_some_and(|files| files.digest() == digest)
+    }
+
+    /// The configurations that a daemon may use: the candidates, the latest first, and the working one.
+    pub(super) fn configs(&self) -> impl Iterator<Item = &Config> {
+        self.candidates.iter().rev().chain(&self.working).filter_map(Stored::config)
+    }
+}
+
+impl Stored {
+    fn config(&self) -> Option<&Config> {
+        self.config.get_or_init(|| self.files.load().ok().map(|(config, _)| config)).as_ref()
+    }
+}
+
+/// Writes a value that can be larger than a packet into a file in memory, for another process.
+pub fn to_memory_file(value: &impl Serialize) -> io::Result<File> {
+    memory_file(&serde_json::to_vec(value)?)
+}
+
+/// Reads the result of [`to_memory_file`].
+pub fn from_memory_file<T: DeserializeOwned>(file: File) -> io::Result<T> {
+    Ok(serde_json::from_str(&io::read_to_string(file)?)?)
+}
+
+fn memory_file(bytes: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("chinthe", MemfdFlags::CLOEXEC)?);
+    file.write_all(bytes)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn only_valid_files_that_the_launcher_has_read_become_the_working_ones() {
+        let path = std::env::temp_dir().join(format!("chinthe-store-{}.toml", std::process::id()));
+        let write = |name: &str| {
+            fs::write(&path, format!("[cluster]\nname = '{name}'\nseeds = []\n")).unwrap();
+            Files::read(&path).digest()
+        };
+        let names =
+            |store: &FileStore| store.configs().map(|config| config.cluster.name.clone()).collect::<Vec<_>>();
+        let mut store = FileStore::default();
+        let first = write("first");
+        store.read(&path);
+        let (unread, invalid) = (write("unread"), write("'"));
+        assert!(store.keep(first, &path));
+        assert!(!store.keep(unread, &path) && !store.keep(invalid, &path));
+
+        let second = write("second");
+        store.read(&path);
+        fs::remove_file(&path).unwrap();
+        // As in an upgrade of the launcher.
+        let mut store: FileStore = from_memory_file(to_memory_file(&store).unwrap()).unwrap();
+        assert_eq!(names(&store), ["second", "first"]);
+        assert!(store.keep(second, &path) && !store.keep(first, &path));
+        assert_eq!(names(&store), ["second"]);
+    }
+}

@@ -1,0 +1,306 @@
+//! The launcher: the process that the operator or systemd starts, and the only one that keeps its privileges.
+//!
+//! ```text
+//!   launcher ──┬── daemon      decides, checks, proxies, answers requests; after its start without privileges
+//!              ├── guard       puts VIPs on the network; CAP_NET_ADMIN and CAP_NET_RAW only
+//!              └── forwarder   for services with `forward = "kernel"`; CAP_NET_ADMIN only
+//! ```
+//!
+//! It reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
+//! privileges: start a guard, listen on a port below 1024, and read the configuration. After a crash the next daemon
+//! gets the [`files`] with which the last one ran. When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
+//!
+//! For an upgrade it starts a new daemon beside the old one, and then becomes the new program itself, with the same process id.
+
+pub mod channel;
+mod children;
+pub mod files;
+pub mod log;
+pub mod privileges;
+mod process;
+mod program;
+mod vrrp;
+
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use serde::{Deserialize, Serialize};
+
+use self::channel::{Channel, Received, encode, send_packet};
+use self::files::{Files, FilesDigest, from_memory_file};
+use self::privileges::User;
+
+pub use self::process::main;
+
+/// The launcher answers at once, unless it waits for a disk or the machine is overloaded.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A process that the launcher starts for the daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// Puts VIPs on the network.
+    Guard,
+    /// Lets the kernel forward connections.
+    Forwarder,
+    /// Prepares itself to replace the daemon.
+    NewDaemon,
+    /// Was replaced, and finishes its open connections.
+    OldDaemon,
+}
+
+impl Role {
+    /// The command with which this program takes the role.
+    const fn command(self) -> &'static str {
+        match self {
+            Self::Guard => "guard",
+            Self::Forwarder => "forwarder",
+            Self::NewDaemon | Self::OldDaemon => "daemon",
+        }
+    }
+}
+
+/// What the daemon asks for. During an upgrade the launcher is an older version, so new requests and roles go at the end.
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    /// Start a process whose standard input is the attached socket.
+    Start(Role),
+    /// Kill all processes with this role that still run.
+    Kill(Role),
+    /// Bind the attached socket to an address on which a service listens.
+    Bind(SocketAddr),
+    /// From a daemon of an earlier version. It is refused.
+    Open(PathBuf),
+    /// Fails unless the installed program is the running one.
+    CheckProgram,
+    /// Start a new daemon, which gets the attached socket in a first [`Answer`]. With `upgrade` it is the installed program.
+    StartNewDaemon { upgrade: bool },
+    /// From a new daemon: it is the daemon from now on.
+    TakeOver,
+    /// Become the program of the daemon.
+    Upgrade,
+    /// Open a socket for the `vrrp` of the VIP with this name.
+    OpenVrrp(String),
+    /// Read the [`Files`].
+    ReadFiles,
+    /// The daemon runs with these files from now on.
+    KeepFiles(FilesDigest),
+    /// The files with which the last daemon ran, if there was one.
+    WorkingFiles,
+}
+
+/// Sets `IP_TRANSPARENT`, which needs `CAP_NET_ADMIN` and also works on IPv6 sockets. Accepted connections inherit it. After a planned
+/// move of a VIP, the guard's rules recognize the proxy's sockets by it.
+fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
+    socket2::SockRef::from(&socket).set_ip_transparent_v4(true)
+}
+
+/// The answer to a request: the number of the system's error, if there was one. An opened file is attached.
+#[derive(Debug, Serialize, Deserialize)]
+struct Answer(Result<(), i32>);
+
+/// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for it, so the control loop must
+/// not call them. The others never block.
+pub struct Launcher {
+    socket: OwnedFd,
+    /// Locked from a request to its answer.
+    answers: Mutex<Answers>,
+    /// The process id.
+    id: Option<Pid>,
+}
+
+/// The receiving side of the connection.
+struct Answers {
+    channel: Channel,
+    /// The launcher has not answered the latest request.
+    is_pending: bool,
+}
+
+impl Answers {
+    fn receive(&mut self, deadline: Instant) -> io::Result<(Answer, Option<OwnedFd>)> {
+        loop {
+            match self.channel.receive()? {
+                Received::Messages(mut answers, attached) => {
+                    self.is_pending = false;
+                    return Ok((answers.pop().ok_or(io::ErrorKind::InvalidData)?, attached));
+                }
+                Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
+                Received::Nothing => {}
+            }
+            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            // After a signal the loop continues.
+            let _ = poll(
+                &mut [PollFd::new(&self.channel, PollFlags::IN)],
+                Timespec::try_from(left).ok().as_ref(),
+            );
+        }
+    }
+}
+
+impl Launcher {
+    /// Connects the daemon, whose standard input is the connection. From now on the daemon dies with its launcher.
+    /// A daemon that replaces another one also gets its connection to that one.
+    pub fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
+        die_with_launcher()?;
+        let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
+        // The launcher may have died before the line above.
+        let old_daemon = match channel.receive::<Answer>()? {
+            Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
+            Received::Nothing => None,
+            Received::Messages(_, attached) => attached,
+        };
+        Ok((Self::new(channel, getppid())?, old_daemon))
+    }
+
+    fn new(channel: Channel, id: Option<Pid>) -> io::Result<Self> {
+        let socket = channel.as_fd().try_clone_to_owned()?;
+        Ok(Self { socket, answers: Mutex::new(Answers { channel, is_pending: false }), id })
+    }
+
+    /// Starts a process whose standard input is `socket`. If that fails, the socket is closed.
+    pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
+        self.send(&Request::Start(role), Some(socket))
+    }
+
+    /// Starts a daemon that gets `socket`: the installed program with `upgrade`, else the running one.
+    pub fn start_new_daemon(&self, upgrade: bool, socket: BorrowedFd<'_>) -> io::Result<()> {
+        self.send(&Request::StartNewDaemon { upgrade }, Some(socket))
+    }
+
+    /// Makes this new daemon the one that gets the signals, and that is replaced if it dies.
+    pub fn take_over(&self) -> io::Result<()> {
+        self.send(&Request::TakeOver, None)
+    }
+
+    /// Lets the launcher become the same program as this daemon. Meanwhile other requests wait for some milliseconds.
+    pub fn upgrade(&self) -> io::Result<()> {
+        self.send(&Request::Upgrade, None)
+    }
+
+    /// Whether the installed program is another file than the running one.
+    pub fn has_new_program(&self) -> bool {
+        self.request(&Request::CheckProgram, None).is_err()
+    }
+
+    /// Kills the processes with this role that still run.
+    pub fn kill(&self, role: Role) -> io::Result<()> {
+        self.send(&Request::Kill(role), None)
+    }
+
+    /// Binds the socket of a service and makes it [transparent](make_transparent). Without the permission, the launcher does it.
+    pub fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
+        let bind = || Ok(rustix::net::bind(socket, &address)?);
+        match make_transparent(socket).and_then(|()| bind()) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            bound => return bound,
+        }
+        match self.request(&Request::Bind(address), Some(socket)) {
+            // The launcher does not find the address in the files that it has read.
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
+            bound => bound.map(drop),
+        }
+    }
+
+    /// Lets the launcher read the configuration and the files that it names.
+    pub fn read_files(&self) -> io::Result<Files> {
+        from_memory_file(self.request(&Request::ReadFiles, None)?.ok_or(io::ErrorKind::InvalidData)?.into())
+    }
+
+    /// The files with which the last daemon ran before it crashed. `None` at the first start.
+    pub fn working_files(&self) -> io::Result<Option<Files>> {
+        self.request(&Request::WorkingFiles, None)?.map(|file| from_memory_file(file.into())).transpose()
+    }
+
+    /// Lets the next daemon start with these files if this one crashes.
+    pub fn keep_files(&self, digest: FilesDigest) {
+        if let Err(error) = self.send(&Request::KeepFiles(digest), None) {
+            tracing::warn!(%error, "after a crash the node would start with an earlier configuration");
+        }
+    }
+
+    /// Whether `SIGSTOP` or a debugger has stopped the launcher.
+    pub fn is_stopped(&self) -> bool {
+        let Some(id) = self.id else { return false };
+        // The state follows the name, which is in brackets.
+        let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
+        stat.rsplit(") ").next().is_some_and(|fields| fields.starts_with(['T', 't']))
+    }
+
+    /// A handle without a launcher behind it, for tests. Every request fails.
+    pub fn missing() -> Self {
+        Self::new(Channel::pair().expect("a socket pair").0, None).expect("a copy of the socket")
+    }
+
+    fn request(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<Option<OwnedFd>> {
+        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        if answers.is_pending {
+            // The answer to an earlier request comes too late.
+            drop(answers.receive(deadline)?);
+        }
+        self.send(request, attached)?;
+        answers.is_pending = true;
+        let (Answer(result), attached) = answers.receive(deadline)?;
+        result.map(|()| attached).map_err(io::Error::from_raw_os_error)
+    }
+
+    fn send(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        send_packet(self.socket.as_fd(), &encode(request)?, attached)
+    }
+}
+
+/// Takes all privileges from the calling thread and from those that it starts later.
+pub fn drop_privileges(user: &User) -> io::Result<()> {
+    user.drop_privileges()?;
+    // The kernel forgets this setting when a thread changes its user or capabilities.
+    die_with_launcher()
+}
+
+/// Lets a process go on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
+/// systemd's watchdog sends `SIGABRT` to all processes; then guard and forwarder have to clean up. `abort` still works.
+pub(crate) fn ignore_signals() {
+    ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+}
+
+#[allow(unsafe_code)]
+fn ignore(signals: &[libc::c_int]) {
+    for &signal in signals {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+}
+
+fn die_with_launcher() -> io::Result<()> {
+    Ok(set_parent_process_death_signal(Some(Signal::KILL))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn next_request(process: &mut Channel) -> Request {
+        poll(&mut [PollFd::new(process, PollFlags::IN)], None).unwrap();
+        let Ok(Received::Messages(mut requests, _)) = process.receive() else { panic!("no request") };
+        requests.remove(0)
+    }
+
+    #[test]
+    fn an_order_is_sent_while_another_thread_waits_for_an_answer() {
+        let (mut process, socket) = Channel::pair().unwrap();
+        let launcher = Launcher::new(Channel::new(socket), None).unwrap();
+        std::thread::scope(|scope| {
+            let waiting = scope.spawn(|| launcher.working_files());
+            assert!(matches!(next_request(&mut process), Request::WorkingFiles));
+            launcher.kill(Role::Guard).unwrap();
+            assert!(matches!(next_request(&mut process), Request::Kill(Role::Guard)));
+            process.send(&Answer(Ok(())), None).unwrap();
+            assert!(matches!(waiting.join().unwrap(), Ok(None)), "the request has ended before its answer");
+        });
+    }
+}

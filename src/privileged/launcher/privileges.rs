@@ -1,0 +1,220 @@
+//! The end of privileges: user, capabilities and system calls of threads that talk to the network.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use nix::unistd::{Group, User as SystemUser, getgrouplist};
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, capabilities, clear_ambient_capability_set,
+    remove_capability_from_bounding_set, set_capabilities, set_no_new_privs, set_thread_groups,
+    set_thread_res_gid, set_thread_res_uid,
+};
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+
+use chinthe_config::files::is_mapped;
+
+/// The users of a daemon that root has started, if the configuration names none. The first one that exists is used.
+const USERS: [&str; 2] = ["chinthe", "nobody"];
+
+/// The system calls that no thread needs after the start. An attacker could use them to attack the kernel or other processes.
+const REFUSED_CALLS: [i64; 31] = [
+    libc::SYS_acct,
+    libc::SYS_add_key,
+    libc::SYS_bpf,
+    libc::SYS_chroot,
+    libc::SYS_clock_settime,
+    libc::SYS_delete_module,
+    libc::SYS_finit_module,
+    libc::SYS_fsopen,
+    libc::SYS_init_module,
+    libc::SYS_io_uring_setup,
+    libc::SYS_kexec_load,
+    libc::SYS_keyctl,
+    libc::SYS_mount,
+    libc::SYS_move_mount,
+    libc::SYS_open_by_handle_at,
+    libc::SYS_open_tree,
+    libc::SYS_perf_event_open,
+    libc::SYS_pivot_root,
+    libc::SYS_process_vm_readv,
+    libc::SYS_process_vm_writev,
+    libc::SYS_ptrace,
+    libc::SYS_quotactl,
+    libc::SYS_reboot,
+    libc::SYS_request_key,
+    libc::SYS_setns,
+    libc::SYS_settimeofday,
+    libc::SYS_swapoff,
+    libc::SYS_swapon,
+    libc::SYS_umount2,
+    libc::SYS_unshare,
+    libc::SYS_userfaultfd,
+];
+
+/// The user that the daemon becomes after its start. `None` if root has not started it: then it keeps its user.
+#[derive(Debug, Clone, Default)]
+pub struct User(Option<Ids>);
+
+#[derive(Debug, Clone)]
+struct Ids {
+    name: String,
+    user: Uid,
+    group: Gid,
+    groups: Vec<Gid>,
+}
+
+impl Ids {
+    /// `group` replaces the user's own group.
+    fn of(user: SystemUser, group: Option<nix::unistd::Gid>) -> io::Result<Self> {
+        let group = group.unwrap_or(user.gid);
+        let groups = getgrouplist(&std::ffi::CString::new(user.name.as_str())?, group)?;
+        Ok(Self {
+            name: user.name,
+            user: Uid::from_raw(user.uid.as_raw()),
+            group: Gid::from_raw(group.as_raw()),
+            groups: groups.into_iter().map(|group| Gid::from_raw(group.as_raw())).collect(),
+        })
+    }
+}
+
+impl User {
+    /// The user with this name, or else the first one of `chinthe` and `nobody` that exists.
+    ///
+    /// Fails if there is no such user.
+    pub fn find(name: Option<&str>) -> io::Result<Self> {
+        if !geteuid().is_root() {
+            return Ok(Self(None));
+        }
+        let names = name.map_or(USERS.to_vec(), |name| vec![name]);
+        for name in names {
+            if let Some(user) = SystemUser::from_name(name)? {
+                let ids = Ids::of(user, None)?;
+                return Ok(Self(is_mapped(ids.user.as_raw()).then_some(ids)));
+            }
+        }
+        Err(io::ErrorKind::NotFound.into())
+    }
+
+    /// The user of a systemd unit with `User`, `Group` and `SupplementaryGroups`. Each is a name or a number.
+    pub fn with_groups<'a>(
+        name: &str,
+        group: Option<&str>,
+        further: impl Iterator<Item = &'a str>,
+    ) -> io::Result<Self> {
+        let missing =
+            |kind, name| io::Error::new(io::ErrorKind::NotFound, format!("there is no {kind} `{name}`"));
+        let find_group = |name: &str| -> io::Result<nix::unistd::Gid> {
+            match name.parse::<u32>() {
+                Ok(id) => Ok(id.into()),
+                Err(_) => Ok(Group::from_name(name)?.ok_or_else(|| missing("group", name.to_owned()))?.gid),
+            }
+        };
+        let user = name
+            .parse::<u32>()
+            .map_or_else(|_| SystemUser::from_name(name), |id| SystemUser::from_uid(id.into()))?;
+        let user = user.ok_or_else(|| missing("user", name.to_owned()))?;
+        let mut ids = Ids::of(user, group.map(find_group).transpose()?)?;
+        for name in further {
+            ids.groups.push(Gid::from_raw(find_group(name)?.as_raw()));
+        }
+        Ok(Self(Some(ids)))
+    }
+
+    /// The user's name, if the daemon changes its user.
+    pub fn name(&self) -> Option<&str> {
+        self.0.as_ref().map(|ids| ids.name.as_str())
+    }
+
+    /// The ids of user and group, if the daemon changes its user.
+    pub fn ids(&self) -> Option<(u32, u32)> {
+        self.0.as_ref().map(|ids| (ids.user.as_raw(), ids.group.as_raw()))
+    }
+
+    /// The file itself or a folder above it, if it belongs to this user and the user is not root.
+    pub fn owned_part_of(&self, file: &Path) -> Option<PathBuf> {
+        let (user, _) = self.ids().filter(|(user, _)| *user != 0)?;
+        let is_owned = |path: &&Path| path.metadata().is_ok_and(|file| file.uid() == user);
+        file.canonicalize().ok()?.ancestors().find(is_owned).map(Path::to_owned)
+    }
+
+    /// Takes all privileges from the calling thread and from those that it starts later.
+    pub fn drop_privileges(&self) -> io::Result<()> {
+        keep_capabilities(CapabilitySet::empty(), || self.change())?;
+        seccompiler::apply_filter(&refuse_calls()?).map_err(io::Error::other)
+    }
+
+    /// Runs `action` in a thread without privileges. The threads that `action` starts have none either.
+    pub fn run<T: Send>(&self, action: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let run = || self.drop_privileges().map(|()| action());
+        thread::scope(|scope| {
+            let thread = thread::Builder::new().spawn_scoped(scope, run)?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    fn change(&self) -> io::Result<()> {
+        if let Some(Ids { user, group, groups, .. }) = &self.0 {
+            set_thread_groups(groups)?;
+            set_thread_res_gid(*group, *group, *group)?;
+            set_thread_res_uid(*user, *user, *user)?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether a guard of the same program file would have its capabilities. A copy of a file loses those of `setcap`.
+pub fn can_change_network() -> bool {
+    capabilities(None)
+        .is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW))
+}
+
+/// Takes all capabilities except `kept` from the calling thread and from those that it starts later. They can't get others
+/// back, not even with a program that belongs to root.
+pub(crate) fn limit_capabilities(kept: CapabilitySet) -> io::Result<()> {
+    keep_capabilities(kept, || Ok(()))
+}
+
+fn keep_capabilities(kept: CapabilitySet, change_user: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let now = capabilities(None)?;
+    if now.effective.contains(CapabilitySet::SETPCAP) {
+        for dropped in CapabilitySet::all().difference(kept).iter() {
+            // Fails for capabilities that this kernel does not know.
+            let _ = remove_capability_from_bounding_set(dropped);
+        }
+    }
+    change_user()?;
+    // Fails on kernels without ambient capabilities.
+    let _ = clear_ambient_capability_set();
+    let kept = kept & capabilities(None)?.permitted;
+    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
+    set_capabilities(None, sets)?;
+    Ok(set_no_new_privs(true)?)
+}
+
+fn refuse_calls() -> io::Result<BpfProgram> {
+    let rules: BTreeMap<i64, Vec<_>> = REFUSED_CALLS.into_iter().map(|call| (call, Vec::new())).collect();
+    let refused = SeccompAction::Errno(libc::EPERM as u32);
+    let architecture = std::env::consts::ARCH.try_into().map_err(io::Error::other)?;
+    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refused, architecture);
+    filter.and_then(TryInto::try_into).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_without_privileges_have_no_capabilities_and_get_none() {
+        let status =
+            User::default().run(|| std::fs::read_to_string("/proc/thread-self/status")).unwrap().unwrap();
+        let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        for set in ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"] {
+            assert_eq!(value(set), Some("0000000000000000"), "{set}");
+        }
+        assert_eq!((value("NoNewPrivs:"), value("Seccomp:")), (Some("1"), Some("2")));
+    }
+}

@@ -1,0 +1,336 @@
+//! The launcher's own process: it starts the daemon, replaces one that was killed, and carries out the daemon's requests.
+
+use std::env;
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{Signal as Number, WaitStatus};
+use tokio::io::unix::AsyncFd;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::channel::{Channel, Received, async_socket};
+use super::children::{Child, Helpers};
+use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
+use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
+use super::{Answer, Request, Role, ignore, log};
+
+/// A daemon that ends this soon after its start is not replaced at once.
+const SHORT_LIFE: Duration = Duration::from_secs(10);
+/// The pause before another daemon starts after one with a short life.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the arguments of this process, which is
+/// `chinthe run …`. `config` is the configuration file in them.
+pub fn main(config: PathBuf) -> ExitCode {
+    // All child processes inherit this. Tools for logs send the first signal; a log that exceeds `ulimit -f` causes the second.
+    ignore(&[libc::SIGUSR1, libc::SIGXFSZ]);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let run = |runtime: tokio::runtime::Runtime| {
+        runtime.block_on(async { LauncherProcess::new(config)?.run().await })
+    };
+    runtime.and_then(run).unwrap_or_else(|error| {
+        log::error(format!("can't start the daemon: {error}\nhint: see `ulimit -n` and `ulimit -u`"));
+        ExitCode::from(2)
+    })
+}
+
+struct LauncherProcess {
+    config: PathBuf,
+    files: FileStore,
+    signals: Signals,
+    child_ended: Signal,
+    helpers: Helpers,
+    /// The program of the daemon.
+    program: Program,
+    installed: PathBuf,
+    /// A daemon that prepares itself to replace the running one, and its program if that is another one.
+    new_daemon: Option<(Daemon, Option<Program>)>,
+    /// An operator stops the node.
+    is_stopping: bool,
+}
+
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+    user2: Signal,
+}
+
+impl Signals {
+    async fn next(&mut self) -> Number {
+        tokio::select! {
+            _ = self.terminate.recv() => Number::TERM,
+            _ = self.interrupt.recv() => Number::TERM,
+            _ = self.hangup.recv() => Number::HUP,
+            _ = self.user2.recv() => Number::USR2,
+        }
+    }
+}
+
+/// A running daemon and its connection.
+struct Daemon {
+    process: Child,
+    channel: AsyncFd<Channel>,
+}
+
+impl Daemon {
+    /// `old_daemon` is its connection to the daemon that it replaces.
+    fn start(program: &Program, old_daemon: Option<OwnedFd>) -> io::Result<Self> {
+        let (channel, socket) = Channel::pair()?;
+        if let Some(old_daemon) = old_daemon {
+            channel.send(&Answer(Ok(())), Some(old_daemon.as_fd()))?;
+        }
+        let channel = async_socket(channel)?;
+        Ok(Self {
+            process: Child::start(program.command("daemon", socket).args(env::args_os().skip(2)))?,
+            channel,
+        })
+    }
+
+    /// Each request has a packet of its own. Waits forever if the daemon has closed the connection, or sent something else.
+    async fn next_request(&mut self) -> io::Result<(Request, Option<OwnedFd>)> {
+        loop {
+            match self.channel.get_mut().receive() {
+                Ok(Received::Messages(mut requests, attached)) => {
+                    if let Some(request) = requests.pop() {
+                        return Ok((request, attached));
+                    }
+                }
+                Ok(Received::Nothing) => self.channel.readable().await?.clear_ready(),
+                Ok(Received::Closed) | Err(_) => return std::future::pending().await,
+            }
+        }
+    }
+}
+
+impl LauncherProcess {
+    fn new(config: PathBuf) -> io::Result<Self> {
+        let signals = Signals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hangup: signal(SignalKind::hangup())?,
+            user2: signal(SignalKind::user_defined2())?,
+        };
+        block_signals(false);
+        Ok(Self {
+            config,
+            files: FileStore::default(),
+            signals,
+            child_ended: signal(SignalKind::child())?,
+            helpers: Helpers::default(),
+            program: Program::Running,
+            installed: installed_path()?,
+            new_daemon: None,
+            is_stopping: false,
+        })
+    }
+
+    async fn run(mut self) -> io::Result<ExitCode> {
+        let mut inherited = self.inherit_children()?;
+        loop {
+            let started_at = Instant::now();
+            let mut daemon = inherited.take().map_or_else(|| Daemon::start(&self.program, None), Ok)?;
+            let status = self.supervise(&mut daemon).await?;
+            drop(daemon);
+            let was_short = started_at.elapsed() < SHORT_LIFE;
+            self.new_daemon = None;
+            self.helpers.await_end().await;
+            if let Some(code) = status.exit_status() {
+                return Ok(ExitCode::from(code as u8));
+            }
+            if self.is_stopping {
+                return Ok(ExitCode::SUCCESS);
+            }
+            let signal = status.terminating_signal().unwrap_or(0);
+            log::error(format!("the daemon was killed by signal {signal}; another one starts"));
+            if was_short && self.is_stopped_within(RESTART_PAUSE).await {
+                return Ok(ExitCode::SUCCESS);
+            }
+        }
+    }
+
+    /// Passes signals on and carries out requests until the daemon has ended.
+    async fn supervise(&mut self, daemon: &mut Daemon) -> io::Result<WaitStatus> {
+        loop {
+            self.helpers.remove_ended();
+            if let Some(status) = daemon.process.collect()? {
+                // It may have applied other files in its last moment.
+                while let Ok(Received::Messages(requests, _)) = daemon.channel.get_mut().receive() {
+                    if let [Request::KeepFiles(digest)] = requests[..] {
+                        self.keep_files(digest);
+                    }
+                }
+                return Ok(status);
+            }
+            let of_new_daemon = async { self.new_daemon.as_mut()?.0.next_request().await.ok() };
+            tokio::select! {
+                biased;
+                Some((request, attached)) = of_new_daemon => self.carry_out_for_new_daemon(request, attached, daemon),
+                _ = self.child_ended.recv() => {}
+                signal = self.signals.next() => self.pass_on(signal, daemon.process),
+                request = daemon.next_request() => match request? {
+                    (Request::Upgrade, _) => self.upgrade(daemon).await,
+                    (request, attached) => self.carry_out(request, attached, daemon.channel.get_ref()),
+                },
+            }
+        }
+    }
+
+    fn pass_on(&mut self, signal: Number, daemon: Child) {
+        if signal == Number::TERM && std::mem::replace(&mut self.is_stopping, true) {
+            log::warn("second signal: stopping without a handover");
+            daemon.signal(Number::KILL);
+        } else {
+            daemon.signal(signal);
+        }
+    }
+
+    fn start_new_daemon(&mut self, upgrade: bool, old_daemon: Option<OwnedFd>) -> io::Result<()> {
+        self.helpers.kill(Role::NewDaemon);
+        let program = upgrade.then(|| File::open(&self.installed)).transpose()?.map(Program::Opened);
+        let daemon = Daemon::start(program.as_ref().unwrap_or(&self.program), old_daemon)?;
+        self.helpers.add(Role::NewDaemon, daemon.process);
+        self.new_daemon = Some((daemon, program));
+        // The new daemon reads them itself, because it may be a version with other options.
+        self.files.read(&self.config);
+        Ok(())
+    }
+
+    fn carry_out_for_new_daemon(&mut self, request: Request, attached: Option<OwnedFd>, daemon: &mut Daemon) {
+        let Some((new, program)) = self.new_daemon.take() else { return };
+        if !matches!(request, Request::TakeOver) {
+            self.carry_out(request, attached, new.channel.get_ref());
+            self.new_daemon = Some((new, program));
+        } else if self.helpers.remove(new.process) {
+            self.helpers.add(Role::OldDaemon, std::mem::replace(daemon, new).process);
+            if let Some(program) = program {
+                self.program = program;
+            }
+            if self.is_stopping {
+                // The old daemon got the signal too late.
+                daemon.process.signal(Number::TERM);
+            }
+        }
+    }
+
+    /// Becomes the program of the daemon. Process id, privileges and child processes stay.
+    async fn upgrade(&mut self, daemon: &Daemon) {
+        block_signals(true);
+        while let Ok(signal) = timeout(Duration::from_millis(1), self.signals.next()).await {
+            self.pass_on(signal, daemon.process);
+        }
+        let execute = || -> io::Result<()> {
+            let children = serde_json::to_string(&(daemon.process, &self.helpers))?;
+            let mut command = self.program.command("run", daemon.channel.as_fd().try_clone_to_owned()?);
+            let files = to_memory_file(&self.files)?;
+            fcntl_setfd(&files, FdFlags::empty())?;
+            command.env(FILES, files.as_raw_fd().to_string());
+            Err(command.arg0(&self.installed).args(env::args_os().skip(2)).env(CHILDREN, children).exec())
+        };
+        if matches!(self.program, Program::Opened(_))
+            && !self.is_stopping
+            && let Err(error) = execute()
+        {
+            log::warn(format!("the launcher stays the old program: {error}"));
+        }
+        block_signals(false);
+    }
+
+    /// Continues after [`upgrade`](Self::upgrade). Returns the running daemon; `None` at an ordinary start.
+    fn inherit_children(&mut self) -> io::Result<Option<Daemon>> {
+        let Ok(children) = env::var(CHILDREN) else { return Ok(None) };
+        let process;
+        (process, self.helpers) = serde_json::from_str(&children)?;
+        // Without them the launcher reads the files again when the daemon names its own.
+        self.files = inherit_files().unwrap_or_default();
+        let channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
+        Ok(Some(Daemon { process, channel: async_socket(channel)? }))
+    }
+
+    fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
+        let result = match request {
+            Request::Start(role) => {
+                match attached.map(|socket| Child::start(&mut self.program.command(role.command(), socket))) {
+                    Some(Ok(helper)) => self.helpers.add(role, helper),
+                    // The daemon notices that the socket is closed.
+                    Some(Err(error)) => log::error(format!("can't start a {}: {error}", role.command())),
+                    None => {}
+                }
+                return;
+            }
+            Request::StartNewDaemon { upgrade } => {
+                if let Err(error) = self.start_new_daemon(upgrade, attached) {
+                    log::error(format!("can't start `{}`: {error}", self.installed.display()));
+                }
+                return;
+            }
+            Request::Kill(role) => return self.helpers.kill(role),
+            Request::KeepFiles(digest) => return self.keep_files(digest),
+            Request::TakeOver | Request::Upgrade => return,
+            Request::CheckProgram if self.program.is_at(&self.installed) => Ok(None),
+            Request::CheckProgram => Err(io::ErrorKind::NotFound.into()),
+            Request::Bind(address) => self.bind(attached, address).map(|()| None),
+            Request::OpenVrrp(vip) => super::vrrp::open(&self.files, &vip).map(|socket| Some(socket.into())),
+            Request::ReadFiles => to_memory_file(self.files.read(&self.config)).map(Some),
+            Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
+            Request::Open(_) => Err(denied()),
+        };
+        let (answer, file) = match result {
+            Ok(file) => (Answer(Ok(())), file),
+            Err(error) => (Answer(Err(error.raw_os_error().unwrap_or(libc::EIO))), None),
+        };
+        // A daemon that does not read its answers gets none.
+        let _ = channel.send(&answer, file.as_ref().map(AsFd::as_fd));
+    }
+
+    fn bind(&self, socket: Option<OwnedFd>, address: SocketAddr) -> io::Result<()> {
+        let mut services = self.files.configs().flat_map(|config| &config.services);
+        if !services.any(|service| service.listen.contains(&address)) {
+            return Err(denied());
+        }
+        let socket = socket.ok_or_else(denied)?;
+        // A node without the privilege has no VIP.
+        let _ = super::make_transparent(socket.as_fd());
+        Ok(rustix::net::bind(&socket, &address)?)
+    }
+
+    fn keep_files(&mut self, digest: FilesDigest) {
+        if !self.files.keep(digest, &self.config) {
+            log::warn(
+                "the files have changed while the daemon read them; after a crash it would start with other ones",
+            );
+        }
+    }
+
+    async fn is_stopped_within(&mut self, pause: Duration) -> bool {
+        let end = sleep(pause);
+        tokio::pin!(end);
+        loop {
+            tokio::select! {
+                signal = self.signals.next() => if signal == Number::TERM { return true },
+                () = &mut end => return false,
+            }
+        }
+    }
+}
+
+/// The copies of the configuration that this process had before its upgrade.
+#[allow(unsafe_code)]
+fn inherit_files() -> Option<FileStore> {
+    let number: RawFd = env::var(FILES).ok()?.parse().ok()?;
+    std::fs::read_link(format!("/proc/self/fd/{number}")).ok()?;
+    // SAFETY: the descriptor is open, as the line above shows. The earlier program has left it for this function alone.
+    from_memory_file(unsafe { File::from_raw_fd(number) }).ok()
+}
+
+fn denied() -> io::Error {
+    io::Error::from_raw_os_error(libc::EACCES)
+}

@@ -1,0 +1,224 @@
+//! Requests to the kernel over netlink: its socket, its messages, and the firewall's part of the protocol.
+//!
+//! ```text
+//!   | length 4 | type 2 | flags 2 | sequence 4 | port 4 |   header of each message, in the host's byte order
+//! ```
+
+mod attributes;
+pub(crate) mod nf_tables;
+pub(crate) mod rule;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+
+use rustix::io::Errno;
+use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
+use rustix::net::sockopt::{
+    set_socket_recv_buffer_size, set_socket_send_buffer_size, set_socket_send_buffer_size_force,
+    socket_domain, socket_protocol,
+};
+use rustix::net::{
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, getsockname, recv, sendto,
+    socket_with,
+};
+
+pub(crate) use self::attributes::{Attributes, attributes, message};
+
+/// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`.
+const SOCKET_BUFFER: usize = 1 << 20;
+/// The same for requests. The rules for 1000 addresses are a single one.
+const REQUEST_BUFFER: usize = 4 << 20;
+/// The kernel never sends a larger packet.
+pub(crate) const MAX_PACKET: usize = 32 * 1024;
+
+/// The length of the netlink header.
+const HEADER: usize = 16;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
+pub(crate) const NLM_F_REQUEST: u16 = 0x1;
+pub(crate) const NLM_F_ACK: u16 = 0x4;
+/// The kernel sends all elements, in several messages.
+pub(crate) const NLM_F_DUMP: u16 = 0x300;
+pub(crate) const NLM_F_EXCL: u16 = 0x200;
+pub(crate) const NLM_F_CREATE: u16 = 0x400;
+pub(crate) const NLM_F_APPEND: u16 = 0x800;
+
+/// The kernel's answer to a request, which can consist of several messages.
+#[derive(Debug, Default)]
+pub(crate) struct Answer {
+    /// The refused messages: their sequence numbers, and the error numbers.
+    pub(crate) refused: BTreeMap<u32, i32>,
+    /// The messages that the request asked for, without their headers.
+    content: Vec<Vec<u8>>,
+    is_acknowledged: bool,
+}
+
+impl Answer {
+    /// The messages that the request asked for, or the first error.
+    pub(crate) fn accepted(self) -> io::Result<Vec<Vec<u8>>> {
+        match self.refused.first_key_value() {
+            Some((_, code)) => Err(io::Error::from_raw_os_error(*code)),
+            None => Ok(self.content),
+        }
+    }
+
+    /// Adds a packet from the kernel.
+    fn add(&mut self, packet: &[u8]) {
+        for message in messages(packet) {
+            let code = message.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+            match message.kind {
+                NLMSG_ERROR | NLMSG_DONE if code < 0 => {
+                    self.refused.insert(message.sequence, code.wrapping_neg());
+                }
+                NLMSG_ERROR | NLMSG_DONE => self.is_acknowledged = true,
+                _ => self.content.push(message.body.to_vec()),
+            }
+        }
+    }
+}
+
+/// Sends a request, and reads the kernel's answer. The kernel has to acknowledge it, or refuse it.
+pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Answer> {
+    sendto(socket, request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let mut packet = vec![0; MAX_PACKET];
+    let mut answer = Answer::default();
+    // The whole answer is there already, or the kernel writes its next part when one is read.
+    loop {
+        match recv(socket, &mut *packet, RecvFlags::DONTWAIT) {
+            Ok((length, _)) => answer.add(&packet[..length.min(MAX_PACKET)]),
+            Err(Errno::INTR) => {}
+            Err(Errno::AGAIN) => break,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if answer.is_acknowledged || !answer.refused.is_empty() {
+        Ok(answer)
+    } else {
+        Err(io::Error::other("the kernel did not answer"))
+    }
+}
+
+/// The socket that owns the spare tables of the guard, or that of the forwarder. The daemon keeps it and passes it to the next daemon, so
+/// that the tables outlast those processes.
+///
+/// The socket gives the daemon no rights: the kernel checks the capabilities of the process that sends a request.
+pub struct SpareOwner(pub OwnedFd);
+
+impl SpareOwner {
+    /// `None` if the kernel has no firewall.
+    pub fn open() -> Option<Self> {
+        open_socket(Some(NETFILTER), 0).ok().map(Self)
+    }
+}
+
+/// Prepares a socket of another process for [`request`]. Fails if it belongs to another part of the kernel than the firewall.
+pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
+    if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)? != Some(NETFILTER) {
+        return Err(Errno::PROTOTYPE.into());
+    }
+    // The other process may lack the privilege for this.
+    let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
+    // A killed process may have left an answer unread.
+    while recv(&socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC).is_ok() {}
+    Ok(socket)
+}
+
+/// An address as in a packet.
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    }
+}
+
+/// The port of a socket. The kernel names it in its reports of changes.
+pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
+    Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
+}
+
+/// Opens a socket that doesn't block. `groups` is a bit mask of the multicast groups that it receives.
+pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
+    // Without privileges, and in a user namespace, the kernel reduces the values to those that it allows.
+    if set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER).is_err() {
+        set_socket_send_buffer_size(&socket, REQUEST_BUFFER)?;
+    }
+    set_socket_recv_buffer_size(&socket, SOCKET_BUFFER)?;
+    bind(&socket, &SocketAddrNetlink::new(0, groups))?;
+    Ok(socket)
+}
+
+/// A message from the kernel.
+pub(crate) struct Message<'a> {
+    pub(crate) kind: u16,
+    /// The number of the request's message that it answers.
+    sequence: u32,
+    /// The port of the request that caused it.
+    pub(crate) port: u32,
+    /// What follows the netlink header.
+    pub(crate) body: &'a [u8],
+}
+
+/// The messages of a packet, up to the first incomplete one.
+pub(crate) fn messages(packet: &[u8]) -> impl Iterator<Item = Message<'_>> {
+    let number = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+    let mut rest = packet;
+    std::iter::from_fn(move || {
+        let length = number(rest, 0)? as usize;
+        let body = rest.get(HEADER..length)?;
+        let kind = u16::from_ne_bytes([rest[4], rest[5]]);
+        let message = Message { kind, sequence: number(rest, 8)?, port: number(rest, 12)?, body };
+        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+/// A message as the kernel sends it, for tests.
+#[cfg(test)]
+pub(crate) fn from_kernel(kind: u16, sequence: u32, port: u32, body: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::from(((HEADER + body.len()) as u32).to_ne_bytes());
+    bytes.extend(kind.to_ne_bytes());
+    bytes.extend([0; 2]);
+    bytes.extend(sequence.to_ne_bytes());
+    bytes.extend(port.to_ne_bytes());
+    bytes.extend(body);
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_has_an_error_for_each_refused_message() {
+        let result = |sequence, code: i32| {
+            from_kernel(NLMSG_ERROR, sequence, 0, &[&code.to_ne_bytes()[..], &[0; 16]].concat())
+        };
+        let mut answer = Answer::default();
+        answer.add(&[result(2, -libc::ENOENT), result(3, -libc::ENODEV), result(4, 0)].concat());
+        assert!(answer.is_acknowledged);
+        assert_eq!(answer.refused, BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)]));
+        assert_eq!(answer.accepted().expect_err("refused").raw_os_error(), Some(libc::ENOENT));
+    }
+
+    #[test]
+    fn the_content_of_an_answer_arrives_in_several_packets_before_its_end() {
+        let mut answer = Answer::default();
+        answer.add(&from_kernel(20, 0, 0, b"one "));
+        answer.add(&[from_kernel(20, 0, 0, b"two "), from_kernel(NLMSG_DONE, 0, 0, &[0; 4])].concat());
+        assert!(answer.is_acknowledged);
+        assert_eq!(answer.accepted().expect("accepted").concat(), b"one two ");
+    }
+
+    proptest! {
+        #[test]
+        fn random_packets_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            Answer::default().add(&bytes);
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Who may change something: every user of the Unix socket, and TCP clients with the token.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use hyper::header::{self, HeaderValue};
+use hyper::{Request, StatusCode};
+
+use super::http::{Reply, problem};
+
+/// In bytes. A shorter token could be guessed over the network.
+const MIN_TOKEN: usize = 16;
+/// In bytes. A longer token does not fit into the head of a request.
+const MAX_TOKEN: usize = 1024;
+/// Write access for the group, and all access for other users. Operators can share the file as a group.
+const FORBIDDEN_MODE: u32 = 0o027;
+
+/// The token for changes over TCP. Only its hash is stored. Comparing hashes takes the same time for every guess.
+#[derive(Debug, Clone)]
+pub struct Token(blake3::Hash);
+
+/// Why a token file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    /// Reading failed.
+    #[error("cannot read the token file `{}`: {source}", .path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
+    /// Other users have access.
+    #[error("the permissions of the token file `{}` are too open (mode {mode:03o})", .path.display())]
+    TooOpen {
+        /// The file.
+        path: PathBuf,
+        /// Its permission bits.
+        mode: u32,
+    },
+    /// The content has a wrong length or wrong characters.
+    #[error(
+        "the token file `{}` must contain {MIN_TOKEN} to {MAX_TOKEN} printable ASCII characters without spaces",
+        .0.display()
+    )]
+    Invalid(PathBuf),
+}
+
+impl TokenError {
+    /// What the operator can do.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::Unreadable { .. } => {
+                "check the path and its permissions; without `admin.token_file`, changes are possible over the Unix \
+                 socket only"
+            }
+            Self::TooOpen { .. } => "run `chmod 640` on it: only its owner and its group may read it",
+            Self::Invalid(_) => "create a new token: `head -c 32 /dev/urandom | base64`",
+        }
+    }
+}
+
+impl Token {
+    fn matches(&self, presented: &[u8]) -> bool {
+        blake3::hash(presented) == self.0
+    }
+}
+
+/// Reads the token for a server.
+pub fn read_token(path: &Path) -> Result<Token, TokenError> {
+    read_opened_token(path, chinthe_config::files::open(path))
+}
+
+/// Reads the token from `file`. Errors name `path`.
+pub fn read_opened_token(path: &Path, file: io::Result<File>) -> Result<Token, TokenError> {
+    let text = read_opened_text(path, file)?;
+    Ok(Token(blake3::hash(text.as_bytes())))
+}
+
+/// Reads the token for a client, without the white space around it.
+pub fn read_token_text(path: &Path) -> Result<String, TokenError> {
+    read_opened_text(path, chinthe_config::files::open(path))
+}
+
+fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, TokenError> {
+    let unreadable = |source| TokenError::Unreadable { path: path.to_owned(), source };
+    let file = file.map_err(unreadable)?;
+    // The mode of the open file: the path could lead to another file by now.
+    let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
+    if mode & FORBIDDEN_MODE != 0 {
+        return Err(TokenError::TooOpen { path: path.to_owned(), mode });
+    }
+    let mut bytes = Vec::new();
+    file.take(2 * MAX_TOKEN as u64).read_to_end(&mut bytes).map_err(unreadable)?;
+    let token = bytes.trim_ascii();
+    match std::str::from_utf8(token) {
+        Ok(text)
+            if (MIN_TOKEN..=MAX_TOKEN).contains(&text.len())
+                && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
+        {
+            Ok(text.to_owned())
+        }
+        Ok(_) | Err(_) => Err(TokenError::Invalid(path.to_owned())),
+    }
+}
+
+/// How a client is connected.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Transport {
+    Tcp(SocketAddr),
+    Tls(SocketAddr),
+    /// The Unix socket, with the user id if the kernel reports it.
+    Socket(Option<u32>),
+}
+
+/// Who asks for a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operator {
+    /// A local user, over the Unix socket.
+    Socket {
+        /// The user id, if the kernel reports it.
+        uid: Option<u32>,
+    },
+    /// A TCP client with the token.
+    Token {
+        /// The client's address.
+        from: SocketAddr,
+    },
+}
+
+impl fmt::Display for Operator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Socket { uid: Some(uid) } => write!(f, "user {uid} over the socket"),
+            Self::Socket { uid: None } => f.write_str("unknown user over the socket"),
+            Self::Token { from } => write!(f, "token from {}", from.ip()),
+        }
+    }
+}
+
+/// Why a client may not change anything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AccessDenied {
+    #[error("web pages of other origins cannot change anything here")]
+    ForeignPage,
+    #[error(
+        "changes over TCP are disabled: set `admin.token_file` on this node and restart it, or use the Unix socket \
+         on the node itself"
+    )]
+    TcpDisabled,
+    #[error("a token is required: send `Authorization: Bearer TOKEN`")]
+    NoToken,
+    #[error("the token is wrong")]
+    WrongToken,
+}
+
+impl AccessDenied {
+    pub(super) fn reply(self) -> Reply {
+        match self {
+            Self::ForeignPage | Self::TcpDisabled => problem(StatusCode::FORBIDDEN, &self.to_string()),
+            Self::NoToken | Self::WrongToken => {
+                let mut reply = problem(StatusCode::UNAUTHORIZED, &self.to_string());
+                reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+                reply
+            }
+        }
+    }
+}
+
+/// Checks whether the client may change something.
+pub(super) fn authorize<B>(
+    request: &Request<B>,
+    transport: Transport,
+    token: Option<&Token>,
+) -> Result<Operator, AccessDenied> {
+    // Browsers send the origin of the page that makes the request. Other programs do not.
+    let page = request.headers().get(header::ORIGIN);
+    if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
+        return Err(AccessDenied::ForeignPage);
+    }
+    let from = match transport {
+        // A browser behind a proxy to the socket could send a request of any page with its user's rights.
+        Transport::Socket(_) if page.is_some() => return Err(AccessDenied::ForeignPage),
+        Transport::Socket(uid) => return Ok(Operator::Socket { uid }),
+        Transport::Tcp(from) | Transport::Tls(from) => from,
+    };
+    let token = token.ok_or(AccessDenied::TcpDisabled)?;
+    let presented = request.headers().get(header::AUTHORIZATION).ok_or(AccessDenied::NoToken)?;
+    if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
+        Ok(Operator::Token { from })
+    } else {
+        tracing::debug!(%from, "a request for a change had a wrong token");
+        Err(AccessDenied::WrongToken)
+    }
+}
+
+/// Whether the page came from this server. This is no proof, because a foreign name can resolve to this address. The
+/// token is the proof.
+fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
+    let scheme = if matches!(transport, Transport::Tls(_)) { "https://" } else { "http://" };
+    let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());
+    origin.is_some() && origin == host.map(HeaderValue::as_bytes)
+}
+
+/// The token of `Bearer TOKEN` (RFC 6750, section 2.1). The scheme is case-insensitive.
+fn bearer(credentials: &[u8]) -> Option<&[u8]> {
+    let (scheme, token) = credentials.split_at_checked("Bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"Bearer ").then(|| token.trim_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+
+    /// Reads a token file with this content and this mode.
+    fn read(name: &str, text: &str, mode: u32) -> Result<Token, TokenError> {
+        let path = std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
+        fs::write(&path, text).expect("a temporary file can be written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the file is ours");
+        let token = read_token(&path);
+        fs::remove_file(&path).expect("the file exists");
+        token
+    }
+
+    #[test]
+    fn white_space_around_a_token_is_ignored_and_only_the_whole_token_matches() {
+        let token = read("plain", &format!(" {TOKEN}\n"), 0o640).expect("the token is valid");
+        assert!(token.matches(TOKEN.as_bytes()));
+        for other in ["", "0", &TOKEN[1..], &format!("{TOKEN}0"), &format!("{TOKEN}\n")] {
+            assert!(!token.matches(other.as_bytes()), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn debug_output_does_not_contain_the_token() {
+        let token = read("quiet", TOKEN, 0o600).expect("the token is valid");
+        assert!(!format!("{token:?}").contains(&TOKEN[..8]));
+    }
+
+    #[test]
+    fn a_token_file_that_other_users_can_read_or_write_is_refused() {
+        for mode in [0o644, 0o620, 0o602] {
+            let error = read("open", TOKEN, mode).expect_err("the mode is too open");
+            assert!(matches!(error, TokenError::TooOpen { .. }), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_token_that_is_too_short_too_long_or_not_printable_is_refused() {
+        for text in ["", "\n", "short", "with a space in between", "tschüß-tschüß-tschüß", &"x".repeat(1025)]
+        {
+            let error = read("unfit", text, 0o600).expect_err("the token is invalid");
+            assert!(matches!(error, TokenError::Invalid(_)), "{text:?}: {error}");
+        }
+        let missing = read_token(Path::new("/nonexistent/token")).expect_err("there is no such file");
+        assert!(missing.hint().contains("admin.token_file"), "{missing}");
+    }
+
+    #[test]
+    fn the_token_follows_the_bearer_scheme() {
+        assert_eq!(bearer(b"Bearer abc"), Some(&b"abc"[..]));
+        assert_eq!(bearer(b"bearer  abc "), Some(&b"abc"[..]));
+        for other in [&b""[..], b"Bearer", b"Basic abc", b"abc", b"Bearer\tabc", "Bearé abc".as_bytes()] {
+            assert_eq!(bearer(other), None);
+        }
+    }
+}

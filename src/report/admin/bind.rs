@@ -1,0 +1,306 @@
+//! Creates the listeners of the admin server: a TCP address and a Unix socket.
+//!
+//! Root may create the socket, in a folder that belongs to the daemon's user. So all files are accessed through a [`Handle`].
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::FileType;
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use chinthe_config::files::{Handle, Owner};
+
+/// Only the daemon's user and group may connect, because changes over the socket need no token.
+const SOCKET_MODE: u32 = 0o660;
+/// The length of the kernel's queue of new connections.
+const BACKLOG: i32 = 64;
+
+/// Why the admin server cannot listen. The folder of the socket may have been created.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    /// Another process listens there.
+    #[error("`admin.listen`: port {} of {} is in use", .0.port(), .0.ip())]
+    AddressInUse(SocketAddr),
+    /// The address is not configured on any interface.
+    #[error("`admin.listen`: this host does not have the address {}", .0.ip())]
+    NoSuchAddress(SocketAddr),
+    /// Low ports need a capability.
+    #[error("`admin.listen`: no permission for port {}", .0.port())]
+    PortForbidden(SocketAddr),
+    /// Another error of the TCP listener.
+    #[error("`admin.listen`: cannot listen on {0}: {1}")]
+    Tcp(SocketAddr, #[source] io::Error),
+    /// Another daemon uses the socket. This is a reason for a warning only.
+    #[error("`admin.socket`: another daemon listens on `{}`", .0.display())]
+    SocketInUse(PathBuf),
+    /// Another kind of file has this path. It stays as it is.
+    #[error("`admin.socket`: `{}` exists and is not a socket", .0.display())]
+    NotASocket(PathBuf),
+    /// The kernel limits the length.
+    #[error("`admin.socket`: the path `{}` is too long for a socket", .0.display())]
+    PathTooLong(PathBuf),
+    /// Another error of the socket or its folder.
+    #[error("`admin.socket`: cannot listen on `{}`: {source}", .path.display())]
+    Socket {
+        /// The path of the socket.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
+}
+
+impl BindError {
+    /// The error of [`bind_tcp`] for `admin.listen`.
+    pub fn of_tcp(address: SocketAddr, error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::AddrInUse => Self::AddressInUse(address),
+            io::ErrorKind::AddrNotAvailable => Self::NoSuchAddress(address),
+            io::ErrorKind::PermissionDenied => Self::PortForbidden(address),
+            _ => Self::Tcp(address, error),
+        }
+    }
+
+    /// What the operator can do.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::AddressInUse(_) => "stop the process that uses this port, or set another `admin.listen`",
+            Self::NoSuchAddress(_) => "use `127.0.0.1:7781`, or an address that `ip addr` shows",
+            Self::PortForbidden(_) => "use port 1024 or higher",
+            Self::Tcp(..) => "set another `admin.listen`, or `\"\"` for none",
+            Self::SocketInUse(_) => "two nodes on one host need different `admin.socket` paths",
+            Self::NotASocket(_) => "remove the file, or set another `admin.socket`",
+            Self::PathTooLong(_) => "the path of a socket has at most 107 bytes",
+            Self::Socket { .. } => "set an `admin.socket` in a writable folder, or `\"\"` for none",
+        }
+    }
+}
+
+/// Listens on a TCP address. The listener does not block.
+pub fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(address)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
+}
+
+/// A listening Unix socket. Its file is removed on drop.
+#[derive(Debug)]
+pub struct SocketListener {
+    listener: UnixListener,
+    removal: SocketRemoval,
+}
+
+impl AsFd for SocketListener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.listener.as_fd()
+    }
+}
+
+impl SocketListener {
+    /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file is gone.
+    pub fn inherit(listener: UnixListener, path: &Path, owner: Option<Owner>) -> io::Result<Self> {
+        let (folder, name) = Handle::folder_of(path)?;
+        let file = folder.entry(name, FileType::Socket)?;
+        file.set_owner(owner)?;
+        Ok(Self { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
+    }
+
+    /// The listener, and the value that removes its file on drop.
+    pub(super) fn into_parts(self) -> (UnixListener, SocketRemoval) {
+        (self.listener, self.removal)
+    }
+}
+
+/// Removes the file of a socket on drop, unless another daemon has inherited the listener.
+#[derive(Debug)]
+pub(super) struct SocketRemoval {
+    folder: Handle,
+    name: OsString,
+    /// By now, the name may belong to the socket of another daemon.
+    file: Handle,
+}
+
+impl Drop for SocketRemoval {
+    fn drop(&mut self) {
+        let path = self.folder.path().join(&self.name);
+        let inode = |file: io::Result<fs::Metadata>| file.ok().map(|file| file.ino());
+        if inode(fs::symlink_metadata(&path)) == inode(fs::metadata(self.file.path()))
+            && !is_in_use(&self.file)
+        {
+            // If this fails, the next start replaces the file.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// Listens on a Unix socket. Creates its folder, and replaces a socket on which no process listens. `owner` is the user and
+/// group of the server, if it changes them after this.
+pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, BindError> {
+    let failed = |error| BindError::Socket { path: path.to_owned(), source: error };
+    if SockAddr::unix(path).is_err() {
+        return Err(BindError::PathTooLong(path.to_owned()));
+    }
+    // The server needs a folder of its own to remove the socket's file.
+    let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
+    let destination = folder.path().join(name);
+    match fs::symlink_metadata(&destination) {
+        Ok(file) if !file.file_type().is_socket() => return Err(BindError::NotASocket(path.to_owned())),
+        Ok(_) if folder.entry(name, FileType::Socket).is_ok_and(|file| is_in_use(&file)) => {
+            return Err(BindError::SocketInUse(path.to_owned()));
+        }
+        Ok(_) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(failed(error)),
+    }
+
+    // Created under a temporary name and then renamed, so that clients always find a socket with the right permissions.
+    let temporary = format!("~{}", std::process::id());
+    let source = folder.path().join(&temporary);
+    // A killed daemon in a container may have had the same process id.
+    let _ = fs::remove_file(&source);
+    let bound = listen(&folder, temporary.as_ref(), owner);
+    match bound.and_then(|bound| fs::rename(&source, destination).map(|()| bound)) {
+        Ok((listener, file)) => {
+            Ok(SocketListener { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
+        }
+        Err(error) => {
+            let _ = fs::remove_file(source);
+            Err(failed(error))
+        }
+    }
+}
+
+/// Sets the permissions before `listen`, so that no other user can connect in between. Also returns the socket's file.
+fn listen(folder: &Handle, name: &OsStr, owner: Option<Owner>) -> io::Result<(UnixListener, Handle)> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    socket.bind(&SockAddr::unix(folder.path().join(name))?)?;
+    let file = folder.entry(name, FileType::Socket)?;
+    file.set_mode(SOCKET_MODE)?;
+    file.set_owner(owner)?;
+    socket.listen(BACKLOG)?;
+    Ok((socket.into(), file))
+}
+
+/// Whether a process listens on the socket. Does not block, even if that process hangs. A socket without permission
+/// to connect counts as in use.
+fn is_in_use(file: &Handle) -> bool {
+    let connected = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)
+        .and_then(|socket| socket.connect(&SockAddr::unix(file.path())?));
+    match connected {
+        Ok(()) => true,
+        Err(error) => !matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    /// A temporary folder, removed on drop.
+    struct Folder(PathBuf);
+
+    impl Folder {
+        fn new(name: &str) -> Self {
+            let path = std::env::temp_dir().join(format!("chinthe-bind-{name}-{}", std::process::id()));
+            fs::create_dir_all(&path).expect("a temporary folder can be created");
+            Self(path)
+        }
+    }
+
+    impl Drop for Folder {
+        fn drop(&mut self) {
+            let _ = fs::remove_dir_all(&self.0);
+        }
+    }
+
+    #[test]
+    fn a_socket_gets_its_folder_and_its_mode_and_is_removed_with_its_listener() {
+        let folder = Folder::new("mode");
+        let path = folder.0.join("run/chinthe/admin.sock");
+        let bound = bind_socket(&path, None).expect("the path is free");
+        let file = fs::symlink_metadata(&path).expect("the socket exists");
+        assert!(file.file_type().is_socket());
+        assert_eq!(file.mode() & 0o777, SOCKET_MODE);
+        assert!(UnixStream::connect(&path).is_ok());
+        let files = fs::read_dir(path.parent().expect("it has a folder")).expect("it can be read").count();
+        assert_eq!(files, 1, "the temporary name is gone");
+        drop(bound);
+        assert!(fs::symlink_metadata(&path).is_err());
+    }
+
+    #[test]
+    fn a_socket_without_a_listener_is_replaced() {
+        let folder = Folder::new("stale");
+        let path = folder.0.join("admin.sock");
+        // Closed but not removed, as after `kill -9`.
+        drop(UnixListener::bind(&path).expect("the path is free"));
+        let _bound = bind_socket(&path, None).expect("no process listens there");
+        assert!(UnixStream::connect(&path).is_ok());
+    }
+
+    #[test]
+    fn the_socket_of_a_running_daemon_is_refused_and_keeps_working() {
+        let folder = Folder::new("live");
+        let path = folder.0.join("admin.sock");
+        let first = bind_socket(&path, None).expect("the path is free");
+        let error = bind_socket(&path, None).expect_err("the first listens there");
+        assert!(matches!(error, BindError::SocketInUse(_)), "{error}");
+        assert!(UnixStream::connect(&path).is_ok());
+        drop(first);
+        assert!(fs::symlink_metadata(&path).is_err());
+    }
+
+    #[test]
+    fn a_listener_does_not_remove_a_socket_that_replaced_its_own() {
+        let folder = Folder::new("other");
+        let path = folder.0.join("admin.sock");
+        let bound = bind_socket(&path, None).expect("the path is free");
+        fs::remove_file(&path).expect("the socket exists");
+        let _other = UnixListener::bind(&path).expect("the path is free");
+        drop(bound);
+        assert!(fs::symlink_metadata(&path).is_ok());
+    }
+
+    #[test]
+    fn a_file_that_is_not_a_socket_is_refused_and_kept() {
+        let folder = Folder::new("file");
+        let path = folder.0.join("admin.sock");
+        fs::write(&path, "precious").expect("it can be written");
+        let error = bind_socket(&path, None).expect_err("a file has this path");
+        assert!(matches!(error, BindError::NotASocket(_)), "{error}");
+        assert_eq!(fs::read_to_string(&path).expect("the file exists"), "precious");
+    }
+
+    #[test]
+    fn a_path_that_is_too_long_has_its_own_error() {
+        let folder = Folder::new("long");
+        let error = bind_socket(&folder.0.join("x".repeat(120)), None).expect_err("it is too long");
+        assert!(matches!(error, BindError::PathTooLong(_)), "{error}");
+    }
+
+    #[test]
+    fn a_port_in_use_is_an_error_with_a_hint() {
+        let first = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
+        let address = first.local_addr().expect("it is bound");
+        let error = BindError::of_tcp(address, bind_tcp(address).expect_err("the first listens there"));
+        assert_eq!(
+            error.to_string(),
+            format!("`admin.listen`: port {} of 127.0.0.1 is in use", address.port())
+        );
+        assert!(error.hint().contains("admin.listen"));
+    }
+
+    #[test]
+    fn an_address_of_another_host_has_its_own_error() {
+        let address = "192.0.2.1:7781".parse().expect("an address");
+        let error = BindError::of_tcp(address, bind_tcp(address).expect_err("this host does not have it"));
+        assert!(matches!(error, BindError::NoSuchAddress(_)), "{error}");
+    }
+}

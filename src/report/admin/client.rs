@@ -1,0 +1,493 @@
+//! The client for a node's admin server, used by `chinthe status` and the other client commands.
+
+use std::fmt::{self, Display};
+use std::future::Future;
+use std::io;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1;
+use hyper::http::request;
+use hyper::{Request, Response, StatusCode, Uri, header};
+use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+
+use super::adopt_api::{AdoptRequest, AdoptResult};
+use super::daemon::Reloaded;
+use super::events::{Event, EventList};
+use super::http::{encode, problem_detail};
+use super::overrides::{OverrideList, OverrideRequest};
+use super::{reload_api, tls};
+use crate::status::{Status, Vip};
+
+/// For one request with its complete reply. A healthy node needs milliseconds.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// For the next part of an event stream. A node sends a comment every 10 s if there is no event.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(40);
+/// In bytes. The status of 1000 backends seen by 100 members has about 3 MB.
+const MAX_REPLY: usize = 16 << 20;
+/// In bytes; more than all events that a node stores.
+const MAX_EVENT: usize = 8 << 20;
+
+const DEFAULT_PORT: u16 = 7781;
+/// The certificate authorities that this host trusts.
+const SYSTEM_CA_FILE: &str = "/etc/ssl/certs/ca-certificates.crt";
+
+/// Where a node's admin server listens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// A Unix socket on this host.
+    Socket(PathBuf),
+    /// Host and port.
+    Tcp(String, u16),
+    /// Host and port of a server with TLS, and the file with the trusted certificate authorities.
+    Tls(String, u16, PathBuf),
+}
+
+/// Text that is not the URL of an admin server.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not the URL of an admin server")]
+pub struct InvalidUrl(String);
+
+impl InvalidUrl {
+    /// What the operator can do.
+    pub fn hint(&self) -> &'static str {
+        "use a URL such as `http://192.0.2.1:7781`"
+    }
+}
+
+impl FromStr for Target {
+    type Err = InvalidUrl;
+
+    /// Reads `http://HOST:PORT` or `https://HOST:PORT`. Scheme and port are optional.
+    fn from_str(text: &str) -> Result<Self, InvalidUrl> {
+        let invalid = || InvalidUrl(text.to_owned());
+        let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+        let uri: Uri = full.parse().map_err(|_| invalid())?;
+        if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
+            return Err(invalid());
+        }
+        let authority = uri.authority().ok_or_else(invalid)?;
+        let host = authority.host();
+        // An authority with a user name does not start with the host.
+        let port = match authority.as_str().strip_prefix(host).ok_or_else(invalid)? {
+            "" => DEFAULT_PORT,
+            rest => rest.strip_prefix(':').and_then(|port| port.parse().ok()).ok_or_else(invalid)?,
+        };
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        match uri.scheme_str().filter(|_| !host.is_empty()) {
+            Some("http") => Ok(Self::Tcp(host.to_owned(), port)),
+            Some("https") => Ok(Self::Tls(host.to_owned(), port, SYSTEM_CA_FILE.into())),
+            Some(_) | None => Err(invalid()),
+        }
+    }
+}
+
+impl Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Socket(path) => write!(f, "{}", path.display()),
+            Self::Tcp(host, port) => write!(f, "http://{}:{port}", url_host(host)),
+            Self::Tls(host, port, _) => write!(f, "https://{}:{port}", url_host(host)),
+        }
+    }
+}
+
+/// An IPv6 address gets brackets.
+fn url_host(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
+/// Why a request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// No connection.
+    #[error("cannot connect to `{0}`: {reason}", reason = connect_error(.1))]
+    Unreachable(Target, #[source] io::Error),
+    /// A connection, but no complete reply in time.
+    #[error("the node at `{0}` does not answer")]
+    Timeout(Target),
+    /// The reply is not from a chinthe node, or is too large.
+    #[error("the server at `{0}` is not a chinthe node: {1}")]
+    NotANode(Target, String),
+    /// The node replied with an error.
+    #[error("the node at `{target}` {}", refusal(*.status, .detail))]
+    Refused {
+        /// The node.
+        target: Target,
+        /// The status of the reply.
+        status: StatusCode,
+        /// The reason that the node gives, or nothing.
+        detail: String,
+    },
+    /// The node keeps its old configuration.
+    #[error("{report}")]
+    NotReloaded {
+        /// The node's lines for the operator: `error: …` and `hint: …`.
+        report: String,
+    },
+    /// The event stream ended.
+    #[error("the node at `{0}` ended the event stream")]
+    StreamEnded(Target),
+    /// This process cannot send requests.
+    #[error("cannot start the client: {0}")]
+    Local(#[from] io::Error),
+}
+
+impl ClientError {
+    /// What the operator can do.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::Unreachable(_, error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                "run this command as root or as a member of the daemon's group, or use `--admin http://HOST:7781`"
+            }
+            Self::Unreachable(Target::Socket(_), _) => {
+                "check that chinthe runs on this host, or ask another node with `--admin http://HOST:7781`"
+            }
+            Self::Unreachable(Target::Tcp(..), _) => {
+                "check that chinthe runs there, and that its `admin.listen` is reachable from this host"
+            }
+            Self::Unreachable(Target::Tls(..), _) => {
+                "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
+            }
+            Self::NotReloaded { .. } => "`chinthe check FILE` checks a file without a reload",
+            Self::StreamEnded(_) => "the node may be restarting",
+            Self::Timeout(_) => "see the log of that node",
+            Self::NotANode(..) => {
+                "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate"
+            }
+            Self::Refused { detail, .. } if detail.is_empty() => {
+                "the node may run another version of chinthe"
+            }
+            Self::Refused { status, .. } => match *status {
+                StatusCode::UNAUTHORIZED => "give the file with the token: `--token-file FILE`",
+                StatusCode::FORBIDDEN => "run this command on the node itself: no token is needed there",
+                StatusCode::SERVICE_UNAVAILABLE => "see `chinthe status` and the log of that node",
+                _ => "`chinthe status` lists services, backends and nodes",
+            },
+            Self::Local(_) => "this host may have no free file descriptors or memory",
+        }
+    }
+}
+
+/// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
+pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
+    let json = request(target, Request::get("/api/v1/status"), String::new())?;
+    let status = parse(target, &json)?;
+    Ok((json, status))
+}
+
+/// Asks who would hold a VIP after changes such as `ha1 down`. Blocks for up to 5 s.
+pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, ClientError> {
+    let path = format!("/api/v1/forecast?vip={}&if={}", encode(vip), encode(changes));
+    parse(target, &request(target, Request::get(path), String::new())?)
+}
+
+/// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
+pub fn adopt(target: &Target, token: Option<&str>, order: &AdoptRequest) -> Result<AdoptResult, ClientError> {
+    let path = format!("/api/v1/adopt?vip={}{}", encode(&order.vip), if order.undo { "&undo" } else { "" });
+    match request(target, with_token(Request::post(path), token), String::new()) {
+        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => Ok(Err(detail)),
+        reply => parse(target, &reply?).map(Ok),
+    }
+}
+
+/// Gets the events that the node stores. Blocks for up to 5 s.
+pub fn fetch_events(target: &Target) -> Result<EventList, ClientError> {
+    parse(target, &request(target, Request::get("/api/v1/events"), String::new())?)
+}
+
+/// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. After [`ClientError::Timeout`] the
+/// override may be set or not.
+pub fn set_override(
+    target: &Target,
+    token: Option<&str>,
+    order: &OverrideRequest,
+) -> Result<OverrideList, ClientError> {
+    let post = Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
+    parse(target, &request(target, with_token(post, token), order.to_json())?)
+}
+
+/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. After
+/// [`ClientError::Timeout`] the node may have reloaded or not.
+pub fn reload(target: &Target, token: Option<&str>, cluster: bool) -> Result<Reloaded, ClientError> {
+    request_change(target, token, if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" })
+}
+
+/// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is the running one.
+pub fn upgrade(target: &Target, token: Option<&str>, if_new: bool) -> Result<Reloaded, ClientError> {
+    request_change(target, token, if if_new { "/api/v1/upgrade?if_new" } else { "/api/v1/upgrade" })
+}
+
+fn request_change(target: &Target, token: Option<&str>, path: &str) -> Result<Reloaded, ClientError> {
+    let post = Request::post(path);
+    match request_within(
+        reload_api::ANSWER_TIMEOUT + REQUEST_TIMEOUT,
+        target,
+        with_token(post, token),
+        String::new(),
+    ) {
+        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
+            Err(ClientError::NotReloaded { report: detail })
+        }
+        reply => parse(target, &reply?),
+    }
+}
+
+/// Passes each event with an id above `after` to `handle`, until that breaks. Blocks.
+pub fn follow_events(
+    target: &Target,
+    after: u64,
+    mut handle: impl FnMut(Event) -> ControlFlow<()>,
+) -> Result<(), ClientError> {
+    let get = Request::get("/api/v1/events")
+        .header(header::ACCEPT, "text/event-stream")
+        .header("last-event-id", after);
+    let timed_out = |_| ClientError::Timeout(target.clone());
+    run(async {
+        let reply = timeout(REQUEST_TIMEOUT, send(target, get, String::new())).await.map_err(timed_out)??;
+        let (mut body, mut parser) = (reply.into_body(), EventParser::default());
+        loop {
+            let frame = timeout(STREAM_TIMEOUT, body.frame()).await.map_err(timed_out)?;
+            let Some(Ok(frame)) = frame else { return Err(ClientError::StreamEnded(target.clone())) };
+            let Ok(data) = frame.into_data() else { continue };
+            for event in parser.push(&data) {
+                if handle(event).is_break() {
+                    return Ok(());
+                }
+            }
+        }
+    })
+}
+
+fn with_token(request: request::Builder, token: Option<&str>) -> request::Builder {
+    match token {
+        Some(token) => request.header(header::AUTHORIZATION, format!("Bearer {token}")),
+        None => request,
+    }
+}
+
+fn parse<T: DeserializeOwned>(target: &Target, json: &str) -> Result<T, ClientError> {
+    serde_json::from_str(json).map_err(|error| not_a_node(target, &error))
+}
+
+fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
+    ClientError::NotANode(target.clone(), error.to_string())
+}
+
+/// Runs a future in a runtime of its own.
+fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+    let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
+    // Does not wait for a name that is still being resolved.
+    runtime.shutdown_background();
+    result
+}
+
+/// Sends one request, and returns the complete body of its reply.
+fn request(target: &Target, request: request::Builder, body: String) -> Result<String, ClientError> {
+    request_within(REQUEST_TIMEOUT, target, request, body)
+}
+
+fn request_within(
+    limit: Duration,
+    target: &Target,
+    request: request::Builder,
+    body: String,
+) -> Result<String, ClientError> {
+    let exchange = async {
+        let reply = send(target, request, body).await?;
+        let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
+        let bytes = body.map_err(|error| not_a_node(target, &error))?.to_bytes();
+        String::from_utf8(bytes.into()).map_err(|error| not_a_node(target, &error))
+    };
+    run(async {
+        timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(target.clone())))
+    })
+}
+
+trait Connection: AsyncRead + AsyncWrite + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection for S {}
+
+/// Connects and sends a request. Returns the reply if its status is 200.
+async fn send(
+    target: &Target,
+    request: request::Builder,
+    body: String,
+) -> Result<Response<Incoming>, ClientError> {
+    let unreachable = |error| ClientError::Unreachable(target.clone(), error);
+    let (host, stream): (&str, Box<dyn Connection>) = match target {
+        Target::Socket(path) => {
+            let socket = chinthe_config::files::Handle::of(path).map_err(unreachable)?;
+            ("localhost", Box::new(UnixStream::connect(socket.path()).await.map_err(unreachable)?))
+        }
+        Target::Tcp(host, port) => {
+            (host, Box::new(TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?))
+        }
+        Target::Tls(host, port, ca_file) => {
+            let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(unreachable)?;
+            (host, Box::new(tls::connect(stream, host, ca_file).await.map_err(unreachable)?))
+        }
+    };
+    let request = request.header(header::HOST, url_host(host)).body(Full::<Bytes>::from(body));
+    let request = request.map_err(|error| not_a_node(target, &error))?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(|error| not_a_node(target, &error))?;
+    // The connection transfers the data. The reply reports its errors.
+    tokio::task::spawn_local(connection);
+    let reply = sender.send_request(request).await.map_err(|error| not_a_node(target, &error))?;
+    let status = reply.status();
+    if status == StatusCode::OK {
+        return Ok(reply);
+    }
+    let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
+    let body = body.map_err(|error| not_a_node(target, &error))?.to_bytes();
+    let detail = problem_detail(&body).unwrap_or_default();
+    Err(ClientError::Refused { target: target.clone(), status, detail })
+}
+
+/// The second half of a sentence that begins with the node.
+fn refusal(status: StatusCode, detail: &str) -> String {
+    if detail.is_empty() { format!("answers {status}") } else { format!("refuses: {detail}") }
+}
+
+fn connect_error(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
+        io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
+        io::ErrorKind::PermissionDenied if error.raw_os_error().is_some() => "permission denied".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// Finds the events in parts of an event stream.
+#[derive(Debug, Default)]
+struct EventParser {
+    /// The beginning of an event whose end has not arrived.
+    buffer: Vec<u8>,
+}
+
+impl EventParser {
+    /// The events that are complete with `data`. Other blocks of the stream, such as comments, are skipped.
+    fn push(&mut self, data: &[u8]) -> Vec<Event> {
+        self.buffer.extend_from_slice(data);
+        let mut events = Vec::new();
+        let mut rest = &self.buffer[..];
+        while let Some(end) = rest.windows(2).position(|two| two == b"\n\n") {
+            let mut lines = rest[..end].split(|byte| *byte == b'\n');
+            let json = lines.find_map(|line| line.strip_prefix(b"data: "));
+            events.extend(json.and_then(|json| serde_json::from_slice(json).ok()));
+            rest = &rest[end + 2..];
+        }
+        self.buffer = rest.to_vec();
+        if self.buffer.len() > MAX_EVENT {
+            self.buffer.clear();
+        }
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+    use std::thread;
+
+    use super::*;
+    use crate::status;
+
+    fn tcp(host: &str, port: u16) -> Target {
+        Target::Tcp(host.to_owned(), port)
+    }
+
+    #[test]
+    fn scheme_and_port_of_an_admin_url_are_optional() {
+        assert_eq!("http://192.0.2.1:80/".parse(), Ok(tcp("192.0.2.1", 80)));
+        assert_eq!("ha1".parse(), Ok(tcp("ha1", 7781)));
+        assert_eq!("http://[::1]".parse(), Ok(tcp("::1", 7781)));
+    }
+
+    #[test]
+    fn other_urls_are_refused() {
+        for text in
+            ["", "ftp://ha1", "http://ha1/metrics", "http://", "ha1:port", "me@ha1", "http://ha1?x", "a b"]
+        {
+            assert!(text.parse::<Target>().is_err(), "{text}");
+        }
+    }
+
+    /// The result of `fetch_status` at a server that sends these bytes.
+    fn fetch_from(reply: Vec<u8>) -> Result<(String, Status), ClientError> {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = listener.local_addr().expect("it is bound").port();
+        let server = thread::spawn(move || {
+            let (mut stream, _) = listener.accept().expect("a client connects");
+            let mut head = [0; 1024];
+            let length = stream.read(&mut head).expect("a request");
+            let _ = stream.write_all(&reply);
+            String::from_utf8_lossy(&head[..length]).into_owned()
+        });
+        let result = fetch_status(&tcp("127.0.0.1", port));
+        let request = server.join().expect("no panic");
+        assert!(request.starts_with("GET /api/v1/status HTTP/1.1\r\n"), "{request}");
+        result
+    }
+
+    #[test]
+    fn the_status_is_returned_with_its_json_text() {
+        let body = status::tests::SAMPLE;
+        let reply = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let (json, status) = fetch_from(reply.into_bytes()).expect("a status");
+        assert_eq!(json, body);
+        assert_eq!(status.node, "ha1");
+    }
+
+    #[test]
+    fn a_reply_without_a_length_ends_with_its_connection() {
+        let body = status::tests::SAMPLE;
+        let reply = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
+        assert!(fetch_from(reply.into_bytes()).is_ok());
+    }
+
+    #[test]
+    fn errors_of_a_node_and_replies_of_other_servers_have_different_messages() {
+        let replies: [(&[u8], &str); 5] = [
+            (b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n", "answers 503"),
+            (b"HTTP/1.1 503 Oh\r\nContent-Length: 17\r\n\r\n{\"detail\":\"full\"}", "refuses: full"),
+            (b"SSH-2.0-OpenSSH_9.2\r\n", "not a chinthe node"),
+            (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}", "not a chinthe node"),
+            (b"", "not a chinthe node"),
+        ];
+        for (reply, expected) in replies {
+            let error = fetch_from(reply.to_vec()).expect_err("no status").to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_missing_socket_is_an_error_with_a_hint() {
+        let missing = std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
+        let error = fetch_status(&Target::Socket(missing)).expect_err("there is no socket");
+        assert!(matches!(error, ClientError::Unreachable(..)), "{error}");
+        assert!(error.hint().contains("--admin"));
+    }
+
+    #[test]
+    fn events_are_found_however_the_stream_is_cut() {
+        let stream = b"retry: 1000\n\nid: 7\ndata: {\"id\":7,\"event\":\"vip.moved\"}\n\n:\n\ndata: {}\n\n\
+            id: 8\ndata: {\"id\":8,\"event\":\"a\"}\n\nid: 9";
+        for size in 1..stream.len() {
+            let mut parser = EventParser::default();
+            let events: Vec<_> = stream.chunks(size).flat_map(|chunk| parser.push(chunk)).collect();
+            assert_eq!(events.iter().map(|event| event.id).collect::<Vec<_>>(), [7, 8], "parts of {size}");
+            assert_eq!(events[0].fields["event"], "vip.moved");
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! Operator overrides as JSON: the request for one, and the list of those in force.
+//!
+//! Requests are read strictly: an unknown field is an error, because a misspelled one would change something else
+//! than the operator meant. The list is read leniently: newer nodes may add fields.
+
+use std::fmt;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use chinthe_config::{duration_text, is_name, parse_duration};
+use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
+use chinthe_wire::member_id;
+
+const MIN_DURATION: Duration = Duration::from_secs(1);
+const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// The same limit as for a weight in the configuration.
+const MAX_WEIGHT: u16 = 256;
+
+/// Stands for all services in place of a service's name.
+const ALL_SERVICES: &str = "*";
+
+/// What an operator asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OverrideRequest {
+    /// The backend, node or VIP.
+    pub target: OverrideTarget,
+    /// A state, a weight, or both; for a VIP, a holder.
+    pub settings: Vec<OverrideSetting>,
+    /// Without a duration the override holds until the next one.
+    pub duration: Option<Duration>,
+}
+
+/// One overridden setting. In JSON it is a field with the variant's name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OverrideSetting {
+    /// The state of a backend or a node.
+    State(AdminState),
+    /// The weight of a backend; `None` is the configured one.
+    Weight(Option<u16>),
+    /// The name of the node that holds a VIP whenever it can; `None` is the node with the highest priority.
+    Holder(Option<String>),
+}
+
+/// A request that cannot be carried out on any node, and why.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidOverride(String);
+
+/// The overrides in force.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverrideList {
+    /// At most one for each setting of a target.
+    #[serde(rename = "words")]
+    pub entries: Vec<OverrideEntry>,
+}
+
+/// One override in force.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverrideEntry {
+    /// The backend, node or VIP.
+    #[serde(
+        serialize_with = "TargetJson::serialize_target",
+        deserialize_with = "TargetJson::deserialize_target"
+    )]
+    pub target: OverrideTarget,
+    /// The overridden setting.
+    #[serde(flatten)]
+    pub setting: OverrideSetting,
+    /// When the operator set it.
+    pub since: Timestamp,
+    /// When it ends by itself.
+    pub expires: Option<Timestamp>,
+    /// The node that received the request.
+    pub by: String,
+}
+
+impl OverrideRequest {
+    /// Reads the body of a `POST`.
+    pub fn parse(body: &[u8]) -> Result<Self, InvalidOverride> {
+        let json: RequestJson =
+            serde_json::from_slice(body).map_err(|error| InvalidOverride(error.to_string()))?;
+        let duration = json.duration.as_deref().map(parse_override_duration).transpose();
+        let state = json.state.map(OverrideSetting::State);
+        let weight = json.weight.map(OverrideSetting::Weight);
+        let holder = json.holder.map(OverrideSetting::Holder);
+        let request = Self {
+            target: json.target,
+            settings: [state, weight, holder].into_iter().flatten().collect(),
+            duration: duration.map_err(|error| InvalidOverride(format!("`for`: {error}")))?,
+        };
+        request.validate()?;
+        Ok(request)
+    }
+
+    fn validate(&self) -> Result<(), InvalidOverride> {
+        let invalid = |why: &str| Err(InvalidOverride(why.to_owned()));
+        if self.settings.is_empty() {
+            return match self.target {
+                OverrideTarget::Vip { .. } => invalid("a VIP needs a `holder`"),
+                _ => invalid("`state` or `weight` is missing"),
+            };
+        }
+        for setting in &self.settings {
+            match (setting, &self.target) {
+                (OverrideSetting::Holder(Some(node)), OverrideTarget::Vip { .. }) => {
+                    check_name("node", node)?;
+                }
+                (OverrideSetting::Holder(None), OverrideTarget::Vip { .. }) => {}
+                (_, OverrideTarget::Vip { .. }) => return invalid("a VIP has only a `holder`"),
+                (OverrideSetting::Holder(_), _) => return invalid("only a VIP has a `holder`"),
+                (OverrideSetting::Weight(_), OverrideTarget::Node { .. }) => {
+                    return invalid("a node has no weight");
+                }
+                (OverrideSetting::Weight(Some(weight)), _) if *weight > MAX_WEIGHT => {
+                    return invalid(&format!("weight {weight} is out of range: use 0 to {MAX_WEIGHT}"));
+                }
+                (OverrideSetting::State(_) | OverrideSetting::Weight(_), _) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The body of a `POST`.
+    pub fn to_json(&self) -> String {
+        let mut json = RequestJson {
+            target: self.target.clone(),
+            state: None,
+            weight: None,
+            holder: None,
+            duration: self.duration.map(duration_text),
+        };
+        for setting in &self.settings {
+            match setting {
+                OverrideSetting::State(state) => json.state = Some(*state),
+                OverrideSetting::Weight(weight) => json.weight = Some(*weight),
+                OverrideSetting::Holder(holder) => json.holder = Some(holder.clone()),
+            }
+        }
+        serde_json::to_string(&json).expect("text and numbers can be written as JSON")
+    }
+}
+
+/// Reads the duration of an override, such as `30m`.
+pub fn parse_override_duration(text: &str) -> Result<Duration, InvalidOverride> {
+    parse_duration(text, MIN_DURATION, MAX_DURATION).map_err(InvalidOverride)
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[allow(clippy::option_option, reason = "`null` means the default, a missing field means no change")]
+struct RequestJson {
+    #[serde(
+        serialize_with = "TargetJson::serialize_target",
+        deserialize_with = "TargetJson::deserialize_target"
+    )]
+    target: OverrideTarget,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<AdminState>,
+    #[serde(default, deserialize_with = "some", skip_serializing_if = "Option::is_none")]
+    weight: Option<Option<u16>>,
+    #[serde(default, deserialize_with = "some", skip_serializing_if = "Option::is_none")]
+    holder: Option<Option<String>>,
+    #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
+    duration: Option<String>,
+}
+
+/// Keeps `null` apart from a missing field.
+fn some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}
+
+/// Reads `SERVICE/BACKEND`, or `*/BACKEND` for the backends of this name in all services.
+pub fn parse_backend(text: &str) -> Result<OverrideTarget, InvalidOverride> {
+    match text.split_once('/') {
+        Some((ALL_SERVICES, backend)) if is_name(backend) => {
+            Ok(OverrideTarget::Everywhere { backend: backend.into() })
+        }
+        Some((service, backend)) if is_name(service) && is_name(backend) => {
+            Ok(OverrideTarget::Backend { service: service.into(), backend: backend.into() })
+        }
+        _ => Err(InvalidOverride(format!("`{text}` is not `SERVICE/BACKEND` or `*/BACKEND`"))),
+    }
+}
+
+/// A node as the target.
+pub fn parse_node(name: &str) -> Result<OverrideTarget, InvalidOverride> {
+    check_name("node", name)?;
+    Ok(OverrideTarget::Node { node: name.into() })
+}
+
+/// A VIP as the target.
+pub fn parse_vip(name: &str) -> Result<OverrideTarget, InvalidOverride> {
+    check_name("VIP", name)?;
+    Ok(OverrideTarget::Vip { vip: name.into() })
+}
+
+fn check_name(kind: &str, name: &str) -> Result<(), InvalidOverride> {
+    if is_name(name) { Ok(()) } else { Err(InvalidOverride(format!("`{name}` is not a valid {kind} name"))) }
+}
+
+/// An [`OverrideTarget`] in JSON, such as `{"backend": "myweb/web1"}`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum TargetJson {
+    Backend(String),
+    Node(String),
+    Vip(String),
+}
+
+impl TargetJson {
+    fn serialize_target<S: Serializer>(target: &OverrideTarget, serializer: S) -> Result<S::Ok, S::Error> {
+        let json = match target {
+            OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. } => {
+                Self::Backend(target_text(target))
+            }
+            OverrideTarget::Node { node } => Self::Node(node.clone()),
+            OverrideTarget::Vip { vip } => Self::Vip(vip.clone()),
+        };
+        json.serialize(serializer)
+    }
+
+    fn deserialize_target<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OverrideTarget, D::Error> {
+        let target = match Self::deserialize(deserializer)? {
+            Self::Backend(text) => parse_backend(&text),
+            Self::Node(name) => parse_node(&name),
+            Self::Vip(name) => parse_vip(&name),
+        };
+        target.map_err(de::Error::custom)
+    }
+}
+
+/// A target as text: `myweb/web1`, `node ha1`, `vi_1`.
+pub fn target_text(target: &OverrideTarget) -> String {
+    match target {
+        OverrideTarget::Backend { service, backend } => format!("{service}/{backend}"),
+        OverrideTarget::Everywhere { backend } => format!("{ALL_SERVICES}/{backend}"),
+        OverrideTarget::Node { node } => format!("node {node}"),
+        OverrideTarget::Vip { vip } => vip.clone(),
+    }
+}
+
+impl From<&OverrideSetting> for OverrideValue {
+    fn from(setting: &OverrideSetting) -> Self {
+        match setting {
+            OverrideSetting::State(state) => Self::State(*state),
+            OverrideSetting::Weight(weight) => Self::Weight(*weight),
+            OverrideSetting::Holder(holder) => Self::Holder(holder.as_deref().map(member_id)),
+        }
+    }
+}
+
+impl fmt::Display for OverrideSetting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::State(state) => f.write_str(state.as_str()),
+            Self::Weight(Some(weight)) => write!(f, "weight {weight}"),
+            Self::Weight(None) => f.write_str("weight as configured"),
+            Self::Holder(Some(node)) => write!(f, "holder {node}"),
+            Self::Holder(None) => f.write_str("holder by priority"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn web1() -> OverrideTarget {
+        OverrideTarget::Backend { service: "myweb".into(), backend: "web1".into() }
+    }
+
+    fn parse(text: &str) -> Result<OverrideRequest, String> {
+        OverrideRequest::parse(text.as_bytes()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_request_is_the_same_after_writing_and_reading_it() {
+        let drain = OverrideSetting::State(AdminState::Drain);
+        let everywhere = OverrideTarget::Everywhere { backend: "web1".into() };
+        let vip = OverrideTarget::Vip { vip: "vi_1".into() };
+        let node = OverrideTarget::Node { node: "ha1".into() };
+        let cases = [
+            (
+                r#"{"target":{"backend":"myweb/web1"},"state":"drain","for":"30m"}"#,
+                (web1(), vec![drain], Some(1800)),
+            ),
+            (
+                r#"{"target":{"backend":"*/web1"},"state":"maint","weight":null}"#,
+                (
+                    everywhere,
+                    vec![OverrideSetting::State(AdminState::Maint), OverrideSetting::Weight(None)],
+                    None,
+                ),
+            ),
+            (
+                r#"{"target":{"backend":"myweb/web1"},"weight":256}"#,
+                (web1(), vec![OverrideSetting::Weight(Some(256))], None),
+            ),
+            (
+                r#"{"target":{"vip":"vi_1"},"holder":"ha2","for":"10m"}"#,
+                (vip.clone(), vec![OverrideSetting::Holder(Some("ha2".into()))], Some(600)),
+            ),
+            (r#"{"target":{"vip":"vi_1"},"holder":null}"#, (vip, vec![OverrideSetting::Holder(None)], None)),
+            (
+                r#"{"target":{"node":"ha1"},"state":"ready"}"#,
+                (node, vec![OverrideSetting::State(AdminState::Ready)], None),
+            ),
+        ];
+        for (text, (target, settings, seconds)) in cases {
+            let request = OverrideRequest { target, settings, duration: seconds.map(Duration::from_secs) };
+            assert_eq!(parse(text), Ok(request.clone()), "{text}");
+            assert_eq!(request.to_json(), text);
+        }
+    }
+
+    #[test]
+    fn an_invalid_request_is_refused_with_a_reason() {
+        for (text, reason) in [
+            ("", "EOF"),
+            ("[]", "expected"),
+            ("{}", "`target`"),
+            (r#"{"target":{"backend":"myweb/web1"}}"#, "`state` or `weight` is missing"),
+            (r#"{"target":{"backend":"web1"},"state":"drain"}"#, "SERVICE/BACKEND"),
+            (r#"{"target":{"backend":"a/b/c"},"state":"drain"}"#, "SERVICE/BACKEND"),
+            (r#"{"target":{"backend":"myweb/*"},"state":"drain"}"#, "SERVICE/BACKEND"),
+            (r#"{"target":{"vip":"vi_1"},"state":"drain"}"#, "a VIP has only a `holder`"),
+            (r#"{"target":{"vip":"vi_1"}}"#, "a VIP needs a `holder`"),
+            (r#"{"target":{"vip":"vi_1"},"holder":"a b"}"#, "`a b` is not a valid node name"),
+            (r#"{"target":{"vip":"*/x"},"holder":"ha1"}"#, "`*/x` is not a valid VIP name"),
+            (r#"{"target":{"node":"ha1"},"holder":"ha1"}"#, "only a VIP"),
+            (r#"{"target":{"moon":"vi_1"},"state":"drain"}"#, "unknown variant `moon`"),
+            (r#"{"target":{"node":"a b"},"state":"drain"}"#, "`a b` is not a valid node name"),
+            (r#"{"target":{"node":"ha1"},"weight":5}"#, "no weight"),
+            (r#"{"target":{"node":"ha1"},"state":"asleep"}"#, "unknown variant `asleep`"),
+            (r#"{"target":{"node":"ha1"},"state":"drain","until":"noon"}"#, "unknown field `until`"),
+            (r#"{"target":{"node":"ha1"},"state":"drain","for":"30"}"#, "has no unit"),
+            (r#"{"target":{"node":"ha1"},"state":"drain","for":"1ms"}"#, "too short"),
+            (r#"{"target":{"node":"ha1"},"state":"drain","for":"99999999h"}"#, "too long"),
+            (r#"{"target":{"backend":"a/b"},"weight":257}"#, "0 to 256"),
+            (r#"{"target":{"backend":"a/b"},"weight":-1}"#, "invalid value"),
+            (r#"{"target":{"backend":"a/b"},"weight":70000}"#, "invalid value"),
+            (r#"{"target":{"backend":"a/b"},"weight":"default"}"#, "invalid type"),
+        ] {
+            let error = parse(text).expect_err(text);
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_list_is_the_same_after_writing_and_reading_it() {
+        let since: Timestamp = "2026-11-22T10:00:00Z".parse().expect("a valid timestamp");
+        let entry =
+            |setting, expires| OverrideEntry { target: web1(), setting, since, expires, by: "ha1".into() };
+        let list = OverrideList {
+            entries: vec![
+                entry(OverrideSetting::State(AdminState::Drain), Some(since)),
+                entry(OverrideSetting::Weight(None), None),
+                entry(OverrideSetting::Weight(Some(5)), None),
+            ],
+        };
+        let text = serde_json::to_string(&list).expect("it can be written");
+        assert!(text.contains(r#"{"words":[{"target":{"backend":"myweb/web1"},"state":"drain","since":"2026-11-22T10:00:00Z","expires":"2026-11-22T10:00:00Z","by":"ha1"}"#), "{text}");
+        assert!(text.contains(r#""weight":null,"since""#), "{text}");
+        assert_eq!(serde_json::from_str::<OverrideList>(&text).expect("it can be read"), list);
+    }
+}

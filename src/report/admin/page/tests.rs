@@ -1,0 +1,168 @@
+//! Tests of the HTML of the page.
+
+use std::collections::BTreeMap;
+
+use serde_json::Map;
+
+use super::*;
+use crate::admin::overrides::{OverrideEntry, OverrideSetting};
+use crate::status::tests::SAMPLE;
+use crate::status::{Backend, Candidate, Member, Verdict};
+use chinthe_core::OverrideTarget;
+
+fn status() -> Status {
+    serde_json::from_str(SAMPLE).expect("a valid status")
+}
+
+/// The page 3 minutes after the first VIP changed its state.
+fn render(status: &Status) -> String {
+    render_with(status, &OverrideList::default(), &[])
+}
+
+fn render_with(status: &Status, overrides: &OverrideList, events: &[Rc<Event>]) -> String {
+    let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
+    document(&Page { status, overrides, has_token: true, events, last_event: 7, now }).into_string()
+}
+
+#[test]
+fn the_page_and_its_title_name_the_holder_of_the_vip() {
+    let mut status = status();
+    let page = render(&status);
+    assert!(page.contains("<strong>ha1</strong> holds it"), "{page}");
+    assert!(page.contains("on ha1: active for <time datetime=\"2026-11-22T10:00:00Z\""), "{page}");
+    assert!(page.contains(">3 min</time>") && page.contains("No problems"), "{page}");
+    assert!(page.contains("<title>vi_1 on ha1 · myweb</title>"), "{page}");
+    status.vips[0].holder = None;
+    let page = render(&status);
+    assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
+    assert!(page.contains("<title>! vi_1 on no node · myweb</title>"), "{page}");
+}
+
+#[test]
+fn a_service_that_is_not_enabled_has_no_table() {
+    let mut status = status();
+    status.services[0].enabled = false;
+    let page = render(&status);
+    assert!(page.contains("myweb <small>not enabled</small></h2></section>"), "{page}");
+    assert!(!page.contains("web1"), "{page}");
+}
+
+#[test]
+fn two_holders_of_one_vip_are_a_conflict() {
+    let mut status = status();
+    status.vips[0].holder = Some("ha2".into());
+    let page = render(&status);
+    assert!(page.contains("conflict\" title=\"base priority 101\"><b>103</b> holder"), "{page}");
+    assert!(page.contains("several nodes hold"), "{page}");
+}
+
+#[test]
+fn a_health_view_that_differs_from_the_cluster_is_marked() {
+    let mut status = status();
+    status.members.push(Member { name: "ha2".into(), own: false, ..status.members[0].clone() });
+    status.services[0].backends[0].views.insert("ha2".into(), Verdict::Down);
+    let page = render(&status);
+    assert!(page.contains("<td class=\"odd\"><span class=\"bad\">down</span></td>"), "{page}");
+    assert!(!page.contains("cluster: up"), "{page}");
+    status.services[0].backends[0].health = Verdict::Down;
+    assert!(render(&status).contains("cluster: up"));
+}
+
+#[test]
+fn names_and_values_from_other_nodes_are_escaped() {
+    const EVIL: &str = "<img src=x onerror=alert(1)>\"'&";
+    let mut status = status();
+    status.cluster = EVIL.into();
+    status.members[0].name = EVIL.into();
+    status.members[0].version = EVIL.into();
+    status.vips[0].holder = Some(EVIL.into());
+    status.vips[0].candidates[0].node = EVIL.into();
+    status.services[0].backends[0].name = EVIL.into();
+    status.services[0].backends[0].views = BTreeMap::from([(EVIL.to_owned(), Verdict::Up)]);
+    let fields = Map::from_iter(
+        [("event", EVIL), ("member", EVIL), ("timestamp", EVIL), ("level", EVIL)]
+            .map(|(key, value)| (key.to_owned(), value.into())),
+    );
+    let page = render_with(&status, &OverrideList::default(), &[Rc::new(Event { id: 7, fields })]);
+    assert!(!page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""), "{page}");
+    assert!(page.contains("&lt;img src=x onerror=alert(1)&gt;&quot;"), "{page}");
+}
+
+#[test]
+fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
+    let mut status = status();
+    let page = render(&status);
+    assert!(page.contains("data-nodes=\"\" disabled title=\"no other node can hold it\""), "{page}");
+    let candidate = |node: &str, eligible| Candidate {
+        node: node.into(),
+        effective_priority: 100,
+        eligible,
+        explanation: None,
+    };
+    status.vips[0].candidates.extend([
+        candidate("ha2", true),
+        candidate("ha3", false),
+        candidate("ha4", true),
+    ]);
+    let page = render(&status);
+    assert!(page.contains("data-nodes=\"ha2 ha4\" aria-label=\"move vi_1\""), "{page}");
+    assert!(!page.contains("by an operator"), "{page}");
+    let moved = OverrideEntry {
+        target: OverrideTarget::Vip { vip: "vi_1".into() },
+        setting: OverrideSetting::Holder(Some("ha2".into())),
+        since: status.vips[0].since,
+        expires: "2026-11-22T11:00:00Z".parse().ok(),
+        by: "ha1".into(),
+    };
+    let page = render_with(&status, &OverrideList { entries: vec![moved] }, &[]);
+    assert!(
+        page.contains("moved to <strong>ha2</strong> by an operator, until <time>2026-11-22T11:00:00Z"),
+        "{page}"
+    );
+    assert!(page.contains("data-nodes=\"ha2 ha4\" data-moved"), "{page}");
+}
+
+#[test]
+fn the_page_of_a_large_cluster_counts_health_views_and_stays_small() {
+    let mut status = status();
+    let member = |n: usize| Member {
+        name: format!("node{n:03}"),
+        state: MemberState::Alive,
+        own: n == 0,
+        ..status.members[0].clone()
+    };
+    let members: Vec<Member> = (0..100).map(member).collect();
+    let views: BTreeMap<String, Verdict> = members
+        .iter()
+        .enumerate()
+        .map(|(n, member)| (member.name.clone(), if n == 3 { Verdict::Down } else { Verdict::Up }))
+        .collect();
+    let backend = |n: usize| Backend {
+        name: format!("web{n}"),
+        views: views.clone(),
+        ..status.services[0].backends[0].clone()
+    };
+    status.services[0].backends = (0..200).map(backend).collect();
+    status.vips[0].candidates = members
+        .iter()
+        .map(|member| Candidate {
+            node: member.name.clone(),
+            effective_priority: 100,
+            eligible: true,
+            explanation: None,
+        })
+        .collect();
+    status.members = members;
+    let page = render(&status);
+    assert!(page.contains("99 up, 1 down: <span class=\"differs\">node003</span>"), "{page}");
+    assert!(page.len() < 300_000, "{} bytes", page.len());
+}
+
+#[test]
+fn the_page_complies_with_its_own_content_security_policy() {
+    let page = render(&status());
+    for forbidden in ["style=", " onclick=", "<style", "http://", "https://", "javascript:"] {
+        assert!(!page.contains(forbidden), "{forbidden} in {page}");
+    }
+    assert!(!include_str!("page.css").contains("url("), "a style sheet could load other files");
+}

@@ -1,0 +1,111 @@
+//! TLS for the admin server and its client.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+
+use chinthe_config::Admin;
+
+/// In bytes. The list of all public certificate authorities has about 200 KiB.
+const MAX_FILE: u64 = 4 << 20;
+
+/// A server's certificate with its key.
+#[derive(Debug, Clone)]
+pub struct Certificate(Arc<ServerConfig>);
+
+/// Why a file with certificates or a key can't be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CertificateError(String);
+
+impl CertificateError {
+    fn new(path: &Path, reason: impl Display) -> Self {
+        Self(format!("cannot use `{}` for TLS: {reason}", path.display()))
+    }
+
+    /// What the operator can do.
+    pub fn hint(&self) -> &'static str {
+        "`admin.certificate_file` needs the node's certificate first, and `admin.key_file` its key without a password"
+    }
+}
+
+impl Certificate {
+    /// Reads the files that the configuration names, if it names any.
+    pub fn read(
+        admin: &Admin,
+        open: impl Fn(&Path) -> io::Result<File>,
+    ) -> Result<Option<Self>, CertificateError> {
+        let Some([chain_file, key_file]) = admin.node_port.as_ref().and_then(|node| node.tls_files.as_ref())
+        else {
+            return Ok(None);
+        };
+        let chain = read_pem(chain_file, open(chain_file), "certificate")?;
+        let key: PrivateKeyDer<'_> = read_pem(key_file, open(key_file), "private key")?.swap_remove(0);
+        let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        match builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key)) {
+            Ok(config) => Ok(Some(Self(Arc::new(config)))),
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                Err(CertificateError::new(key_file, "the key belongs to another certificate"))
+            }
+            Err(error @ rustls::Error::InvalidCertificate(_)) => {
+                Err(CertificateError::new(chain_file, error))
+            }
+            Err(error) => Err(CertificateError::new(key_file, error)),
+        }
+    }
+
+    pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        self,
+        stream: S,
+    ) -> io::Result<server::TlsStream<S>> {
+        TlsAcceptor::from(self.0).accept(stream).await
+    }
+}
+
+/// Begins TLS with a server that has a certificate for `host` from an authority in `ca_file`.
+pub(super) async fn connect(
+    stream: TcpStream,
+    host: &str,
+    ca_file: &Path,
+) -> io::Result<client::TlsStream<TcpStream>> {
+    let authorities: Vec<CertificateDer<'_>> =
+        read_pem(ca_file, File::open(ca_file), "certificate").map_err(io::Error::other)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities);
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let config = builder.map_err(io::Error::other)?.with_root_certificates(roots).with_no_client_auth();
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await
+}
+
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the other provider is a large C library"
+)]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Returns at least one item. The error contains no part of the file, which may be secret.
+fn read_pem<T: PemObject>(
+    path: &Path,
+    file: io::Result<File>,
+    item: &str,
+) -> Result<Vec<T>, CertificateError> {
+    let mut bytes = Vec::new();
+    file.and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes))
+        .map_err(|error| CertificateError::new(path, error))?;
+    let items =
+        T::pem_slice_iter(&bytes).collect::<Result<Vec<T>, _>>().ok().filter(|items| !items.is_empty());
+    items.ok_or_else(|| CertificateError::new(path, format!("it has no complete {item} in PEM format")))
+}

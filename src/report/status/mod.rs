@@ -1,0 +1,513 @@
+//! The status of a node: what it knows of itself and of its cluster at one moment.
+//!
+//! ```text
+//!   driver ──> Status ──┬─> /api/v1/status (JSON) ──> `chinthe status` (text)
+//!   counters ───────────┤
+//!                       ├─> the page, /readyz, /active
+//!                       └─> /metrics
+//! ```
+//!
+//! The driver publishes one immutable [`Status`] after each change. Traffic and other counters are added for each
+//! request, since they change all the time. Fields marked `#[serde(skip)]` are for the metrics and the health endpoints
+//! only. Readers of the JSON ignore fields that they do not know, so that nodes of different versions work together.
+
+mod backend;
+mod counters;
+pub mod explanation;
+mod problem_kinds;
+mod problems;
+pub mod text;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
+use chinthe_core::{Cause, Time};
+
+pub use self::backend::{Backend, Endpoint};
+pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
+pub use self::problem_kinds::ProblemKind;
+pub use self::problems::Problem;
+
+/// A node's view of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Status {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The name of the node that this status is from, "this node" in the descriptions below.
+    pub node: String,
+    /// Whether this node can serve.
+    pub ready: bool,
+    /// Which nodes must agree before one holds a VIP: `none` or `majority`.
+    pub quorum: String,
+    /// Numbers of the majority; absent without `quorum = "majority"`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub majority: Option<Majority>,
+    /// All known members, this node included, by name.
+    pub members: Vec<Member>,
+    /// The VIPs, in the configuration's order.
+    pub vips: Vec<Vip>,
+    /// The services, in the configuration's order; those that are not enabled come last and have no backends.
+    pub services: Vec<Service>,
+    /// The commands of `[[check]]` on this node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<Check>,
+    /// What operators have changed, as long as it has an effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<Override>,
+    /// What is wrong; absent from older versions, see [`Status::problems`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problems: Option<Vec<Problem>>,
+    /// Milliseconds since the control loop published this status; absent from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_ms: Option<u64>,
+    /// What the kernel forwards; absent without a service with `forward = "kernel"`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<Forwarding>,
+    /// When the driver published this status.
+    #[serde(skip)]
+    pub taken_at: Time,
+    /// What this node needs to be ready, each with whether it is met.
+    #[serde(skip)]
+    pub conditions: Vec<(String, bool)>,
+    /// How many members the configuration names.
+    #[serde(skip)]
+    pub expected_members: usize,
+    /// The node has started so recently that it may not know the state of the cluster yet.
+    #[serde(skip)]
+    pub starting: bool,
+    /// Nodes that the configuration names, and from which nothing arrives.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_nodes: Vec<Peer>,
+    /// Nodes whose messages this node refuses.
+    #[serde(skip)]
+    pub refused_peers: Vec<(Peer, Refusal)>,
+    /// Why this node has refused the latest change of its configuration.
+    #[serde(skip)]
+    pub reload_error: Option<String>,
+    /// This node had no file descriptor or memory left a moment ago.
+    #[serde(skip)]
+    pub is_out_of_resources: bool,
+    /// The proxy as a whole.
+    #[serde(skip)]
+    pub proxy: ProxyTraffic,
+    /// What the daemon counts of itself.
+    #[serde(skip)]
+    pub daemon: DaemonCounters,
+}
+
+/// An operator's change of a backend, a node or a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Override {
+    /// Such as `myweb/web1`, `node ha1` or `vi_1`.
+    pub target: String,
+    /// Such as `drain`, `weight 5` or `moved to ha2`.
+    pub setting: String,
+    /// When it ends by itself.
+    pub until: Option<Timestamp>,
+    /// The node on which the operator has set it.
+    pub by: String,
+}
+
+/// Connections that the kernel forwards.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Forwarding {
+    /// Why this node's kernel does not forward.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<String>,
+    /// What to do about it.
+    #[serde(skip)]
+    pub hint: Option<String>,
+    /// Open connections of other nodes that this one would continue.
+    pub copies: u64,
+    /// Changes of connections that another node has not confirmed. If this node died now, these connections would end.
+    pub unconfirmed: u64,
+    /// The time from sending a change of a connection until the slowest node confirms it.
+    #[serde(default)]
+    pub delay_microseconds: u64,
+}
+
+/// How many nodes must agree before one holds a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Majority {
+    /// Nodes of the complete cluster.
+    pub expected_nodes: u16,
+    /// Nodes that must grant a VIP to its holder.
+    pub needed: u16,
+    /// Nodes that this node receives messages from, itself included.
+    pub present: u16,
+}
+
+/// One node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Its name.
+    pub name: String,
+    /// The address on which other nodes reach it.
+    pub address: String,
+    /// Whether it is alive.
+    pub state: MemberState,
+    /// Its version; empty while unknown.
+    pub version: String,
+    /// The digest of its configuration in hexadecimal digits; empty while unknown.
+    pub config: String,
+    /// Whether it is this node.
+    #[serde(rename = "self")]
+    pub own: bool,
+    /// Whether it only votes and never holds a VIP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
+    /// The state that operators have set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admin: Option<AdminState>,
+    /// The ids of the secrets that it accepts; empty while unknown. It seals its own messages with the first one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secret_ids: Vec<u32>,
+    /// When this node last received a message from it; `None` for this node itself.
+    #[serde(skip)]
+    pub last_seen: Option<Timestamp>,
+    /// It sends messages to this node, but has received none from it lately.
+    #[serde(skip)]
+    pub misses_this_node: bool,
+    /// How far its clock differs from this node's.
+    #[serde(skip)]
+    pub clock_difference: Duration,
+    /// Its address in `[cluster.nodes]`, if it has another one now.
+    #[serde(skip)]
+    pub configured_address: Option<String>,
+}
+
+/// A node that is no member, as far as this node knows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peer {
+    /// Its name in the configuration, or its address.
+    pub name: String,
+    /// Its address, unless that is the name.
+    pub address: Option<String>,
+}
+
+/// Why a node refuses the messages of another one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// They have different secrets.
+    Secret,
+    /// They have different cluster names.
+    Cluster,
+    /// They use incompatible versions of the protocol.
+    Version,
+    /// They have the same name.
+    Name,
+}
+
+/// The command of a `[[check]]`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// Its name.
+    pub name: String,
+    /// Whether it succeeds.
+    pub health: Verdict,
+    /// Why it fails, such as `exit status 1`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Its failure is no problem: all VIPs track it with `reverse`, or its number only changes priorities.
+    #[serde(skip)]
+    pub is_harmless: bool,
+}
+
+/// One VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Vip {
+    /// Its name.
+    pub name: String,
+    /// Its addresses, as in the configuration.
+    pub addresses: Vec<String>,
+    /// The interface that carries it on this node.
+    pub interface: String,
+    /// The first VIP of its group, whose holder it follows; absent without a group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<String>,
+    /// Its state on this node.
+    pub state: VipState,
+    /// The node that holds it, as far as this node knows.
+    pub holder: Option<String>,
+    /// This node's configured priority.
+    pub base_priority: u8,
+    /// This node's priority with all weights added.
+    pub effective_priority: u8,
+    /// The number of the election that the holder won.
+    pub term: u32,
+    /// When the state on this node last changed.
+    pub since: Timestamp,
+    /// Whether the kernel blocks the VIP when the daemon hangs.
+    pub fence: Fence,
+    /// Why the fence is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence_missing: Option<String>,
+    /// Grants of the VIP; absent without `quorum = "majority"`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grants: Option<Grants>,
+    /// Members to which this node does not hand the VIP back yet (hand-back damping), with the seconds left.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub damped: BTreeMap<String, u64>,
+    /// The trace of the latest failover; absent until the holder has published it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
+    /// Open connections that continue on this node although another one holds the VIP; absent if it isn't draining here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draining_connections: Option<u64>,
+    /// All members that are configured for it, by descending priority.
+    pub candidates: Vec<Candidate>,
+    /// Whether the kernel has all of its addresses on this node.
+    #[serde(skip)]
+    pub address_present: bool,
+    /// What the VIP tracks, with the effect on this node's priority.
+    #[serde(skip)]
+    pub tracks: Vec<Track>,
+    /// Members other than `holder` that advertise that they hold the VIP.
+    #[serde(skip)]
+    pub other_holders: Vec<String>,
+    /// The address, with its interface, that another program adds to this node although it was removed.
+    #[serde(skip)]
+    pub foreign_address: Option<String>,
+    /// This node can have only its IPv4 or only its IPv6 addresses.
+    #[serde(skip)]
+    pub is_partial: bool,
+    /// This node has no route to its subnet.
+    #[serde(skip)]
+    pub subnet_unknown: bool,
+    /// The link-layer address of a machine outside the cluster that uses the address.
+    #[serde(skip)]
+    pub foreign_host: Option<String>,
+    /// Why its `notify` has failed at the latest transition on this node.
+    #[serde(skip)]
+    pub notify_failure: Option<String>,
+    /// This node reaches no other machine on the VIP's network, but another node does.
+    #[serde(skip)]
+    pub clients_unreachable: bool,
+    /// Why this node can't hold it, if so.
+    #[serde(skip)]
+    pub obstacle: Option<Cause>,
+}
+
+/// Which members agree that a node holds a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grants {
+    /// Members that grant the VIP to this node now.
+    pub granted_by: Vec<String>,
+    /// The member to which this node has granted the VIP.
+    pub promised_to: Option<String>,
+}
+
+/// Whether the kernel blocks the VIP when the daemon hangs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Fence {
+    /// It does, within tenths of a second.
+    On,
+    /// It does not. The address disappears when its lifetime ends, after a few seconds.
+    #[default]
+    Off,
+}
+
+/// A member that is configured for a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidate {
+    /// Its name.
+    pub node: String,
+    /// Its priority with all weights added.
+    pub effective_priority: u8,
+    /// Whether it can hold the VIP now.
+    pub eligible: bool,
+    /// What its role and its priority follow from; absent from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub explanation: Option<Explanation>,
+}
+
+/// What a node's role for a VIP and its priority follow from.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Explanation {
+    /// Its configured priority.
+    pub base_priority: u8,
+    /// What the tracked services and checks add to its priority now. Those that add nothing are left out.
+    pub contributions: Vec<Contribution>,
+    /// Why it holds the VIP or doesn't.
+    pub reason: String,
+}
+
+impl Explanation {
+    /// The reason of a candidate to which the holder is about to hand the VIP.
+    pub const TAKES_OVER: &str = "it takes over in a moment";
+}
+
+/// What a tracked service or check adds to a node's priority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contribution {
+    /// The name of the service or check.
+    pub name: String,
+    /// Is added to the priority.
+    pub points: i32,
+}
+
+/// A service or check that a VIP tracks.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Track {
+    /// `service` or `check`.
+    pub kind: &'static str,
+    /// Its name.
+    pub name: String,
+    /// What it adds to this node's priority now; 0 if it only decides whether the node is eligible.
+    pub weight: i32,
+}
+
+/// One service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Service {
+    /// Its name.
+    pub name: String,
+    /// Whether it is served. Without this field it is.
+    #[serde(default = "enabled", skip_serializing_if = "Clone::clone")]
+    pub enabled: bool,
+    /// Clients' connections that are open on this node.
+    pub connections_active: u64,
+    /// Clients' connections that this node has accepted since its start; absent from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connections_total: Option<u64>,
+    /// Its backends, in the configuration's order.
+    pub backends: Vec<Backend>,
+    /// Whether this node can serve it: it listens, and a backend is usable.
+    #[serde(skip)]
+    pub up: bool,
+    /// New connections get no backend.
+    #[serde(skip)]
+    pub is_unserved: bool,
+    /// It has as many connections as it may have, or clients wait because of a limit.
+    #[serde(skip)]
+    pub is_full: bool,
+    /// The address that had most of the connections when a limit was last reached.
+    #[serde(skip)]
+    pub main_source: Option<String>,
+    /// How many connections it may have open, if it has a limit of its own.
+    #[serde(skip)]
+    pub connections_limit: Option<u64>,
+    /// Its traffic through this node.
+    #[serde(skip)]
+    pub traffic: ServiceTraffic,
+}
+
+fn enabled() -> bool {
+    true
+}
+
+/// The control loop publishes a status every 1.1 s or more often. It hangs if the latest one is older than this.
+const MAX_AGE: Duration = Duration::from_millis(1800);
+
+impl Status {
+    /// If the control loop of this node hangs, a sentence that says for how long.
+    pub fn control_loop_hang(&self) -> Option<String> {
+        let age = Duration::from_millis(self.age_ms?);
+        let seconds = age.as_secs_f64();
+        (age > MAX_AGE).then(|| format!("the control loop of `{}` has not run for {seconds:.0} s", self.node))
+    }
+
+    /// Sets the time since the control loop published this status. If that is too long, the control loop hangs.
+    pub fn set_age(&mut self, age: Duration) {
+        self.age_ms = Some(age.as_millis() as u64);
+        if let Some(problem) = self.control_loop_problem() {
+            self.problems.get_or_insert_default().insert(0, problem);
+        }
+    }
+
+    /// The entry of the node that this status is from.
+    pub fn own_member(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.own)
+    }
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.address {
+            Some(address) => write!(f, "`{}` ({address})", self.name),
+            None => write!(f, "`{}`", self.name),
+        }
+    }
+}
+
+impl Check {
+    /// Whether it fails although it should succeed.
+    pub fn is_failure(&self) -> bool {
+        self.health == Verdict::Down && !self.is_harmless
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// The example of the public interface's description.
+    pub(crate) const SAMPLE: &str = r#"{"cluster":"myweb","node":"ha1","ready":true,"quorum":"none",
+ "members":[{"name":"ha1","address":"192.168.56.21","state":"alive","version":"0.1.0","config":"5f2c","self":true}],
+ "vips":[{"name":"vi_1","addresses":["192.168.56.69/24"],"interface":"eth1","state":"active","holder":"ha1","base_priority":101,"effective_priority":103,"term":4,
+          "since":"2026-11-22T10:00:00Z","fence":"on","candidates":[{"node":"ha1","effective_priority":103,"eligible":true}]}],
+ "services":[{"name":"myweb","connections_active":3,
+   "backends":[{"name":"web1","address":"192.168.56.11:80","health":"up","admin":"ready","agreed":"up","views":{"ha1":"up","ha2":"up"},"weight":1,"connections_active":2}]}]}"#;
+
+    /// Two healthy nodes.
+    pub(crate) fn pair() -> Status {
+        let mut status: Status = serde_json::from_str(SAMPLE).expect("it is a status");
+        status.members.push(Member {
+            name: "ha2".to_owned(),
+            address: "192.168.56.22".to_owned(),
+            state: MemberState::Alive,
+            version: "0.1.0".to_owned(),
+            config: "5f2c".to_owned(),
+            own: false,
+            witness: false,
+            admin: None,
+            last_seen: None,
+            misses_this_node: false,
+            secret_ids: Vec::new(),
+            clock_difference: Duration::ZERO,
+            configured_address: None,
+        });
+        status
+    }
+
+    #[test]
+    fn the_example_is_read_and_written_without_a_difference() {
+        let status: Status = serde_json::from_str(SAMPLE).expect("it is a status");
+        let written = serde_json::to_value(&status).expect("it can be written");
+        let expected: serde_json::Value = serde_json::from_str(SAMPLE).expect("it is JSON");
+        assert_eq!(written, expected);
+    }
+
+    #[test]
+    fn the_holder_of_a_free_vip_is_null() {
+        let mut status: Status = serde_json::from_str(SAMPLE).expect("it is a status");
+        status.vips[0].holder = None;
+        let written = serde_json::to_value(&status).expect("it can be written");
+        assert!(written["vips"][0]["holder"].is_null());
+    }
+
+    #[test]
+    fn a_control_loop_hangs_if_its_latest_status_is_too_old() {
+        let mut status: Status = serde_json::from_str(SAMPLE).expect("it is a status");
+        assert_eq!(status.control_loop_hang(), None, "older versions do not send the age");
+        status.age_ms = Some(1200);
+        assert_eq!(status.control_loop_hang(), None);
+        status.age_ms = Some(2900);
+        assert_eq!(
+            status.control_loop_hang().as_deref(),
+            Some("the control loop of `ha1` has not run for 3 s")
+        );
+    }
+
+    #[test]
+    fn a_field_of_a_newer_version_is_ignored() {
+        let newer = SAMPLE.replacen('{', r#"{"moon":{"phase":"full"},"#, 1);
+        assert!(serde_json::from_str::<Status>(&newer).is_ok());
+    }
+}

@@ -1,0 +1,329 @@
+//! The log and the event stream.
+//!
+//! ```text
+//!   tracing::event! ──> LogLayer ──┬─ lines ──> thread `log` ──> standard error or the journal
+//!                                  └─ events ─> admin server
+//! ```
+//!
+//! Both queues are bounded. What does not fit is dropped and counted, so that a blocked reader never blocks the daemon.
+
+use std::fmt;
+use std::io::{self, IsTerminal, Write};
+use std::path::Path;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use opentelemetry_sdk::trace::SdkTracer;
+use tokio::sync::mpsc;
+use tracing::level_filters::LevelFilter;
+use tracing::subscriber::{Interest, SetGlobalDefaultError};
+use tracing::{Metadata, Subscriber};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
+use tracing_opentelemetry::OpenTelemetryLayer;
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::{Context, Layer, Layered, SubscriberExt};
+use tracing_subscriber::{EnvFilter, Registry, reload};
+
+use super::event::EVENTS;
+use super::journal::{self, Journal};
+use super::record::{Record, Text};
+use super::spans::Tracing;
+
+/// The variable with the log levels, also by module: `debug` or `info,chinthe::peers=trace`.
+const FILTER_VARIABLE: &str = "CHINTHE_LOG";
+/// The variable with the format, used if the command line has none.
+const FORMAT_VARIABLE: &str = "CHINTHE_LOG_FORMAT";
+
+/// Capacity for lines: about 2 MB, more than a failover writes at `debug`.
+const QUEUE_LINES: usize = 8192;
+/// Capacity for events: those of many failovers.
+const QUEUE_EVENTS: usize = 1024;
+
+/// The format of the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Format {
+    /// The format in `CHINTHE_LOG_FORMAT`, else text.
+    #[default]
+    Auto,
+    /// Lines of text, in colour on a terminal unless `NO_COLOR` is set.
+    Text,
+    /// One JSON object per line.
+    Json,
+    /// Entries of systemd's journal.
+    Journald,
+}
+
+/// The name of a format that does not exist.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a log format")]
+pub struct UnknownFormat(String);
+
+impl UnknownFormat {
+    /// The next step for the operator.
+    pub fn hint(&self) -> &'static str {
+        "use `auto`, `text`, `json` or `journald`"
+    }
+}
+
+impl Format {
+    /// The names of all formats.
+    pub const WORDS: [&'static str; 4] = ["auto", "text", "json", "journald"];
+}
+
+impl FromStr for Format {
+    type Err = UnknownFormat;
+
+    fn from_str(name: &str) -> Result<Self, UnknownFormat> {
+        match name {
+            "auto" => Ok(Self::Auto),
+            "text" => Ok(Self::Text),
+            "json" => Ok(Self::Json),
+            "journald" => Ok(Self::Journald),
+            other => Err(UnknownFormat(other.to_owned())),
+        }
+    }
+}
+
+/// Why the log can't be started.
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// The format in `CHINTHE_LOG_FORMAT` does not exist.
+    #[error("`CHINTHE_LOG_FORMAT`: {0}")]
+    Format(#[from] UnknownFormat),
+    /// The value of `CHINTHE_LOG` is invalid.
+    #[error("`CHINTHE_LOG` is invalid: {0}")]
+    Filter(#[from] tracing_subscriber::filter::ParseError),
+    /// The journal does not listen.
+    #[error("can't connect to the journal at `{socket}`: {0}", socket = journal::SOCKET)]
+    Journal(#[source] io::Error),
+    /// This process already has a log.
+    #[error("the log was started twice")]
+    Started(#[from] SetGlobalDefaultError),
+}
+
+impl LogError {
+    /// The next step for the operator.
+    pub fn hint(&self) -> &'static str {
+        match self {
+            Self::Format(error) => error.hint(),
+            Self::Filter(_) => "for example `CHINTHE_LOG=debug` or `CHINTHE_LOG=info,chinthe::peers=trace`",
+            Self::Journal(_) => "check that systemd runs here; `text` and `json` write to standard error",
+            Self::Started(_) => "this is an error in chinthe, please report it",
+        }
+    }
+}
+
+/// The log of this process. Dropping it writes the waiting lines, for about a second at most.
+#[must_use = "the log ends when it is dropped"]
+pub struct Log {
+    lines: LineWriter,
+    dropped: Dropped,
+    events: Option<Events>,
+    spans: reload::Handle<SpanLayer, LogSubscriber>,
+    _writer: WorkerGuard,
+}
+
+type LogSubscriber = Layered<LogLayer, Registry>;
+
+/// Sends spans to a collector. `None` until [`Log::export_spans`], because the log starts before the configuration is
+/// read, and the collector needs the node's name from there.
+type SpanLayer = Option<OpenTelemetryLayer<LogSubscriber, SdkTracer>>;
+
+/// All events since the start.
+pub type Events = mpsc::Receiver<Record>;
+
+impl Log {
+    /// For lines that don't depend on the levels in `CHINTHE_LOG`.
+    pub fn lines(&self) -> LineWriter {
+        self.lines.clone()
+    }
+
+    /// Counters of dropped lines and events.
+    pub fn dropped(&self) -> Dropped {
+        self.dropped.clone()
+    }
+
+    /// Sends spans that begin from now on to the collector.
+    pub fn export_spans(&self, tracing: &Tracing) {
+        if let Err(error) = self.spans.modify(|spans| *spans = Some(tracing.layer())) {
+            tracing::warn!(%error, "only failovers are traced");
+        }
+    }
+
+    /// The event stream. `None` after the first call.
+    pub fn take_events(&mut self) -> Option<Events> {
+        self.events.take()
+    }
+}
+
+impl fmt::Debug for Log {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Log").field("dropped", &self.dropped).finish_non_exhaustive()
+    }
+}
+
+/// What was dropped since the start because its reader was too slow.
+#[derive(Debug, Clone)]
+pub struct Dropped {
+    lines: ErrorCounter,
+    events: Arc<AtomicU64>,
+}
+
+impl Dropped {
+    /// Log lines.
+    pub fn lines(&self) -> u64 {
+        self.lines.dropped_lines() as u64
+    }
+
+    /// Events that are missing in the event stream. The log may have them.
+    pub fn events(&self) -> u64 {
+        self.events.load(Ordering::Relaxed)
+    }
+}
+
+/// Starts the log of this process. `level` is used where `CHINTHE_LOG` sets no other one.
+pub fn start(format: Format, level: LevelFilter) -> Result<Log, LogError> {
+    let format = match (format, variable(FORMAT_VARIABLE)) {
+        (Format::Auto, Some(name)) => name.parse()?,
+        (Format::Auto | Format::Text | Format::Json | Format::Journald, _) => format,
+    };
+    let filter = EnvFilter::builder()
+        .with_default_directive(level.into())
+        .parse(with_crate_names(&variable(FILTER_VARIABLE).unwrap_or_default()))?;
+    let colour = io::stderr().is_terminal() && variable("NO_COLOR").is_none();
+    let (lines, writer) = match format {
+        Format::Journald => {
+            background_writer(Journal::open(Path::new(journal::SOCKET)).map_err(LogError::Journal)?)
+        }
+        Format::Auto | Format::Text | Format::Json => background_writer(io::stderr()),
+    };
+    let lines = LineWriter { format, colour, lines };
+    let (layer, events) = LogLayer::new(filter, lines.clone());
+    let dropped = layer.dropped.clone();
+    let (subscriber, spans) = subscriber(layer);
+    tracing::subscriber::set_global_default(subscriber)?;
+    Ok(Log { lines, dropped, events: Some(events), spans, _writer: writer })
+}
+
+/// The log together with the layer for a collector.
+fn subscriber(layer: LogLayer) -> (impl Subscriber + Send + Sync, reload::Handle<SpanLayer, LogSubscriber>) {
+    let (spans, handle) = reload::Layer::new(None);
+    // Without the libraries' spans: the exporter's own HTTP client could have some.
+    let spans = spans.with_filter(filter_fn(is_own));
+    (Registry::default().with(layer).with(spans), handle)
+}
+
+/// Whether it is from this program, not from a library.
+fn is_own(metadata: &Metadata<'_>) -> bool {
+    metadata.target().starts_with("chinthe")
+}
+
+/// Replaces an operator's names of parts, such as `chinthe::peers`, with the paths of their code.
+fn with_crate_names(filter: &str) -> String {
+    let paths = [
+        "chinthe_health",
+        "chinthe_node",
+        "chinthe_peers",
+        "chinthe_privileged::launcher",
+        "chinthe_proxy",
+        "chinthe_report::admin",
+        "chinthe_report::telemetry",
+    ];
+    paths.iter().fold(filter.to_owned(), |filter, path| {
+        let part = path.rsplit(['_', ':']).next().unwrap_or(path);
+        filter.replace(&format!("chinthe::{part}"), path)
+    })
+}
+
+/// A writer that never blocks, and the thread that writes for it.
+fn background_writer(to: impl io::Write + Send + 'static) -> (NonBlocking, WorkerGuard) {
+    NonBlockingBuilder::default().lossy(true).buffered_lines_limit(QUEUE_LINES).thread_name("log").finish(to)
+}
+
+/// The value of an environment variable, unless it is empty.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Writes records to the log, in its format.
+#[derive(Debug, Clone)]
+pub struct LineWriter {
+    pub(super) format: Format,
+    colour: bool,
+    lines: NonBlocking,
+}
+
+impl LineWriter {
+    /// Never blocks. If the queue is full, the line is dropped and counted.
+    pub fn write(&self, record: &Record) {
+        let _ = self.lines.clone().write_all(&self.render(record));
+    }
+
+    fn render(&self, record: &Record) -> Vec<u8> {
+        match self.format {
+            Format::Journald => journal::entry(record),
+            Format::Json => {
+                let mut line =
+                    serde_json::to_vec(&record.document()).expect("text and numbers can be written as JSON");
+                line.push(b'\n');
+                line
+            }
+            Format::Auto | Format::Text => (record.line(self.colour) + "\n").into_bytes(),
+        }
+    }
+}
+
+/// Converts `tracing` events to records for the log and the event stream.
+struct LogLayer {
+    /// Applies to the log only. The event stream has all events.
+    filter: EnvFilter,
+    lines: LineWriter,
+    events: mpsc::Sender<Record>,
+    dropped: Dropped,
+}
+
+impl LogLayer {
+    fn new(filter: EnvFilter, lines: LineWriter) -> (Self, Events) {
+        let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
+        let dropped = Dropped { lines: lines.lines.error_counter(), events: Arc::default() };
+        (Self { filter, lines, events, dropped }, receiver)
+    }
+}
+
+impl<S: Subscriber> Layer<S> for LogLayer {
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if is_always_enabled(metadata) {
+            Interest::always()
+        } else {
+            Layer::<S>::register_callsite(&self.filter, metadata)
+        }
+    }
+
+    fn enabled(&self, metadata: &Metadata<'_>, context: Context<'_, S>) -> bool {
+        is_always_enabled(metadata) || self.filter.enabled(metadata, context)
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        // Events have the levels `INFO` and above.
+        self.filter.max_level_hint().map(|level| level.max(LevelFilter::INFO))
+    }
+
+    fn on_event(&self, event: &tracing::Event<'_>, context: Context<'_, S>) {
+        let record = Record::new(event);
+        if self.filter.enabled(event.metadata(), context) {
+            self.lines.write(&record);
+        }
+        if matches!(record.text, Text::Event(_)) && self.events.try_send(record).is_err() {
+            self.dropped.events.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// The event stream needs all events, and the collector needs this program's spans, whatever the log's filter is.
+fn is_always_enabled(metadata: &Metadata<'_>) -> bool {
+    metadata.target() == EVENTS || (metadata.is_span() && is_own(metadata))
+}
+
+#[cfg(test)]
+mod tests;

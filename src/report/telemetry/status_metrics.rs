@@ -1,0 +1,215 @@
+//! The metrics that show values of the status. To add one, add a call of [`Families::add`].
+
+use super::families::Families;
+use super::metrics::{REVISION, VERSION};
+use crate::status::{Backend, ProblemKind, Service, Status, Vip};
+use chinthe_core::{AdminState, MemberState, Verdict, VipState};
+
+/// Adds all of them.
+pub(super) fn add(families: &mut Families, status: &Status) {
+    add_node(families, status);
+    add_cluster(families, status);
+    for vip in &status.vips {
+        add_vip(families, vip);
+    }
+    for service in status.services.iter().filter(|service| service.enabled) {
+        add_service(families, service, status.proxy.connections_limit);
+        for backend in &service.backends {
+            add_backend(families, &service.name, backend);
+        }
+    }
+}
+
+#[rustfmt::skip]
+fn add_node(families: &mut Families, status: &Status) {
+    let own = status.own_member();
+    let role = if own.is_some_and(|own| own.witness) { "witness" } else { "member" };
+    let admin = own.and_then(|own| own.admin).unwrap_or_default();
+
+    families.add("chinthe_build_info", &[("version", VERSION), ("revision", REVISION)], 1,
+        "Version and source revision of this binary; always 1.");
+    families.add("chinthe_node_info", &[("role", role)], 1,
+        "Role of this node: a member can hold VIPs, a witness only votes; always 1.");
+    families.add("chinthe_ready", &[], status.ready,
+        "Whether this node can serve: it listens, has checked all backends and has received its peers' state.");
+    for state in AdminState::ALL {
+        families.add("chinthe_node_admin_state", &[("state", state.as_str())], state == admin,
+            "State that operators have set for this node: 1 for the current one, 0 for the others.");
+    }
+    let problems = status.problems();
+    for kind in ProblemKind::ALL {
+        let found = problems.iter().filter(|problem| problem.kind == kind).count();
+        families.add("chinthe_problems", &[("kind", kind.as_str())], found,
+            "Problems that this node sees, by kind. `chinthe status` describes each.");
+    }
+    for check in &status.checks {
+        families.add("chinthe_check_up", &[("check", &check.name)], check.health == Verdict::Up,
+            "Whether the command of a `[[check]]` succeeds.");
+    }
+    families.add("chinthe_proxy_connections_limit", &[], status.proxy.connections_limit,
+        "Clients' connections that may be open at once, over all services. Further clients wait in the kernel.");
+    families.add("chinthe_proxy_accept_pauses_total", &[], status.proxy.accept_pauses,
+        "Times that a worker stopped accepting, because it had reached its limit of connections or descriptors.");
+
+    let forwarding = status.forwarding.clone().unwrap_or_default();
+    families.add("chinthe_forwarding_copies", &[], forwarding.copies,
+        "Open connections of other nodes that this one would continue. Only for services with `forward = \"kernel\"`.");
+    families.add("chinthe_forwarding_delay_seconds", &[], forwarding.delay_microseconds as f64 / 1e6,
+        "The time from sending the latest change of a connection until the slowest node confirms it.");
+    families.add("chinthe_forwarding_unconfirmed", &[], forwarding.unconfirmed,
+        "Changes of connections that another node has not confirmed. If this node died now, these connections would end.");
+
+    let daemon = &status.daemon;
+    families.add("chinthe_log_lines_dropped_total", &[], daemon.log_lines_dropped,
+        "Log lines dropped because standard error was blocked.");
+    families.add("chinthe_events_dropped_total", &[], daemon.events_dropped,
+        "Events that are missing in the event stream because its queue was full.");
+    for (stage, spans) in [("ended", daemon.spans_ended), ("delivered", daemon.spans_delivered)] {
+        families.add("chinthe_trace_spans_total", &[("stage", stage)], spans,
+            "Trace spans that have ended, and those of them that a collector has accepted.");
+    }
+    for (path, code, requests) in &daemon.admin_requests {
+        families.add("chinthe_admin_requests_total", &[("path", path), ("code", &code.to_string())], *requests,
+            "Requests that this node's admin server has answered, by path and HTTP status code.");
+    }
+}
+
+#[rustfmt::skip]
+fn add_cluster(families: &mut Families, status: &Status) {
+    for state in MemberState::ALL {
+        let members = status.members.iter().filter(|member| member.state == state).count();
+        families.add("chinthe_cluster_members", &[("state", state.as_str())], members,
+            "Members of the cluster by state, as seen from this node, itself included.");
+    }
+    families.add("chinthe_cluster_expected_members", &[], status.expected_members,
+        "Members that the configuration expects: `expected_nodes`, else the number of named nodes.");
+    for member in &status.members {
+        if let Some(last_seen) = member.last_seen {
+            families.add("chinthe_member_last_heard_timestamp_seconds", &[("member", &member.name)], last_seen,
+                "When this node last received a message from another member, to within a second.");
+        }
+    }
+    let [expected, needed, present] = status.majority.as_ref().map_or([0; 3], |majority| {
+        [majority.expected_nodes, majority.needed, majority.present]
+    });
+    for (kind, nodes) in [("expected", expected), ("needed", needed), ("present", present)] {
+        families.add("chinthe_quorum_nodes", &[("kind", kind)], nodes,
+            "Nodes that are expected, needed to hold a VIP, and present as seen from this node; 0 without a quorum.");
+    }
+}
+
+#[rustfmt::skip]
+fn add_vip(families: &mut Families, vip: &Vip) {
+    let name = ("vip", vip.name.as_str());
+
+    families.add("chinthe_vip_active", &[name], vip.state == VipState::Active, "Whether this node holds the VIP.");
+    families.add("chinthe_vip_eligible", &[name], vip.state != VipState::Initialize,
+        "Whether this node holds the VIP or could hold it.");
+    families.add("chinthe_vip_address_present", &[name], vip.address_present,
+        "Whether the kernel has all of the VIP's addresses on this node.");
+    families.add("chinthe_vip_draining", &[name], vip.draining_connections.is_some(),
+        "Whether this node keeps the VIP's addresses, hidden from the network, for connections from before a planned move.");
+    families.add("chinthe_vip_draining_connections", &[name], vip.draining_connections.unwrap_or(0),
+        "Open connections that continue on this node although another one holds the VIP now.");
+    if let Some(holder) = &vip.holder {
+        families.add("chinthe_vip_holder_info", &[name, ("holder", holder)], 1,
+            "The VIP's holder, as far as this node knows; always 1, and no series while there is no holder.");
+    }
+    families.add("chinthe_vip_term", &[name], vip.term, "Number of the VIP's latest election that this node knows of.");
+    families.add("chinthe_vip_last_transition_timestamp_seconds", &[name], vip.since,
+        "When the VIP's state on this node last changed, or the daemon started.");
+    for (kind, priority) in [("base", vip.base_priority), ("effective", vip.effective_priority)] {
+        families.add("chinthe_vip_priority", &[name, ("kind", kind)], priority,
+            "This node's priority for the VIP: as configured (base) and with all weights (effective).");
+    }
+    for track in &vip.tracks {
+        let labels = [name, ("kind", track.kind), ("tracked", &track.name)];
+        families.add("chinthe_vip_track_weight", &labels, track.weight,
+            "What a tracked service or check adds to this node's priority; 0 if it only decides on eligibility.");
+    }
+    families.add("chinthe_vip_grants", &[name], vip.grants.as_ref().map_or(0, |grants| grants.granted_by.len()),
+        "Members that grant the VIP to this node, itself included; 0 without a quorum.");
+    families.add("chinthe_vip_damped_members", &[name], vip.damped.len(),
+        "Members to which this node does not hand the VIP back yet (hand-back damping).");
+}
+
+#[rustfmt::skip]
+fn add_service(families: &mut Families, service: &Service, shared_limit: u64) {
+    let name = ("service", service.name.as_str());
+    let traffic = &service.traffic;
+
+    families.add("chinthe_service_up", &[name], service.up,
+        "Whether this node can serve it: it listens, and a backend is usable.");
+    for state in ["unknown", "up", "down", "drain", "maint"] {
+        let backends = service.backends.iter().filter(|backend| state_of(backend) == state).count();
+        families.add("chinthe_service_backends", &[name, ("state", state)], backends,
+            "The service's backends by state, as seen from this node. An operator's drain or maint has precedence.");
+    }
+    families.add("chinthe_service_connections_total", &[name], service.connections_total.unwrap_or(0),
+        "Connections accepted from clients.");
+    families.add("chinthe_service_connections_active", &[name], service.connections_active,
+        "Connections of clients that are open.");
+    families.add("chinthe_service_connections_waiting", &[name], traffic.waiting,
+        "Connections of clients that wait for a usable backend. They are also in `connections_active`.");
+    families.add("chinthe_service_connections_limit", &[name], service.connections_limit.unwrap_or(shared_limit),
+        "Connections of clients that may be open: the service's own limit, else the limit shared by all services.");
+    for (reason, connections) in &traffic.rejected {
+        families.add("chinthe_service_connections_rejected_total", &[name, ("reason", reason)], *connections,
+            "Connections of clients that were closed without a backend, by reason.");
+    }
+    for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
+        families.add("chinthe_service_bytes_total", &[name, ("direction", direction)], bytes,
+            "Bytes relayed from clients (in) and to them (out).");
+    }
+    families.add("chinthe_service_connect_retries_total", &[name], traffic.connect_retries,
+        "Attempts to connect a client to another backend after the first one failed or was slow.");
+    families.add_durations("chinthe_service_connect_duration_seconds", &[name], &traffic.connect_durations,
+        "Duration of successful attempts to connect to a backend.");
+    families.add_durations("chinthe_service_connection_duration_seconds", &[name], &traffic.connection_durations,
+        "Duration of connections that had a backend, counted when they end.");
+}
+
+fn state_of(backend: &Backend) -> &'static str {
+    match backend.admin {
+        AdminState::Ready => backend.health.as_str(),
+        AdminState::Drain | AdminState::Maint => backend.admin.as_str(),
+    }
+}
+
+#[rustfmt::skip]
+fn add_backend(families: &mut Families, service: &str, backend: &Backend) {
+    let name = [("service", service), ("backend", &backend.name)];
+    let with = |label, value| [name[0], name[1], (label, value)];
+    let traffic = &backend.traffic;
+
+    families.add("chinthe_backend_up", &name, backend.usable, "Whether new connections go to the backend.");
+    families.add("chinthe_backend_check_up", &name, backend.health == Verdict::Up,
+        "Whether the backend is up according to this node's own health checks.");
+    families.add("chinthe_backend_unavailable", &name, backend.is_unavailable(),
+        "Whether the backend is down because it answers health checks with HTTP status 503, as replicas of a database do.");
+    families.add("chinthe_backend_disagreement", &name, backend.is_disputed(),
+        "Whether this node's own verdict differs from that of the majority of the members.");
+    for state in AdminState::ALL {
+        families.add("chinthe_backend_admin_state", &with("state", state.as_str()), state == backend.admin,
+            "State that operators have set for the backend: 1 for the current one, 0 for the others.");
+    }
+    for verdict in Verdict::ALL {
+        let members = backend.views.values().filter(|view| **view == verdict).count();
+        families.add("chinthe_backend_views", &with("verdict", verdict.as_str()), members,
+            "Members by their verdict on the backend, this node included.");
+    }
+    families.add("chinthe_backend_weight", &name, backend.weight,
+        "The backend's share of new connections, relative to the other backends' weights.");
+    families.add("chinthe_backend_connections_total", &name, backend.connections_total.unwrap_or(0),
+        "Connections established to the backend.");
+    families.add("chinthe_backend_connections_active", &name, backend.connections_active,
+        "Connections open to the backend.");
+    for (reason, attempts) in &traffic.connect_failures {
+        families.add("chinthe_backend_connect_failures_total", &with("reason", reason), *attempts,
+            "Attempts to connect to the backend that failed, by reason.");
+    }
+    for (direction, bytes) in [("in", traffic.bytes_in), ("out", traffic.bytes_out)] {
+        families.add("chinthe_backend_bytes_total", &with("direction", direction), bytes,
+            "Bytes relayed from clients to the backend (in) and back (out).");
+    }
+}

@@ -1,0 +1,53 @@
+//! Wire formats: messages, packets and names as bytes, and back.
+//!
+//! There are no sockets and no clocks here, and no input makes a function panic.
+
+use std::net::IpAddr;
+
+pub mod arp;
+mod ids;
+pub mod message;
+pub mod ndp;
+pub mod proxy_header;
+pub mod seal;
+pub mod vrrp;
+
+use rustix::rand::{GetRandomFlags, getrandom};
+
+pub use ids::{backend_id, check_id, member_id, secret_id, service_id, vip_id};
+
+/// What an ARP or ND packet shows about the machine that has sent it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressUse {
+    /// It has this address.
+    Claimed(IpAddr),
+    /// It checks whether another machine has this address, because it is about to use it.
+    Probed(IpAddr),
+}
+
+/// The destination of beacons: the multicast advertisements of VIP holders.
+pub mod beacon {
+    use std::net::Ipv4Addr;
+
+    /// The UDP port, which is also the source port.
+    pub const PORT: u16 = 7781;
+
+    /// The multicast group. Its scope (RFC 2365) keeps beacons on the VIP's network.
+    pub const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 77, 81);
+}
+
+/// Random bytes from the kernel, for incarnations and cookies.
+pub fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    let length = getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux has getrandom(2) since 3.17");
+    debug_assert_eq!(length, N);
+    bytes
+}
+
+/// The Internet checksum (RFC 1071) of at most 64 KiB.
+fn checksum(bytes: &[u8]) -> u16 {
+    let words = bytes.chunks(2).map(|word| u32::from(word[0]) << 8 | u32::from(*word.get(1).unwrap_or(&0)));
+    let sum: u32 = words.sum();
+    let folded = (sum & 0xffff) + (sum >> 16);
+    !((folded & 0xffff) + (folded >> 16)) as u16
+}
