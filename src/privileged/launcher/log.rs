@@ -1,4 +1,7 @@
 //! The log of launcher, guard and forwarder: a few lines about their own failures.
+//!
+//! The lines go to standard error also under systemd. Most are the last output of a process, and the journal can't find the unit of
+//! a datagram whose sender has ended. So `journalctl -u chinthe` would miss them.
 
 use std::env;
 use std::fmt::Display;
