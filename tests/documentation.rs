@@ -83,7 +83,7 @@ fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
 fn the_first_page_is_short_and_begins_with_the_two_commands() {
     assert!(README.lines().count() <= 200);
     let first: Vec<&str> = README.lines().take(45).collect();
-    for command in ["cargo run --release -- lab --script demo", "tests/run"] {
+    for command in ["cargo run -- lab --script demo", "tests/run"] {
         assert!(first.iter().any(|line| line.starts_with(command)), "`{command}`");
     }
 }
@@ -93,9 +93,9 @@ fn every_command_in_the_documentation_exists_with_its_options() {
     let mut count = 0;
     for (path, text) in FILES {
         let blocks = blocks(text, "sh").join("\n");
-        let commands = blocks.lines().filter_map(|line| {
-            line.strip_prefix("chinthe ").or_else(|| line.strip_prefix("cargo run --release -- "))
-        });
+        let commands = blocks
+            .lines()
+            .filter_map(|line| line.strip_prefix("chinthe ").or_else(|| line.strip_prefix("cargo run -- ")));
         for command in commands {
             let words: Vec<&str> = command.split_whitespace().take_while(|word| *word != "#").collect();
             let help = help(&words[..1]);

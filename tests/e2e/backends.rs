@@ -368,7 +368,8 @@ fn no_request_waits_for_a_backend_without_a_cable(sandbox: Sandbox) -> Outcome {
         let slowest = new.iter().map(|request| request.ended - request.started).max().unwrap_or_default();
         let failed = new.iter().filter(|request| request.outcome.is_err()).count();
         eprintln!("{failed} of {} requests failed, the slowest took {slowest:?}", new.len());
-        assert!(failed == 0 && slowest < INTERVAL + Duration::from_millis(100), "{failed}, {slowest:?}");
+        // A failed health check ends the wait, before the 5 s of `timeout.connect` do.
+        assert!(failed == 0 && slowest < INTERVAL * 2, "{failed}, {slowest:?}");
     }
     Ok(())
 }

@@ -14,10 +14,10 @@ use crate::scene::{CHINTHE, PATIENCE, sum};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("checks::a_web_server_is_judged_by_status_body_host_and_tls", web_server),
-    Test::inside("checks::redis_is_asked_with_and_without_a_password", redis),
-    Test::inside("checks::a_mail_server_does_not_log_its_checks", mail_server),
-    Test::inside("checks::postgres_does_not_log_checks_that_it_accepts", postgres),
-    Test::inside("checks::mariadb_does_not_block_a_node_because_of_its_checks", mariadb),
+    Test::inside("checks::redis_is_asked_with_and_without_a_password", redis).long(),
+    Test::inside("checks::a_mail_server_does_not_log_its_checks", mail_server).long(),
+    Test::inside("checks::postgres_does_not_log_checks_that_it_accepts", postgres).long(),
+    Test::inside("checks::mariadb_does_not_block_a_node_because_of_its_checks", mariadb).long(),
     Test::inside("checks::a_command_gets_the_backend_and_decides", commands),
 ];
 

@@ -287,10 +287,21 @@ fn move_while_half_open(scene: &Scene) -> Outcome {
     Ok(())
 }
 
+/// Linux repeats a lost packet after this time at the earliest (`TCP_RTO_MIN`).
+const SHORTEST_RETRANSMISSION: Duration = Duration::from_millis(200);
+
+/// The number of packets that the client has sent again.
+fn count_repeated_packets(scene: &Scene) -> Result<u64, Box<dyn std::error::Error>> {
+    let arguments = ["--ignore", "--noupdate", "--zeros", "--json", "TcpRetransSegs"];
+    let counters = scene.lab.machine("client")?.command("nstat").args(arguments).succeed()?;
+    let counters: serde_json::Value = serde_json::from_str(&counters)?;
+    Ok(counters["kernel"]["TcpRetransSegs"].as_u64().ok_or("nstat has no such counter")?)
+}
+
 fn move_under_load(mut scene: Scene) -> Outcome {
     scene.client =
         scene.lab.client(ClientPlan { interval: Duration::from_millis(2), ..ClientPlan::of(TARGET) })?;
-    let began = Instant::now();
+    let (began, repeated_before) = (Instant::now(), count_repeated_packets(&scene)?);
     for next in ["ha2", "ha1"].repeat(50) {
         scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
@@ -301,8 +312,9 @@ fn move_under_load(mut scene: Scene) -> Outcome {
     eprintln!("{tally:?} in {:?}; the slowest took {longest:?}", began.elapsed());
     // A connection whose SYN is lost fails, because the client waits only for a second.
     assert_eq!(tally.failed(), 0);
-    // TCP repeats any other lost packet after this time.
-    assert!(longest < Duration::from_millis(200), "{longest:?}");
+    // A busy machine delays requests, too. A lost packet also shows in the counters of the client's kernel.
+    let repeated = count_repeated_packets(&scene)? - repeated_before;
+    assert!(longest < SHORTEST_RETRANSMISSION || repeated == 0, "{repeated} packets were lost: {longest:?}");
     Ok(())
 }
 

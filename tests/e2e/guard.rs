@@ -16,9 +16,6 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("guard::a_node_whose_address_is_removed_repeatedly_hands_over", a_stubborn_remover),
 ];
 
-/// The client sends a request every 4 ms. A real outage is longer than this, a delay on a busy machine is shorter.
-const UNHARMED: Duration = Duration::from_millis(250);
-
 /// Sends `signal` to the guard of `name` and waits until a new guard has replaced it.
 fn lose_guard(scene: &Scene, name: &str, signal: Signal) -> Outcome {
     let node = scene.node(name)?;
@@ -35,9 +32,9 @@ fn lose_guard(scene: &Scene, name: &str, signal: Signal) -> Outcome {
     assert!(has_vip(scene.lab.machine("ha1")?) && !has_vip(scene.lab.machine("ha2")?));
     let after = transitions(node)?;
     assert!((after - before).abs() < f64::EPSILON, "{} transitions", after - before);
+    scene.assert_only_in_flight_failed(began);
     let gap = scene.client.gap(began);
-    eprintln!("the client was without an answer for {gap:?}");
-    assert!(gap < UNHARMED, "{gap:?}");
+    assert!(gap < FAILOVER, "{gap:?}");
     scene.assert_one_answerer();
     Ok(())
 }
@@ -84,7 +81,7 @@ fn a_removed_address(sandbox: Sandbox) -> Outcome {
     let since = Instant::now();
     scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
     let gap = scene.client.gap(began);
-    assert!(gap < UNHARMED, "{gap:?}");
+    assert!(gap < FAILOVER, "{gap:?}");
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     scene.assert_one_answerer();
     Ok(())

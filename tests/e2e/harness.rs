@@ -56,7 +56,6 @@ impl Test {
     }
 
     /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a browser, or it tests endurance.
-    #[allow(dead_code)]
     pub(crate) const fn long(self) -> Self {
         Self { is_long: true, ..self }
     }
@@ -64,6 +63,9 @@ impl Test {
 
 /// The default time limit. A test that takes longer is killed with all its processes.
 const USUAL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The tests mostly wait, so two cores are enough for this number.
+const TESTS_AT_ONCE: usize = 3;
 
 /// The first argument of a test's process. The second one is the test's name.
 const RUN_ONE: &str = "--run-one";
@@ -105,9 +107,8 @@ pub(crate) fn main(tests: &[Test]) -> ExitCode {
         return run_one(tests, name);
     }
     let mut arguments = Arguments::from_args();
-    if arguments.nocapture {
-        arguments.test_threads = Some(1);
-    }
+    arguments.test_threads =
+        if arguments.nocapture { Some(1) } else { arguments.test_threads.or(Some(TESTS_AT_ONCE)) };
     let shows_output = arguments.nocapture;
     let mut tests = tests.to_vec();
     tests.sort_by_key(|test| test.alone);

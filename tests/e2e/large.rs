@@ -28,7 +28,10 @@ use crate::page::is_installed;
 use crate::scene;
 
 pub(crate) const TESTS: &[Test] =
-    &[Test::inside("page::with_100_members_it_updates_within_2_s", updates_fast_enough).within(LONG).alone()];
+    &[Test::inside("page::with_100_members_it_updates_within_2_s", updates_fast_enough)
+        .within(LONG)
+        .alone()
+        .long()];
 
 /// On a busy machine, a browser needs many seconds to start.
 const LONG: Duration = Duration::from_secs(120);

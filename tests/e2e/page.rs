@@ -15,15 +15,17 @@ use crate::harness::{self, Outcome, Test};
 use crate::scene::{self, PATIENCE, POST, Scene, backend};
 
 pub(crate) const TESTS: &[Test] = &[
-    Test::inside("page::a_failover_shows_within_a_second", a_failover_shows).within(LONG).alone(),
-    Test::inside("page::a_drain_needs_the_right_token", a_drain_needs_the_token).within(LONG).alone(),
-    Test::inside("page::a_vip_can_be_moved_to_another_node_and_back", a_move).within(LONG).alone(),
+    Test::inside("page::a_failover_shows_within_a_second", a_failover_shows).within(LONG).alone().long(),
+    Test::inside("page::a_drain_needs_the_right_token", a_drain_needs_the_token).within(LONG).alone().long(),
+    Test::inside("page::a_vip_can_be_moved_to_another_node_and_back", a_move).within(LONG).alone().long(),
     Test::inside("page::old_data_is_marked_when_the_node_does_not_answer", a_node_that_does_not_answer)
         .within(LONG)
-        .alone(),
+        .alone()
+        .long(),
     Test::inside("page::without_scripts_it_shows_tables_and_reloads_itself", without_scripts)
         .within(LONG)
-        .alone(),
+        .alone()
+        .long(),
 ];
 
 /// On a busy machine, a browser needs many seconds to start.

@@ -19,7 +19,8 @@ use crate::scene::{CHINTHE, PATIENCE};
 
 pub(crate) const TESTS: &[Test] =
     &[Test::inside("primary::every_acknowledged_write_reaches_the_primary_through_a_switchover", switchover)
-        .within(Duration::from_secs(120))];
+        .within(Duration::from_secs(120))
+        .long()];
 
 const CONFIG: &str = r#"
 [cluster]

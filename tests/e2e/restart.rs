@@ -39,9 +39,6 @@ pub(crate) const TESTS: &[Test] = &[
     ),
 ];
 
-/// The lease and the kernel's delay.
-const LEASE_AND_SLACK: Duration = Duration::from_millis(2000 + 1250);
-
 /// The longest clean stop without open connections.
 const STOP: Duration = Duration::from_secs(2);
 
@@ -104,9 +101,9 @@ fn the_address_goes_with_its_lease(sandbox: Sandbox) -> Outcome {
     scene.lab.wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
     let lasted = killed.elapsed();
     eprintln!("the lease ended after {lasted:?}");
-    assert!(lasted < LEASE_AND_SLACK + Duration::from_millis(250), "{lasted:?}");
+    assert!(lasted < scene::LEASE, "{lasted:?}");
     let last = scene.arp_monitor.last_answer("ha1").ok_or("it never answered")?;
-    assert!(last.saturating_duration_since(killed) < LEASE_AND_SLACK + Duration::from_millis(250));
+    assert!(last.saturating_duration_since(killed) < scene::LEASE);
     Ok(())
 }
 

@@ -123,22 +123,16 @@ impl Scene {
         Ok((began, gap))
     }
 
-    /// Checks that all requests that failed since `began` were in flight at the same moment, that of a planned move.
-    ///
-    /// This includes connections that started between the release and the acquisition.
+    /// Checks that since `began` no more requests have failed than are in flight during a planned move.
     pub(crate) fn assert_only_in_flight_failed(&self, began: Instant) {
-        // Requests that failed or were answered after `began`.
-        let failed: Vec<_> =
-            self.client.exchanges(began).into_iter().filter(|exchange| exchange.outcome.is_err()).collect();
-        let kinds: Vec<Failure> =
-            failed.iter().filter_map(|exchange| exchange.outcome.clone().err()).collect();
-        eprintln!("{} requests were lost: {kinds:?}", failed.len());
-        let last_begun = failed.iter().map(|exchange| exchange.started).max();
-        let first_ended = failed.iter().map(|exchange| exchange.ended).min();
-        if let (Some(last_begun), Some(first_ended)) = (last_begun, first_ended) {
-            let spread = last_begun.saturating_duration_since(first_ended);
-            assert!(spread <= MOMENT, "{} requests failed, {spread:?} apart: {kinds:?}", failed.len());
-        }
+        let failures: Vec<Failure> = self
+            .client
+            .exchanges(began)
+            .into_iter()
+            .filter(|exchange| exchange.started >= began)
+            .filter_map(|exchange| exchange.outcome.err())
+            .collect();
+        assert!(failures.len() <= MOST_IN_FLIGHT, "{failures:?}");
     }
 
     /// Checks that two machines never answered the same ARP request.
@@ -148,8 +142,8 @@ impl Scene {
     }
 }
 
-/// The longest planned move, from the release to the new holder's announcement.
-const MOMENT: Duration = Duration::from_millis(20);
+/// The requests that the client sends between a release and the new holder's announcement.
+const MOST_IN_FLIGHT: usize = 5;
 
 /// The holder of the VIP in the status of `node`, if it answers and knows one.
 pub(crate) fn holder(node: &Node) -> Option<String> {

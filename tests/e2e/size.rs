@@ -17,8 +17,12 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside(
         "size::a_vip_with_500_addresses_is_fenced_on_1000_interfaces",
         a_vip_with_500_addresses_is_fenced,
-    ),
-    Test::inside("size::300_vips_are_taken_over_and_handed_back_with_one_move_each", many_vips).alone(),
+    )
+    .alone()
+    .long(),
+    Test::inside("size::300_vips_are_taken_over_and_handed_back_with_one_move_each", many_vips)
+        .alone()
+        .long(),
     Test::inside("size::two_daemons_on_one_machine_have_a_fence_each", two_daemons_on_one_machine),
 ];
 

@@ -1,6 +1,6 @@
 //! Thirty nodes: how they find each other, and their CPU time.
 //!
-//! `cargo test --release --test e2e -- cluster::thirty --nocapture` prints the CPU time per thread.
+//! `cargo test --release --test e2e -- cluster::thirty --ignored --nocapture` prints the CPU time per thread.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -16,7 +16,8 @@ use crate::scene::{CHINTHE, PATIENCE, VIP, holder};
 
 pub(crate) const TESTS: &[Test] =
     &[Test::inside("cluster::thirty_nodes_converge_with_little_cpu_time", thirty_nodes)
-        .within(Duration::from_secs(120))];
+        .within(Duration::from_secs(120))
+        .long()];
 
 const NODES: usize = 30;
 

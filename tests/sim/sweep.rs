@@ -3,7 +3,6 @@
 //! * `cargo test --test sim` runs 1,000 seeds and those that failed once.
 //! * `SIM_SEED=0x2a cargo test --test sim replay -- --nocapture` prints the trace of one seed.
 //! * `SIM_SEEDS=1000000 cargo test --release --test sim sweep -- --nocapture` runs a million seeds.
-//!   `CARGO_PROFILE_DEV_OPT_LEVEL=1` instead of `--release` builds faster, and `tests/run` uses it.
 //! * `SIM_FIRST=1000000` starts at that seed instead of 0.
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -15,7 +15,7 @@ pub(crate) struct ChannelExporter(pub(crate) Sender<SpanData>);
 
 impl SpanExporter for ChannelExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        batch.into_iter().try_for_each(|span| self.0.send(span)).map_err(|_| OTelSdkError::AlreadyShutdown)
+        batch.into_iter().try_for_each(|span| self.0.send(span).map_err(|_| OTelSdkError::AlreadyShutdown))
     }
 }
 
