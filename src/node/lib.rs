@@ -13,37 +13,15 @@
 //!
 //! All threads report to the driver's inbox. The driver publishes snapshots for the admin server.
 
-mod admin_daemon;
-mod adoption;
 mod background;
-mod cluster_reload;
-mod cluster_state;
-mod connection_log;
-mod draining;
+mod cluster;
 mod driver;
-mod driver_inbox;
-mod expected_nodes;
-mod explanation;
-mod failover_report;
-mod forecast;
-mod forwarding;
-mod gossip_keys;
 mod guard_supervisor;
-mod incidents;
-mod node_port;
-mod overrides;
-mod pools;
-mod problem_watch;
-mod reload;
-mod scrape_targets;
+mod report;
+mod services;
+mod setup;
 mod start;
-mod status_publisher;
-mod status_snapshot;
-mod systemd;
-mod throttle;
 mod upgrade;
-mod validation;
-mod worker_watch;
 
 use std::fmt::Display;
 use std::fs;
@@ -69,27 +47,27 @@ use chinthe_proxy::{Plan, Proxy};
 use chinthe_report::admin;
 use chinthe_report::telemetry::{self, Event, Metrics, log};
 
-pub use self::gossip_keys::fuzz_gossip_values;
+pub use self::cluster::gossip_keys::fuzz_gossip_values;
 pub use self::start::core_settings;
 
-use self::admin_daemon::AdminDaemon;
+use self::background::admin_daemon::AdminDaemon;
+use self::background::inbox::Notification;
 use self::background::{Background, Tasks};
-use self::cluster_state::ClusterState;
-use self::draining::Draining;
+use self::cluster::expected_nodes::ExpectedNodes;
+use self::cluster::state::ClusterState;
 use self::driver::upgrade::Upgrades;
 use self::driver::{Driver, End};
-use self::driver_inbox::Notification;
-use self::expected_nodes::ExpectedNodes;
-use self::failover_report::FailoverReport;
-use self::forwarding::Forwarding;
-use self::incidents::Incidents;
+use self::report::failovers::FailoverReport;
+use self::report::incidents::Incidents;
+use self::report::publisher::StatusPublisher;
+use self::report::snapshot::{StatusSource, VipFacts};
+use self::report::systemd::Systemd;
+use self::report::throttle::Throttle;
+use self::services::draining::Draining;
+use self::services::forwarding::Forwarding;
+use self::services::worker_watch::WorkerWatch;
 use self::start::Prepared;
-use self::status_publisher::StatusPublisher;
-use self::status_snapshot::{StatusSource, VipFacts};
-use self::systemd::Systemd;
-use self::throttle::Throttle;
 use self::upgrade::{Inherited, Link, Message, OldDaemons};
-use self::worker_watch::WorkerWatch;
 
 /// How long open client connections may last after the node has handed over its VIPs.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -305,11 +283,11 @@ fn assemble(
         .emit();
     }
 
-    let (inbox_sender, inbox) = driver_inbox::inbox()?;
+    let (inbox_sender, inbox) = background::inbox::inbox()?;
     let sender = inbox_sender.clone();
     let report = move |report| sender.send(Notification::Proxy(report));
     let plan = Plan::new(&config.services);
-    let connections = connection_log::start(config.syslog, &identity.name, log.lines())?;
+    let connections = services::connection_log::start(config.syslog, &identity.name, log.lines())?;
     let log_connection = move |record| connections.add(record);
     let proxy = Proxy::start(plan, listeners, config.proxy.clone(), report, log_connection)?;
     let proxy = Arc::new(proxy);
@@ -322,7 +300,7 @@ fn assemble(
     health_checks.replace(&config.services, &config.checks);
     let (seed_names, seed_names_receiver) = watch::channel(background::seed_names(&config));
     let (reload_requests, reload_receiver) = background::reload_requests();
-    let (cluster_requests, cluster_receiver) = watch::channel(cluster_reload::Requests::new());
+    let (cluster_requests, cluster_receiver) = watch::channel(background::cluster_reload::Requests::new());
 
     let failovers = FailoverReport::new(&config, &identity, tracing.clone());
     let vips =
@@ -397,7 +375,7 @@ fn assemble(
         seed_names,
         reload_requests: cluster_requests,
         node_port,
-        adoption: adoption::Adoption::default(),
+        adoption: cluster::adoption::Adoption::default(),
         workers: WorkerWatch::default(),
         failovers,
         systemd: Systemd::start(status.subscribe())?,

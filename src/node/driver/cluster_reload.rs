@@ -1,8 +1,8 @@
 //! The driver's part in a reload of all nodes.
 
 use super::Driver;
-use crate::cluster_reload::{Member, Order, View};
-use crate::gossip_keys;
+use crate::background::cluster_reload::{Member, Order, View};
+use crate::cluster::gossip_keys;
 use chinthe_core::MemberState;
 use chinthe_privileged::guard::clock;
 

@@ -9,16 +9,17 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use super::upgrade::Reason;
+use crate::background::inbox::Notification;
+use crate::background::reload::{Checked, Method};
 use crate::background::seed_names;
-use crate::cluster_state::Changes;
-use crate::driver_inbox::Notification;
-use crate::forecast::Situation;
-use crate::gossip_keys::Clocks;
-use crate::pools::pools;
-use crate::reload::{Checked, Method};
-use crate::status_snapshot::milliseconds_ahead;
-use crate::validation::Valid;
-use crate::{name_taken, overrides, start};
+use crate::cluster::gossip_keys::Clocks;
+use crate::cluster::state::Changes;
+use crate::driver::overrides;
+use crate::report::forecast::Situation;
+use crate::report::snapshot::milliseconds_ahead;
+use crate::services::pools::pools;
+use crate::setup::validation::Valid;
+use crate::{name_taken, start};
 use chinthe_config::{self as config, Forward};
 use chinthe_core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
 use chinthe_health::{

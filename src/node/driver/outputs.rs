@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use super::Driver;
 use super::inputs::wall_clock;
-use crate::pools::pools;
-use crate::status_snapshot::mac_text;
+use crate::report::snapshot::mac_text;
+use crate::services::pools::pools;
 use chinthe_config::Vip;
 use chinthe_core::{
     BackendId, Claimant, Member, MemberId, Message, Output, Override, Verdict, VerdictChange, VipId,

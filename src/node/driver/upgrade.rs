@@ -15,12 +15,12 @@ use tokio::sync::{oneshot, watch};
 
 use super::Driver;
 use crate::RunError;
-use crate::gossip_keys::{self, Clocks};
-use crate::pools::pools;
+use crate::cluster::gossip_keys::{self, Clocks};
+use crate::services::pools::pools;
+use crate::setup::validation::Running;
 use crate::upgrade::{
     Inherited, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Purpose, Replaced, Sockets, failure,
 };
-use crate::validation::Running;
 use chinthe_core::{
     self as core, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId,
 };

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Purpose;
-use crate::validation::Running;
+use crate::setup::validation::Running;
 use chinthe_core::Time;
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received};

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 use socket2::{Socket, Type};
 
-use super::RunError;
-use super::validation::Running;
+use crate::RunError;
+use crate::setup::validation::Running;
 use chinthe_config::Transport;
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;

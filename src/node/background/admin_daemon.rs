@@ -1,0 +1,145 @@
+//! The daemon as the admin server sees it: the latest snapshot to read, and the driver for changes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use tokio::sync::{Semaphore, oneshot, watch};
+
+use crate::background::ReloadRequests;
+use crate::background::inbox::{InboxSender, Notification};
+use crate::report::snapshot::Snapshot;
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy::{Counters, Proxy};
+use chinthe_report::admin::{
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, MetricsFormat, Operator, OverrideList,
+    OverrideRequest, OverrideResult, ReloadResult, RequestCounts,
+};
+use chinthe_report::status::{DaemonCounters, Status};
+use chinthe_report::telemetry::{Event, Exposition, Tracing, log};
+
+pub(crate) struct AdminDaemon {
+    pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
+    /// The proxy may end before the admin server.
+    pub(crate) proxy: Weak<Proxy>,
+    pub(crate) driver: InboxSender,
+    pub(crate) reload_requests: ReloadRequests,
+    /// A forecast needs much computing time, so there is only one at a time.
+    pub(crate) forecasts: Arc<Semaphore>,
+    pub(crate) launcher: Arc<Launcher>,
+    pub(crate) pause: watch::Receiver<bool>,
+    pub(crate) tracing: Option<Tracing>,
+    pub(crate) dropped: log::Dropped,
+}
+
+impl AdminDaemon {
+    fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.snapshots.borrow())
+    }
+
+    /// The status of this moment, with its problems.
+    fn current_status(&self, snapshot: &Snapshot, daemon: DaemonCounters) -> Status {
+        let mut status = snapshot.status_with_traffic(&self.counters());
+        status.daemon = daemon;
+        status.set_age(clock::now().since(status.taken_at));
+        status
+    }
+
+    fn counters(&self) -> Counters {
+        self.proxy.upgrade().map(|proxy| proxy.counters()).unwrap_or_default()
+    }
+}
+
+impl Daemon for AdminDaemon {
+    fn status(&self) -> Status {
+        self.current_status(&self.snapshot(), DaemonCounters::default())
+    }
+
+    fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
+        // Metrics and status must be of the same configuration.
+        let snapshot = self.snapshot();
+        let format = match format {
+            MetricsFormat::Text => Exposition::Text,
+            MetricsFormat::OpenMetrics => Exposition::OpenMetrics,
+        };
+        let [spans_ended, spans_delivered] = self.tracing.as_ref().map(Tracing::counts).unwrap_or_default();
+        let daemon = DaemonCounters {
+            admin_requests,
+            spans_ended,
+            spans_delivered,
+            log_lines_dropped: self.dropped.lines(),
+            events_dropped: self.dropped.events(),
+        };
+        snapshot.metrics.render(format, &self.current_status(&snapshot, daemon))
+    }
+
+    fn scrape_targets(&self) -> BTreeMap<String, String> {
+        self.snapshot().targets.clone()
+    }
+
+    fn overrides(&self) -> OverrideList {
+        self.snapshot().overrides.clone()
+    }
+
+    fn set_override(
+        &self,
+        request: OverrideRequest,
+        operator: Operator,
+    ) -> oneshot::Receiver<OverrideResult> {
+        let (answer, result) = oneshot::channel();
+        let span = tracing::Span::current();
+        self.driver.send(Notification::SetOverride { request, operator, answer, span });
+        result
+    }
+
+    fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult> {
+        let (answer, result) = oneshot::channel();
+        self.reload_requests.send(operator.to_string(), cluster, Some(answer));
+        result
+    }
+
+    fn upgrade(&self, operator: Operator, if_new: bool) -> oneshot::Receiver<ReloadResult> {
+        let (answer, result) = oneshot::channel();
+        let (launcher, driver, reload_requests) =
+            (Arc::clone(&self.launcher), self.driver.clone(), self.reload_requests.clone());
+        tokio::task::spawn_blocking(move || {
+            if if_new && !launcher.has_new_program() {
+                reload_requests.send(operator.to_string(), false, Some(answer));
+            } else {
+                driver.send(Notification::Upgrade { by: operator.to_string(), answer: Some(answer) });
+            }
+        });
+        result
+    }
+
+    fn pause(&self) -> watch::Receiver<bool> {
+        self.pause.clone()
+    }
+
+    fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
+        let (answer, result) = oneshot::channel();
+        let Ok(permit) = Arc::clone(&self.forecasts).try_acquire_owned() else { return result };
+        let (sender, situation) = oneshot::channel();
+        self.driver.send(Notification::CopyState(sender));
+        tokio::spawn(async move {
+            if let Ok(situation) = situation.await {
+                tokio::task::spawn_blocking(move || {
+                    let _ = answer.send(situation.forecast(&vip, &changes));
+                    drop(permit);
+                });
+            }
+        });
+        result
+    }
+
+    fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult> {
+        let (answer, result) = oneshot::channel();
+        Event::OperatorAdopt { vip: &request.vip, undo: request.undo, by: &operator.to_string() }.emit();
+        self.driver.send(Notification::Adopt(request, answer));
+        result
+    }
+
+    fn dropped_events(&self) -> u64 {
+        self.dropped.events()
+    }
+}

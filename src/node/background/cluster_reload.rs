@@ -1,0 +1,271 @@
+//! `chinthe reload --cluster`: all nodes check their files, and apply them only if no node refuses.
+//!
+//! ```text
+//!   the operator's node                       every other node
+//!   checks its files    ── Step::Check ──>    reads and checks its files, and stores them
+//!                       <── Answer ───────
+//!   no node refuses     ── Step::Apply ──>    applies the stored files
+//!                       <── Answer ───────
+//!   applies its files
+//! ```
+//!
+//! Requests and answers are values in gossip, so they arrive in spite of lost datagrams. This runs on the background thread.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::background::inbox::{InboxSender, Notification};
+use crate::background::reload::{Reloads, no_answer};
+use crate::cluster::gossip_keys;
+use chinthe_config::{Config, admin_listeners_digest};
+use chinthe_privileged::launcher::files::Files;
+use chinthe_report::admin::{ReloadRefused, ReloadResult, Reloaded};
+use chinthe_report::telemetry::Event;
+use chinthe_wire::random;
+
+/// How long the other nodes may need for a step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What the operator's node requests from all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Request {
+    /// A random number, the same in both steps.
+    pub(crate) id: u64,
+    pub(crate) step: Step,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Check,
+    Apply,
+}
+
+/// The current requests of other nodes, by their names.
+pub(crate) type Requests = BTreeMap<String, Request>;
+
+/// The digest of the configuration that a node has checked or applied, or its first error.
+type Outcome = Result<String, String>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Answer {
+    pub(crate) request: Request,
+    pub(crate) outcome: Outcome,
+    /// The digest of `admin.listen` and `admin.socket` in the checked file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) admin_listeners: Option<String>,
+}
+
+/// What a reload of the cluster needs from the driver.
+#[derive(Debug)]
+pub(crate) enum Order {
+    /// Publish a key and its value by gossip.
+    Publish((String, String)),
+    View(oneshot::Sender<View>),
+}
+
+/// The cluster as this node sees it.
+#[derive(Debug)]
+pub(crate) struct View {
+    /// The digest of this node's running configuration.
+    pub(crate) digest: String,
+    /// The other members that have not left, by name. Missing nodes of the configuration count as dead.
+    pub(crate) members: BTreeMap<String, Member>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) is_dead: bool,
+    pub(crate) has_same_config: bool,
+    /// Its answer to the latest request of this node.
+    pub(crate) answer: Option<Answer>,
+}
+
+/// Files that this node can apply.
+struct Checked {
+    files: Files,
+    config: Config,
+    digest: String,
+    read_at: Instant,
+}
+
+/// Both sides of a reload of the cluster.
+pub(crate) struct ClusterReload<'a> {
+    reloads: &'a Reloads,
+    inbox: InboxSender,
+    /// When the files of the latest reload were read. Older ones must not replace them.
+    latest_read: Cell<Instant>,
+}
+
+impl<'a> ClusterReload<'a> {
+    pub(crate) fn new(reloads: &'a Reloads, inbox: InboxSender) -> Self {
+        Self { reloads, inbox, latest_read: Cell::new(Instant::now()) }
+    }
+
+    /// This node alone reloads now.
+    pub(crate) fn discard_checked_files(&self) {
+        self.latest_read.set(Instant::now());
+    }
+
+    /// Reloads all nodes, or none if one refuses its files.
+    pub(crate) async fn run(&self, by: String) -> ReloadResult {
+        let id = u64::from_ne_bytes(random());
+        let (own, expected) = self.check_all(id).await.inspect_err(|refused| {
+            self.publish(gossip_keys::reload_request(None));
+            Event::ConfigReloadFailed { error: refused.first_line(), by: &by }.emit();
+        })?;
+        let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
+        // This request stays published, for nodes that receive it late.
+        let mut applied = self.collect(Request { id, step: Step::Apply }, expected.keys()).await?;
+        for (name, outcome) in &mut applied {
+            if outcome.as_ref().is_ok_and(|digest| Some(digest) != expected.get(name)) {
+                *outcome = Err("its file has changed after the check".into());
+            }
+        }
+        let hint = "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
+        let reloaded = self.apply(own, by).await.map_err(|ReloadRefused { report }| ReloadRefused {
+            report: format!("{}\nhint: {hint}", report.trim_end()),
+        })?;
+        Ok(Reloaded { others: digests(applied, hint)?, other_admin_listeners, ..reloaded })
+    }
+
+    /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is allowed, but can be a mistake.
+    async fn nodes_with_other_admin_listeners(&self, config: &Config) -> Result<Vec<String>, ReloadRefused> {
+        let own = admin_listeners_digest(config);
+        let members = self.order(Order::View).await?.members.into_iter();
+        Ok(members
+            .filter_map(|(name, member)| (member.answer?.admin_listeners? != own).then_some(name))
+            .collect())
+    }
+
+    /// Returns this node's files, and the digests of the other nodes' files.
+    async fn check_all(&self, id: u64) -> Result<(Checked, BTreeMap<String, String>), ReloadRefused> {
+        let own = self.check().await?;
+        let members = self.order(Order::View).await?.members;
+        let mut checked = self.collect(Request { id, step: Step::Check }, members.keys()).await?;
+        for (outcome, member) in checked.values_mut().zip(members.values()) {
+            // Configurations that differ already may do so on purpose.
+            if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest) {
+                *outcome = Err("its file differs from the file of this node".into());
+            }
+        }
+        let hint = "no node has reloaded; every node has to run and needs the same valid file. Without `--cluster`, one \
+                    node reloads alone";
+        Ok((own, digests(checked, hint)?))
+    }
+
+    /// Publishes a request, and returns an outcome for each of the nodes.
+    async fn collect(
+        &self,
+        request: Request,
+        nodes: impl Iterator<Item = &String>,
+    ) -> Result<BTreeMap<String, Outcome>, ReloadRefused> {
+        self.publish(gossip_keys::reload_request(Some(request)));
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let mut outcomes = BTreeMap::new();
+        for name in nodes {
+            let outcome = loop {
+                match self.order(Order::View).await?.members.remove(name) {
+                    Some(Member { answer: Some(answer), .. }) if answer.request == request => {
+                        break answer.outcome;
+                    }
+                    Some(Member { is_dead: true, .. }) => break Err("it is dead or can't be reached".into()),
+                    _ if Instant::now() > deadline => {
+                        break Err(format!("no answer within {STEP_TIMEOUT:?}; it may run an older version"));
+                    }
+                    _ => sleep(POLL_INTERVAL).await,
+                }
+            };
+            outcomes.insert(name.clone(), outcome);
+        }
+        Ok(outcomes)
+    }
+
+    /// Answers the requests of other nodes until the driver ends.
+    pub(crate) async fn answer_requests(&self, mut requests: watch::Receiver<Requests>) {
+        let mut answered = Requests::new();
+        let mut stored: BTreeMap<u64, Checked> = BTreeMap::new();
+        while requests.changed().await.is_ok() {
+            let current = requests.borrow_and_update().clone();
+            stored.retain(|id, _| current.values().any(|request| request.id == *id));
+            for name in answered.keys().filter(|name| !current.contains_key(*name)) {
+                self.publish(gossip_keys::reload_answer(name, None));
+            }
+            for (name, &request) in
+                current.iter().filter(|(name, request)| answered.get(*name) != Some(request))
+            {
+                let outcome = match (request.step, stored.remove(&request.id)) {
+                    (Step::Check, _) => self
+                        .check()
+                        .await
+                        .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
+                    (Step::Apply, Some(checked)) => self
+                        .apply(checked, format!("operator on {name}"))
+                        .await
+                        .map(|reloaded| reloaded.config),
+                    // This daemon has started after the check, and has read its files then.
+                    (Step::Apply, None) => self.order(Order::View).await.map(|view| view.digest),
+                };
+                let outcome = outcome.map_err(|refused| refused.first_line().to_owned());
+                let admin_listeners =
+                    stored.get(&request.id).map(|checked| admin_listeners_digest(&checked.config));
+                self.publish(gossip_keys::reload_answer(
+                    name,
+                    Some(Answer { request, outcome, admin_listeners }),
+                ));
+            }
+            answered = current;
+        }
+    }
+
+    async fn check(&self) -> Result<Checked, ReloadRefused> {
+        let read_at = Instant::now();
+        let files = self.reloads.read().await?;
+        let (config, digest) = self.reloads.try_out(files.clone()).await?;
+        Ok(Checked { files, config, digest, read_at })
+    }
+
+    async fn apply(&self, mut checked: Checked, by: String) -> ReloadResult {
+        if checked.read_at < self.latest_read.get() {
+            checked = self.check().await?;
+        }
+        self.latest_read.set(checked.read_at);
+        let (answer, result) = oneshot::channel();
+        self.reloads.apply(Ok(checked.files), by, Some(answer)).await;
+        result.await.map_err(|_| no_answer())?
+    }
+
+    fn publish(&self, value: (String, String)) {
+        self.inbox.send(Notification::ClusterReload(Order::Publish(value)));
+    }
+
+    async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Result<T, ReloadRefused> {
+        let (answer, result) = oneshot::channel();
+        self.inbox.send(Notification::ClusterReload(order(answer)));
+        result.await.map_err(|_| no_answer())
+    }
+}
+
+/// The digest of each node, or a report with the errors of all nodes.
+fn digests(
+    outcomes: BTreeMap<String, Outcome>,
+    hint: &str,
+) -> Result<BTreeMap<String, String>, ReloadRefused> {
+    let (mut digests, mut errors) = (BTreeMap::new(), Vec::new());
+    for (name, outcome) in outcomes {
+        match outcome {
+            Ok(digest) => drop(digests.insert(name, digest)),
+            Err(error) => errors.push(format!("error: node `{name}`: {error}\n")),
+        }
+    }
+    if errors.is_empty() {
+        Ok(digests)
+    } else {
+        Err(ReloadRefused { report: format!("{}hint: {hint}", errors.concat()) })
+    }
+}

@@ -1,0 +1,154 @@
+//! Notifications from other threads to the driver: a bounded queue, and a file descriptor that wakes the driver.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use rustix::event::{EventfdFlags, eventfd};
+use tokio::sync::oneshot;
+
+use crate::background::cluster_reload;
+use crate::background::reload::{Checked, Current};
+use crate::report::forecast::Situation;
+use chinthe_health as health;
+use chinthe_peers::gossip;
+use chinthe_proxy as proxy;
+use chinthe_report::admin::{
+    AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult,
+};
+
+/// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
+const CAPACITY: usize = 4096;
+
+/// Something that another thread has for the driver.
+#[derive(Debug)]
+pub(crate) enum Notification {
+    /// The result of a health check or of a `[[check]]` command.
+    Health(health::Report),
+    Proxy(proxy::Report),
+    Gossip(gossip::Report),
+    /// The addresses of a seed that is a name.
+    Seed {
+        name: String,
+        addresses: Vec<SocketAddr>,
+    },
+    /// An operator sets an override.
+    SetOverride {
+        request: OverrideRequest,
+        operator: Operator,
+        /// Dropped if the inbox is full, which tells the client that nothing has changed.
+        answer: oneshot::Sender<OverrideResult>,
+        /// The span of the request.
+        span: tracing::Span,
+    },
+    /// A reload needs the running configuration for its checks.
+    BeginReload {
+        /// The driver drops `answer` if it repeats the signal later.
+        is_signal: bool,
+        answer: oneshot::Sender<Current>,
+    },
+    /// Start a new daemon only to check that it can. The answer is the digest of its configuration.
+    TryNewDaemon(oneshot::Sender<Result<String, ReloadRefused>>),
+    /// The files were read again and checked.
+    Reload {
+        checked: Result<Box<Checked>, ReloadRefused>,
+        /// Who requested the reload.
+        by: String,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    },
+    ClusterReload(cluster_reload::Order),
+    /// An operator requests a daemon of the installed program.
+    Upgrade {
+        by: String,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    },
+    /// An operator moves a VIP from keepalived, or back.
+    Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
+    /// A forecast needs a copy of the node's state.
+    CopyState(oneshot::Sender<Situation>),
+    /// SIGTERM or SIGINT.
+    Terminate,
+}
+
+/// The sending end. Any thread can have a clone.
+#[derive(Clone)]
+pub(crate) struct InboxSender {
+    queue: SyncSender<Notification>,
+    wakeup: Arc<OwnedFd>,
+}
+
+/// The driver's end. Its file descriptor is readable when something has arrived.
+pub(crate) struct DriverInbox {
+    queue: Receiver<Notification>,
+    wakeup: Arc<OwnedFd>,
+}
+
+pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
+    let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+    let (sender, queue) = sync_channel(CAPACITY);
+    Ok((InboxSender { queue: sender, wakeup: Arc::clone(&wakeup) }, DriverInbox { queue, wakeup }))
+}
+
+impl InboxSender {
+    /// Never blocks: the notification is dropped if the inbox is full.
+    pub(crate) fn send(&self, notification: Notification) {
+        if self.queue.try_send(notification).is_ok() {
+            let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
+        }
+    }
+}
+
+impl DriverInbox {
+    /// Everything that has arrived.
+    pub(crate) fn take(&self) -> Vec<Notification> {
+        let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
+        self.queue.try_iter().take(CAPACITY).collect()
+    }
+}
+
+impl AsFd for DriverInbox {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.wakeup.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notifications_that_do_not_fit_are_dropped() {
+        let (sender, inbox) = inbox().unwrap();
+        for _ in 0..CAPACITY + 10 {
+            sender.send(Notification::Seed { name: String::new(), addresses: Vec::new() });
+        }
+        assert_eq!(inbox.take().len(), CAPACITY);
+        assert_eq!(inbox.take().len(), 0);
+        sender.send(Notification::Terminate);
+        assert!(matches!(inbox.take()[..], [Notification::Terminate]));
+    }
+
+    #[test]
+    fn an_operator_learns_that_a_request_did_not_fit() {
+        let (sender, inbox) = inbox().unwrap();
+        let send_request = || {
+            let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
+            let request = OverrideRequest { target, settings: Vec::new(), duration: None };
+            let (answer, answered) = oneshot::channel();
+            let span = tracing::Span::none();
+            let operator = Operator::Socket { uid: None };
+            sender.send(Notification::SetOverride { request, operator, answer, span });
+            answered
+        };
+        let mut first = send_request();
+        for _ in 0..CAPACITY {
+            sender.send(Notification::Seed { name: String::new(), addresses: Vec::new() });
+        }
+        let mut last = send_request();
+        assert_eq!(first.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+        assert_eq!(last.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        drop(inbox);
+    }
+}

@@ -1,0 +1,222 @@
+//! The background thread: the admin server, signals, reading the configuration again, and resolving the seeds' names.
+//!
+//! The driver never waits for this thread.
+
+pub(super) mod admin_daemon;
+pub(super) mod cluster_reload;
+pub(super) mod inbox;
+pub(super) mod reload;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::background::cluster_reload::{ClusterReload, Requests};
+use crate::background::inbox::{InboxSender, Notification};
+use crate::background::reload::Reloads;
+use chinthe_config::{Config, Endpoint};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_report::admin::{self, ReloadResult};
+
+/// The addresses of a name can change, and a name may not have an address yet.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_ADDRESSES_PER_SEED: usize = 16;
+/// More reload requests than this do not wait for each other: they are refused.
+const MAX_RELOAD_REQUESTS: usize = 8;
+
+/// The running thread. Dropping it stops the thread.
+pub(super) struct Background {
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Requests to read the configuration file again.
+#[derive(Clone)]
+pub(super) struct ReloadRequests(Sender<ReloadRequest>);
+
+pub(super) struct ReloadRequest {
+    by: String,
+    cluster: bool,
+    answer: Option<oneshot::Sender<ReloadResult>>,
+}
+
+pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
+    let (sender, requests) = channel(MAX_RELOAD_REQUESTS);
+    (ReloadRequests(sender), requests)
+}
+
+impl ReloadRequests {
+    /// Never blocks. The answer is dropped if too many requests are waiting.
+    pub(super) fn send(&self, by: String, cluster: bool, answer: Option<oneshot::Sender<ReloadResult>>) {
+        let _ = self.0.try_send(ReloadRequest { by, cluster, answer });
+    }
+}
+
+/// What the thread needs.
+pub(super) struct Tasks {
+    /// The files with which this daemon has started after a crash.
+    pub(super) restored: Option<FilesDigest>,
+    pub(super) admin: admin::Listeners,
+    pub(super) sources: admin::Sources,
+    pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
+    pub(super) reload_requests: (ReloadRequests, Receiver<ReloadRequest>),
+    pub(super) cluster_requests: watch::Receiver<Requests>,
+    pub(super) inbox: InboxSender,
+    pub(super) launcher: Arc<Launcher>,
+}
+
+impl Background {
+    pub(super) fn start(tasks: Tasks) -> io::Result<Self> {
+        let Tasks {
+            restored,
+            admin,
+            sources,
+            seed_names,
+            reload_requests,
+            cluster_requests,
+            inbox,
+            launcher,
+        } = tasks;
+        let (stop, stopped) = oneshot::channel();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // The handlers have to exist before the node runs, or a signal would kill it.
+        let signals = {
+            let _context = runtime.enter();
+            Signals {
+                terminate: signal(SignalKind::terminate())?,
+                interrupt: signal(SignalKind::interrupt())?,
+                hangup: signal(SignalKind::hangup())?,
+                user2: signal(SignalKind::user_defined2())?,
+            }
+        };
+        let thread = std::thread::Builder::new().name("background".into()).spawn(move || {
+            runtime.block_on(async move {
+                let (request_reload, reload_requests) = reload_requests;
+                let reloads = Reloads::new(launcher, inbox.clone());
+                let cluster_reload = ClusterReload::new(&reloads, inbox.clone());
+                let tasks = async {
+                    tokio::join!(
+                        serve_admin(admin, sources),
+                        resolve_seeds(seed_names, &inbox),
+                        read_configuration(reload_requests, restored, &reloads, &cluster_reload),
+                        cluster_reload.answer_requests(cluster_requests),
+                        handle_signals(signals, &request_reload, &inbox),
+                    )
+                };
+                tokio::select! {
+                    _ = tasks => {}
+                    _ = stopped => {}
+                }
+            });
+        })?;
+        Ok(Self { stop: Some(stop), thread: Some(thread) })
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_err()
+        {
+            tracing::error!("the background thread has panicked");
+        }
+    }
+}
+
+/// The node works without its admin server.
+async fn serve_admin(listeners: admin::Listeners, sources: admin::Sources) {
+    let Err(error) = admin::serve(listeners, sources).await;
+    tracing::error!(%error, "the admin server has ended");
+}
+
+/// Requests are handled one after the other, so that the last one reads the latest file.
+async fn read_configuration(
+    mut requests: Receiver<ReloadRequest>,
+    restored: Option<FilesDigest>,
+    reloads: &Reloads,
+    cluster_reload: &ClusterReload<'_>,
+) {
+    if let Some(restored) = restored {
+        reloads.report_other_files(restored).await;
+    }
+    while let Some(ReloadRequest { by, cluster, answer }) = requests.recv().await {
+        if cluster {
+            // A client that has given up would not get the result.
+            if let Some(answer) = answer.filter(|answer| !answer.is_closed()) {
+                let _ = answer.send(cluster_reload.run(by).await);
+            }
+            continue;
+        }
+        cluster_reload.discard_checked_files();
+        reloads.apply(reloads.read().await, by, answer).await;
+    }
+}
+
+/// A seed that is a name, with its port.
+pub(super) type SeedName = (String, u16);
+
+pub(super) fn seed_names(config: &Config) -> Vec<SeedName> {
+    let name = |seed: &Endpoint| match seed {
+        Endpoint::Name(name, port) => Some((name.clone(), *port)),
+        Endpoint::Address(_) | Endpoint::Service(_) => None,
+    };
+    config.cluster.seeds.iter().filter_map(name).collect()
+}
+
+async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &InboxSender) {
+    loop {
+        let mut lookups = JoinSet::new();
+        for (name, port) in seed_names.borrow_and_update().iter().cloned() {
+            let inbox = inbox.clone();
+            lookups.spawn(async move {
+                match tokio::net::lookup_host((name.as_str(), port)).await {
+                    Ok(addresses) => {
+                        let addresses: Vec<SocketAddr> = addresses.take(MAX_ADDRESSES_PER_SEED).collect();
+                        inbox.send(Notification::Seed { name: name.clone(), addresses });
+                    }
+                    Err(error) => tracing::debug!(seed = name, %error, "can't resolve the seed's name"),
+                }
+            });
+        }
+        lookups.join_all().await;
+        if let Ok(Err(_driver_stopped)) = timeout(RESOLVE_INTERVAL, seed_names.changed()).await {
+            return;
+        }
+    }
+}
+
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+    user2: Signal,
+}
+
+/// The launcher passes its signals on. One that is meant for all processes, as from systemd, arrives twice.
+async fn handle_signals(mut signals: Signals, reload_requests: &ReloadRequests, inbox: &InboxSender) {
+    loop {
+        tokio::select! {
+            _ = signals.terminate.recv() => {}
+            _ = signals.interrupt.recv() => {}
+            _ = signals.hangup.recv() => {
+                reload_requests.send("SIGHUP".into(), false, None);
+                continue;
+            }
+            _ = signals.user2.recv() => {
+                inbox.send(Notification::Upgrade { by: "SIGUSR2".into(), answer: None });
+                continue;
+            }
+        }
+        inbox.send(Notification::Terminate);
+    }
+}

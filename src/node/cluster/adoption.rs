@@ -1,0 +1,310 @@
+//! The migration from keepalived and back: `chinthe adopt`, and the advertisements of `vip.vrrp`.
+//!
+//! The holder of such a VIP advertises the highest priority, so keepalived stays BACKUP. Received advertisements count only
+//! during an operator's request:
+//!
+//! ```text
+//!   adopt ──> Testing ── keepalived answers ──> Acquiring: add the address, then advertise
+//!                └────── no answer ───────────> Displacing: advertise; the usual vacancy check follows
+//!
+//!   adopt --undo ──> Offering: resign, and release the address when keepalived announces it
+//! ```
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use chinthe_config::{Config, Vip, VipProbe};
+use chinthe_core::{Core, Time, VipId};
+use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_report::admin::{AdoptRequest, AdoptResult};
+use chinthe_wire::vip_id;
+
+/// keepalived has to answer this often. One answer could be a regular advertisement.
+const TESTS: u32 = 3;
+const ANSWER_TIME: Duration = Duration::from_millis(200);
+/// For all other steps. Longer than keepalived's usual intervals, so that an error can name the difference.
+const STEP_TIME: Duration = Duration::from_millis(2500);
+const RETRY_TIME: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct Adoption {
+    routers: BTreeMap<VipId, Router>,
+    request: Option<Request>,
+}
+
+/// The virtual router of one VIP.
+#[derive(Default)]
+struct Router {
+    socket: Option<VrrpSocket>,
+    /// The thread that waits until the launcher has opened the next socket.
+    opening: Option<JoinHandle<io::Result<OwnedFd>>>,
+    /// When and why the socket has failed.
+    failure: Option<(Time, String)>,
+    /// `None` while this node does not advertise.
+    advertise_at: Option<Time>,
+    /// What has arrived since this node last resigned.
+    received: Option<Result<(), &'static str>>,
+}
+
+struct Request {
+    name: String,
+    /// The VIP with its whole group.
+    vips: Vec<VipId>,
+    step: Step,
+    ends_at: Time,
+    answer: oneshot::Sender<AdoptResult>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Testing { number: u32 },
+    Acquiring,
+    Displacing,
+    Offering,
+}
+
+impl Router {
+    /// Requests a socket from the launcher. `None` until the answer has arrived.
+    fn open(&mut self, vip: &str, launcher: &Arc<Launcher>) -> Option<io::Result<OwnedFd>> {
+        if let Some(thread) = self.opening.take_if(|thread| thread.is_finished()) {
+            return thread.join().ok();
+        }
+        if self.opening.is_none() {
+            let (vip, launcher) = (vip.to_owned(), Arc::clone(launcher));
+            match thread::Builder::new().name("vrrp".into()).spawn(move || launcher.open_vrrp(&vip)) {
+                Ok(thread) => self.opening = Some(thread),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        None
+    }
+
+    fn send(&mut self, priority: u8, now: Time) {
+        if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(priority)) {
+            self.fail(error.to_string(), now);
+        }
+    }
+
+    /// The interface may have been replaced, so another socket follows.
+    fn fail(&mut self, error: String, now: Time) {
+        if self.failure.as_ref().is_none_or(|(_, before)| *before != error) {
+            tracing::warn!(error, "can't send VRRP advertisements");
+        }
+        (self.socket, self.failure) = (None, Some((now, error)));
+    }
+
+    fn resign(&mut self, now: Time) {
+        self.read();
+        (self.received, self.advertise_at) = (None, None);
+        self.send(RESIGNED, now);
+    }
+
+    fn read(&mut self) {
+        self.received = self.socket.as_ref().and_then(VrrpSocket::receive).or(self.received);
+    }
+}
+
+impl Adoption {
+    /// Begins an operator's request, or refuses it.
+    pub(crate) fn begin(
+        &mut self,
+        request: AdoptRequest,
+        answer: oneshot::Sender<AdoptResult>,
+        core: &mut Core,
+        config: &Config,
+        now: Time,
+    ) {
+        let vips = match self.check(&request, core, config, now) {
+            Ok(vips) => vips,
+            Err(report) => return drop(answer.send(Err(report))),
+        };
+        let (step, time) = if request.undo {
+            (Step::Offering, STEP_TIME)
+        } else if vips.iter().all(|vip| core.holder(*vip, now).is_some()) {
+            return drop(answer.send(Ok(format!("chinthe holds `{}` already", request.vip))));
+        } else {
+            (Step::Testing { number: 1 }, ANSWER_TIME)
+        };
+        for vip in &vips {
+            core.offer(*vip, request.undo);
+        }
+        self.routers_of(&vips).for_each(|router| router.resign(now));
+        self.request = Some(Request { name: request.vip, vips, step, ends_at: now + time, answer });
+    }
+
+    /// The VIPs that a request moves.
+    fn check(
+        &self,
+        request: &AdoptRequest,
+        core: &Core,
+        config: &Config,
+        now: Time,
+    ) -> Result<Vec<VipId>, String> {
+        let name = &request.vip;
+        let Some(vip) = config.vips.iter().find(|vip| vip.name == *name) else {
+            return refusal(&format!("there is no VIP `{name}`"), "`chinthe status` lists the VIPs");
+        };
+        let id = vip_id(name);
+        if vip.vrrp.is_none() {
+            let hint =
+                "`chinthe import` writes this line as a comment: remove its `#`, then `chinthe reload`";
+            return refusal(&format!("`{name}` has no `vrrp`"), hint);
+        }
+        if vip.probe == VipProbe::None {
+            let hint = "this node can't see whether keepalived has the address: stop one program, then start the other";
+            return refusal(&format!("`{name}` has `probe = \"none\"`"), hint);
+        }
+        if self.request.is_some() {
+            return refusal("another `chinthe adopt` is running", "try again in a few seconds");
+        }
+        if let Some(Router { socket: None, failure: Some((_, error)), .. }) = self.routers.get(&id) {
+            return refusal(&format!("can't send VRRP advertisements: {error}"), "see `chinthe doctor`");
+        }
+        if self.routers.values().any(|router| router.opening.is_some() && router.failure.is_none()) {
+            return refusal("the socket for VRRP is not open yet", "try again in a few seconds");
+        }
+        if core.obstacle_to(id, now).is_some() {
+            return refusal(
+                &format!("this node can't hold `{name}`"),
+                &format!("`chinthe explain {name}` shows why"),
+            );
+        }
+        if request.undo && !is_held_here(core, id) {
+            return refusal(&format!("this node does not hold `{name}`"), "run the command on the holder");
+        }
+        if request.undo
+            && let Some((_, other, _)) = core.members().candidates(id, now).next()
+        {
+            return refusal(
+                &format!("`{}` would take `{name}` again", other.name()),
+                "first stop or drain all other chinthe nodes",
+            );
+        }
+        let group = config.vips.iter().filter(|other| other.elected_as() == vip.elected_as());
+        Ok(group.map(|vip| vip_id(&vip.name)).collect())
+    }
+
+    /// Opens and closes sockets as the configuration requires.
+    pub(crate) fn update_sockets(&mut self, vips: &[Vip], node: &str, launcher: &Arc<Launcher>, now: Time) {
+        let mut before = std::mem::take(&mut self.routers);
+        for vip in vips {
+            let Some(vrrp) = &vip.vrrp else { continue };
+            let Some(interface) = vrrp.interface.as_ref().or(vip.interface.on(node)) else { continue };
+            let id = vip_id(&vip.name);
+            let mut router = before.remove(&id).unwrap_or_default();
+            router.socket.take_if(|socket| !socket.is_for(vrrp, interface));
+            let is_due = router.failure.as_ref().is_none_or(|(at, _)| now.since(*at) >= RETRY_TIME);
+            if router.socket.is_none()
+                && is_due
+                && let Some(opened) = router.open(&vip.name, launcher)
+            {
+                match opened.and_then(|raw| VrrpSocket::new(raw, vrrp, interface)) {
+                    Ok(socket) => (router.socket, router.advertise_at) = (Some(socket), None),
+                    Err(error) => router.fail(error.to_string(), now),
+                }
+            }
+            self.routers.insert(id, router);
+        }
+    }
+
+    /// Sends the advertisements that are due, and continues a request. The control loop runs often enough for both.
+    pub(crate) fn update(&mut self, core: &mut Core, now: Time) {
+        for (vip, router) in &mut self.routers {
+            let request = self.request.as_ref().filter(|request| request.vips.contains(vip));
+            let is_master = match request.map(|request| request.step) {
+                Some(Step::Displacing) => true,
+                Some(Step::Offering) => false,
+                Some(Step::Testing { .. } | Step::Acquiring) | None => is_held_here(core, *vip),
+            };
+            if !is_master {
+                // Without a successor, keepalived should not wait for three intervals.
+                if router.advertise_at.take().is_some()
+                    && core.members().holders_and_candidates(*vip, now).next().is_none()
+                {
+                    router.resign(now);
+                }
+            } else if router.advertise_at.is_none_or(|at| now >= at) {
+                router.send(HIGHEST, now);
+                router.advertise_at = router.socket.as_ref().map(|socket| now + socket.interval());
+            }
+        }
+        let Some(mut request) = self.request.take() else { return };
+        match self.advance(&mut request, core, now) {
+            None => self.request = Some(request),
+            Some(result) => {
+                for vip in request.vips {
+                    core.offer(vip, false);
+                }
+                // Fails if the client has closed its connection.
+                let _ = request.answer.send(result);
+            }
+        }
+    }
+
+    /// Returns the result when the request has ended.
+    fn advance(&mut self, request: &mut Request, core: &mut Core, now: Time) -> Option<AdoptResult> {
+        let Request { name, vips, step, ends_at, .. } = request;
+        self.routers_of(vips).for_each(Router::read);
+        let is_answered = self.routers_of(vips).all(|router| router.received == Some(Ok(())));
+        let held = vips.iter().filter(|vip| core.holder(**vip, now).is_some()).count();
+        let next = "stop keepalived on all nodes before you remove `vrrp`";
+        match *step {
+            Step::Testing { number: TESTS } if is_answered => {
+                for vip in vips {
+                    core.adopt(*vip, now);
+                }
+                (*step, *ends_at) = (Step::Acquiring, now + STEP_TIME);
+            }
+            Step::Testing { number } if is_answered => {
+                self.routers_of(vips).for_each(|router| router.resign(now));
+                (*step, *ends_at) = (Step::Testing { number: number + 1 }, now + ANSWER_TIME);
+            }
+            Step::Acquiring if held == vips.len() => {
+                return Some(Ok(format!("chinthe holds `{name}`; {next}")));
+            }
+            Step::Displacing if held == vips.len() => {
+                return Some(Ok(format!(
+                    "chinthe holds `{name}`, after a short gap without a holder; {next}"
+                )));
+            }
+            Step::Offering if held == 0 && vips.iter().all(|vip| core.is_address_answered(*vip, now)) => {
+                return Some(Ok(format!("keepalived holds `{name}`; you can stop chinthe now")));
+            }
+            _ if now < *ends_at => {}
+            Step::Testing { .. } => (*step, *ends_at) = (Step::Displacing, now + STEP_TIME),
+            Step::Acquiring => {
+                return Some(refusal(&format!("this node could not acquire `{name}`"), "see its log"));
+            }
+            Step::Displacing => {
+                let reason = self.routers_of(vips).find_map(|router| router.received?.err());
+                let reason = reason.unwrap_or("it does not react to this node's advertisements");
+                let hint = "compare `vrrp` with keepalived.conf, and allow IP protocol 112 between the nodes";
+                return Some(refusal(&format!("keepalived keeps `{name}`: {reason}"), hint));
+            }
+            Step::Offering => {
+                let hint = "start keepalived on another node, and wait until its state is BACKUP";
+                return Some(refusal(&format!("keepalived has not taken `{name}`"), hint));
+            }
+        }
+        None
+    }
+
+    fn routers_of(&mut self, vips: &[VipId]) -> impl Iterator<Item = &mut Router> {
+        self.routers.iter_mut().filter(|(vip, _)| vips.contains(vip)).map(|(_, router)| router)
+    }
+}
+
+fn is_held_here(core: &Core, vip: VipId) -> bool {
+    core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
+}
+
+fn refusal<T>(message: &str, hint: &str) -> Result<T, String> {
+    Err(format!("error: {message}\nhint: {hint}"))
+}

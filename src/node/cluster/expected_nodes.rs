@@ -1,0 +1,130 @@
+//! The nodes that the configuration names, and which of them are missing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use chinthe_config::{Config, Endpoint, Identity};
+use chinthe_core::{Core, MemberState, Time};
+use chinthe_report::status::Peer;
+
+#[derive(Debug, Default)]
+pub(crate) struct ExpectedNodes {
+    /// The latest addresses of each seed that is a name.
+    resolved: BTreeMap<String, Vec<IpAddr>>,
+    /// The addresses of named nodes that have left in an orderly way. The core forgets them after a minute.
+    pub(crate) left: BTreeSet<IpAddr>,
+}
+
+impl ExpectedNodes {
+    /// Stores the addresses of a seed. If its name can't be resolved now, the last ones stay.
+    pub(crate) fn resolve(&mut self, seed: String, addresses: Vec<IpAddr>) {
+        if !addresses.is_empty() {
+            self.resolved.insert(seed, addresses);
+        }
+    }
+
+    /// Records which nodes have left.
+    pub(crate) fn update(&mut self, core: &Core, config: &Config, now: Time) {
+        self.resolved.retain(|name, _| {
+            config.cluster.seeds.iter().any(|seed| matches!(seed, Endpoint::Name(seed, _) if seed == name))
+        });
+        for (_, member) in core.members().iter() {
+            if member.state(now) == MemberState::Left {
+                self.left.insert(member.address());
+            } else {
+                self.left.remove(&member.address());
+            }
+        }
+        if !self.left.is_empty() {
+            let named: BTreeSet<IpAddr> = self.named(config).flat_map(|(_, addresses)| addresses).collect();
+            self.left.retain(|address| named.contains(address));
+        }
+    }
+
+    /// The named nodes that are no members and have not left. A dead member is reported as such.
+    pub(crate) fn missing(&self, core: &Core, config: &Config, identity: &Identity) -> Vec<Peer> {
+        let is_known = |address: &IpAddr| {
+            *address == identity.address
+                || self.left.contains(address)
+                || core.members().iter().any(|(_, member)| member.address() == *address)
+        };
+        // A name server can fail while the node is well, and a node can have moved to another address.
+        let has_known_name = |peer: &Peer| {
+            let host = peer.name.split('.').next().unwrap_or_default();
+            let mut names = core.members().iter().map(|(_, member)| member.name());
+            [&*peer.name, host].contains(&&*identity.name)
+                || names.any(|name| name == peer.name || name == host)
+        };
+        let missing = self
+            .named(config)
+            .filter(|(peer, addresses)| !addresses.iter().any(is_known) && !has_known_name(peer));
+        missing.map(|(peer, _)| peer).collect()
+    }
+
+    /// What the configuration calls the node at an address.
+    pub(crate) fn peer(&self, address: IpAddr, config: &Config) -> Peer {
+        let named = self.named(config).find(|(_, addresses)| addresses.contains(&address));
+        named.map_or_else(|| Peer { name: address.to_string(), address: None }, |(peer, _)| peer)
+    }
+
+    /// The nodes of `[cluster.nodes]`, then the seeds that are not among them, with the possible addresses of each.
+    fn named(&self, config: &Config) -> impl Iterator<Item = (Peer, Vec<IpAddr>)> {
+        let nodes = &config.cluster.nodes;
+        let named = nodes.iter().map(|(name, address)| {
+            (Peer { name: name.clone(), address: Some(address.to_string()) }, vec![*address])
+        });
+        let seeds = config.cluster.seeds.iter().map(|seed| match seed {
+            Endpoint::Address(address) => {
+                let peer = Peer { name: address.ip().to_string(), address: None };
+                (peer, vec![address.ip()])
+            }
+            Endpoint::Name(name, _) | Endpoint::Service(name) => {
+                let addresses = self.resolved.get(name).cloned().unwrap_or_default();
+                (Peer { name: name.clone(), address: addresses.first().map(ToString::to_string) }, addresses)
+            }
+        });
+        let is_other = |(_, addresses): &(Peer, Vec<IpAddr>)| {
+            !addresses.iter().any(|address| nodes.values().any(|node| node == address))
+        };
+        named.chain(seeds.filter(is_other))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::start::example;
+
+    /// The names of the nodes that ha1 misses, without any member.
+    fn missing(cluster: &str, expected: &ExpectedNodes) -> Vec<String> {
+        let (config, identity, core) = example::started(&format!("[cluster]\nname = 'myweb'\n{cluster}"));
+        expected.missing(&core, &config, &identity).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn each_named_node_is_expected_once_except_this_one() {
+        let cluster = "seeds = ['192.168.56.21', '192.168.56.22', '192.168.56.23', 'ha4.example']\n\
+                       nodes = { ha1 = '192.168.56.21', ha2 = '192.168.56.22' }\n";
+        let mut expected = ExpectedNodes::default();
+        let ha2 = "`ha2` (192.168.56.22)";
+        assert_eq!(missing(cluster, &expected), [ha2, "`192.168.56.23`", "`ha4.example`"]);
+        expected.resolve("ha4.example".into(), vec!["192.168.56.24".parse().unwrap()]);
+        expected.resolve("ha4.example".into(), Vec::new());
+        assert_eq!(
+            missing(cluster, &expected)[2],
+            "`ha4.example` (192.168.56.24)",
+            "the last address counts"
+        );
+        expected.left.insert("192.168.56.23".parse().unwrap());
+        assert_eq!(missing(cluster, &expected).len(), 2, "a node that has left is not missing");
+    }
+
+    #[test]
+    fn a_seed_whose_name_stands_for_all_nodes_is_not_missing_if_one_of_them_is_known() {
+        let mut expected = ExpectedNodes::default();
+        let addresses = ["192.168.56.21", "192.168.56.22"].map(|address| address.parse().unwrap());
+        expected.resolve("lb.example".into(), addresses.into());
+        assert_eq!(missing("seeds = ['lb.example']", &expected), [""; 0]);
+        assert_eq!(missing("seeds = ['ha1.example']", &expected), [""; 0], "its name is this node's");
+    }
+}

@@ -1,0 +1,154 @@
+//! The admin servers of all nodes, for a scraper's service discovery. Dead nodes stay listed for a day.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use crate::cluster::gossip_keys::ADMIN_ADDRESS;
+use chinthe_core::Time;
+use chinthe_peers::gossip::Directory;
+
+/// A dead node stays listed, so that the scraper reports it as down instead of forgetting it.
+const KEEP_DEAD: Duration = Duration::from_secs(24 * 3600);
+/// Twice the largest number of members.
+const MAX_NODES: usize = 128;
+
+/// The address at which other nodes reach an admin server that listens on `listen`. `None` if they can't.
+pub(crate) fn reachable_address(listen: Option<SocketAddr>, node: IpAddr) -> Option<SocketAddr> {
+    let listen = listen?;
+    let ip = if listen.ip().is_unspecified() { node } else { listen.ip() };
+    (!ip.is_loopback() && !ip.is_unspecified()).then(|| SocketAddr::new(ip, listen.port()))
+}
+
+/// The nodes that can be scraped, by name.
+#[derive(Debug)]
+pub(crate) struct ScrapeTargets {
+    nodes: BTreeMap<String, Target>,
+}
+
+#[derive(Debug)]
+struct Target {
+    address: SocketAddr,
+    last_seen: Time,
+}
+
+impl ScrapeTargets {
+    /// Starts with this node, which always stays listed.
+    pub(crate) fn new(name: &str, address: Option<SocketAddr>) -> Self {
+        let mut targets = Self { nodes: BTreeMap::new() };
+        targets.set_own(name, address);
+        targets
+    }
+
+    /// Sets the address of this node's admin server.
+    pub(crate) fn set_own(&mut self, name: &str, address: Option<SocketAddr>) {
+        self.nodes.remove(name);
+        let target = |address| (name.to_owned(), Target { address, last_seen: Time::from_nanos(u64::MAX) });
+        self.nodes.extend(address.map(target));
+    }
+
+    /// Adds, changes and removes nodes. True if the list has changed.
+    pub(crate) fn update(&mut self, directory: &Directory, now: Time) -> bool {
+        let before = self.addresses();
+        for (name, entry) in &directory.members {
+            if entry.has_left() {
+                self.nodes.remove(name);
+                continue;
+            }
+            let address = entry.values.get(ADMIN_ADDRESS).and_then(|value| value.parse().ok());
+            let Some(address) = address.filter(|address: &SocketAddr| address.port() != 0) else { continue };
+            if entry.live || !self.nodes.contains_key(name) {
+                self.nodes.insert(name.clone(), Target { address, last_seen: now });
+            }
+        }
+        self.nodes.retain(|_, target| now.since(target.last_seen) < KEEP_DEAD);
+        while self.nodes.len() > MAX_NODES {
+            let oldest = self.nodes.iter().min_by_key(|(_, target)| target.last_seen);
+            let Some(name) = oldest.map(|(name, _)| name.clone()) else { break };
+            self.nodes.remove(&name);
+        }
+        self.addresses() != before
+    }
+
+    /// Each node's address as text, by name.
+    pub(crate) fn addresses(&self) -> BTreeMap<String, String> {
+        self.nodes.iter().map(|(name, target)| (name.clone(), target.address.to_string())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use chinthe_peers::gossip::{Entry, STATE};
+
+    fn entry(live: bool, values: &[(&str, &str)]) -> Entry {
+        Entry {
+            address: "192.0.2.2:7780".parse().expect("an address"),
+            generation: 1,
+            live,
+            values: values.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+        }
+    }
+
+    fn directory(members: &[(&str, Entry)]) -> Directory {
+        let members = members.iter().map(|(name, entry)| ((*name).to_owned(), entry.clone()));
+        Directory { members: members.collect() }
+    }
+
+    fn names(targets: &ScrapeTargets) -> Vec<String> {
+        targets.addresses().into_iter().map(|(name, address)| format!("{name} {address}")).collect()
+    }
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn an_admin_server_on_loopback_has_no_reachable_address() {
+        let node = "192.0.2.1".parse().expect("an address");
+        let of = |listen: &str| reachable_address(Some(listen.parse().expect("an address")), node);
+        assert_eq!(of("127.0.0.1:7781"), None);
+        assert_eq!(of("[::1]:7781"), None);
+        assert_eq!(of("0.0.0.0:7781").map(|at| at.to_string()).as_deref(), Some("192.0.2.1:7781"));
+        assert_eq!(of("192.0.2.9:1").map(|at| at.to_string()).as_deref(), Some("192.0.2.9:1"));
+        assert_eq!(reachable_address(None, node), None);
+        assert_eq!(
+            reachable_address("0.0.0.0:1".parse().ok(), "127.0.0.1".parse().expect("an address")),
+            None
+        );
+    }
+
+    #[test]
+    fn a_dead_node_stays_listed_for_a_day_and_a_node_that_left_does_not() {
+        let own = "192.0.2.1:7781".parse().ok();
+        let mut targets = ScrapeTargets::new("ha1", own);
+        let running = [(STATE, "up"), (ADMIN_ADDRESS, "192.0.2.2:7781")];
+        let now = Time::ZERO + HOUR;
+        let both = directory(&[("ha2", entry(true, &running)), ("ha3", entry(true, &running))]);
+        assert!(targets.update(&both, now));
+        assert!(!targets.update(&both, now));
+        assert_eq!(names(&targets).len(), 3);
+
+        let left = entry(false, &[(STATE, "left"), (ADMIN_ADDRESS, "192.0.2.2:7781")]);
+        targets.update(&directory(&[("ha2", entry(false, &running)), ("ha3", left)]), now + HOUR);
+        assert_eq!(names(&targets), ["ha1 192.0.2.1:7781", "ha2 192.0.2.2:7781"]);
+        // Gossip removes dead nodes earlier.
+        targets.update(&Directory::default(), now + 23 * HOUR);
+        assert_eq!(names(&targets).len(), 2);
+        targets.update(&Directory::default(), now + 25 * HOUR);
+        assert_eq!(names(&targets), ["ha1 192.0.2.1:7781"]);
+    }
+
+    #[test]
+    fn invalid_addresses_are_ignored_and_the_number_of_nodes_is_limited() {
+        let mut targets = ScrapeTargets::new("ha1", None);
+        for address in ["", "x", "192.0.2.2", "192.0.2.2:0", "192.0.2.2:99999"] {
+            targets.update(&directory(&[("ha2", entry(true, &[(ADMIN_ADDRESS, address)]))]), Time::ZERO);
+        }
+        assert_eq!(names(&targets), [""; 0]);
+        for number in 0..2 * MAX_NODES {
+            let name = format!("n{number}");
+            let entry = entry(true, &[(ADMIN_ADDRESS, "192.0.2.2:7781")]);
+            targets.update(&directory(&[(&name, entry)]), Time::ZERO + Duration::from_secs(number as u64));
+        }
+        assert_eq!(names(&targets).len(), MAX_NODES);
+    }
+}

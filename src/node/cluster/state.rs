@@ -1,0 +1,300 @@
+//! The state that members share by gossip: the values that this node publishes, and the values of the others.
+//!
+//! Gossip distributes state that may arrive late: health views, operator overrides, reload requests, addresses. No
+//! takeover depends on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use crate::background::cluster_reload::Requests;
+use crate::cluster::gossip_keys::{self, Clocks, Failover};
+use crate::cluster::scrape_targets::{ScrapeTargets, reachable_address};
+use chinthe_config::{Config, Identity};
+use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
+use chinthe_peers::gossip::{Directory, Entry, STATE};
+use chinthe_report::status::Problem;
+use chinthe_wire::{member_id, service_id};
+
+/// What this node published, and what it made of the others' values.
+pub(crate) struct ClusterState {
+    /// This node's admin server, if other nodes can reach it.
+    admin_address: Option<SocketAddr>,
+    published: BTreeMap<String, String>,
+    /// The values of the others as they last arrived.
+    directory: Directory,
+    health_views: BTreeMap<(MemberId, ServiceId), Vec<Verdict>>,
+    check_results: CheckResults,
+    secret_ids: SecretIds,
+    /// The latest takeovers, by new holder.
+    failovers: BTreeMap<(MemberId, VipId), Failover>,
+    /// The problems that each member sees, by the member's name.
+    problems: BTreeMap<String, Vec<Problem>>,
+    /// Members whose values have arrived.
+    received: BTreeSet<MemberId>,
+    is_synced: bool,
+    scrape_targets: ScrapeTargets,
+}
+
+/// Each other member's results of the checks, in the file's order. Members with another configuration are missing.
+pub(crate) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
+
+/// The ids of the secrets that each other member accepts, by the member's name.
+pub(crate) type SecretIds = BTreeMap<String, Vec<u32>>;
+
+/// What the driver has to do after new values have arrived.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    pub(crate) inputs: Vec<Input>,
+    /// Addresses of live members.
+    pub(crate) live: Vec<SocketAddr>,
+    /// Addresses of members that have left.
+    pub(crate) left: Vec<IpAddr>,
+    pub(crate) reload_requests: Requests,
+    /// The status document changes.
+    pub(crate) status: bool,
+}
+
+impl ClusterState {
+    pub(crate) fn new(config: &Config, identity: &Identity) -> Self {
+        let admin_address = admin_address(config, identity);
+        Self {
+            admin_address,
+            published: BTreeMap::new(),
+            directory: Directory::default(),
+            health_views: BTreeMap::new(),
+            check_results: CheckResults::new(),
+            secret_ids: SecretIds::new(),
+            failovers: BTreeMap::new(),
+            problems: BTreeMap::new(),
+            received: BTreeSet::new(),
+            is_synced: false,
+            scrape_targets: ScrapeTargets::new(&identity.name, admin_address),
+        }
+    }
+
+    /// This node or its admin server has another address.
+    pub(crate) fn set_address(&mut self, config: &Config, identity: &Identity) {
+        self.admin_address = admin_address(config, identity);
+        self.scrape_targets.set_own(&identity.name, self.admin_address);
+    }
+
+    /// Stores the values of the other members.
+    pub(crate) fn update(
+        &mut self,
+        directory: Directory,
+        config: &Config,
+        digest: &str,
+        clocks: Clocks<'_>,
+    ) -> Changes {
+        self.directory = directory;
+        self.apply_directory(config, digest, clocks)
+    }
+
+    /// Applies the stored values to another configuration. The core has dropped all health views, and other members
+    /// may have the same configuration now.
+    pub(crate) fn reload(&mut self, config: &Config, digest: &str, clocks: Clocks<'_>) -> Changes {
+        self.health_views.clear();
+        self.apply_directory(config, digest, clocks)
+    }
+
+    fn apply_directory(&mut self, config: &Config, digest: &str, clocks: Clocks<'_>) -> Changes {
+        let directory = std::mem::take(&mut self.directory);
+        let mut changes =
+            Changes { status: self.scrape_targets.update(&directory, clocks.now), ..Changes::default() };
+        let (mut failovers, mut problems) = (BTreeMap::new(), BTreeMap::new());
+        let (mut check_results, mut secret_ids) = (CheckResults::new(), SecretIds::new());
+        for (name, entry) in &directory.members {
+            let member = member_id(name);
+            let takeovers = gossip_keys::failovers(&entry.values, config);
+            failovers.extend(takeovers.map(|(vip, failover)| ((member, vip), failover)));
+            // A member that has left may have published overrides that no other node had received before.
+            let overrides = gossip_keys::overrides(&entry.values, clocks);
+            changes.inputs.extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
+            if entry.has_left() {
+                changes.left.push(entry.address.ip());
+                continue;
+            }
+            check_results.extend(
+                gossip_keys::check_results(&entry.values, config, digest).map(|results| (member, results)),
+            );
+            if entry.live {
+                changes.live.push(entry.address);
+            }
+            problems.insert(name.clone(), gossip_keys::problems(&entry.values));
+            secret_ids.insert(name.clone(), gossip_keys::secret_ids(&entry.values));
+            let request = gossip_keys::parse_reload_request(&entry.values);
+            changes.reload_requests.extend(request.map(|request| (name.clone(), request)));
+            changes.inputs.extend(self.update_health_views(member, entry, config, digest));
+        }
+        changes.status |= self.failovers != failovers || self.problems != problems;
+        changes.status |= self.check_results != check_results || self.secret_ids != secret_ids;
+        (self.failovers, self.problems) = (failovers, problems);
+        (self.check_results, self.secret_ids) = (check_results, secret_ids);
+        let published = directory.members.iter().filter(|(_, entry)| entry.values.contains_key(STATE));
+        self.received = published.map(|(name, _)| member_id(name)).collect();
+        let present: BTreeSet<MemberId> = directory.members.keys().map(|name| member_id(name)).collect();
+        self.health_views.retain(|(member, _), _| present.contains(member));
+        self.directory = directory;
+        changes
+    }
+
+    /// The health views of a member that differ from before.
+    fn update_health_views(
+        &mut self,
+        member: MemberId,
+        entry: &Entry,
+        config: &Config,
+        digest: &str,
+    ) -> Vec<Input> {
+        let mut inputs = Vec::new();
+        for configured in &config.services {
+            let service = service_id(&configured.name);
+            let before = self.health_views.get(&(member, service));
+            let verdicts = match (gossip_keys::health_view(&entry.values, configured, digest), before) {
+                (Some(verdicts), _) => verdicts,
+                // The member has another configuration now: its earlier views are no longer valid.
+                (None, Some(before)) => vec![Verdict::Unknown; before.len()],
+                (None, None) => continue,
+            };
+            if before != Some(&verdicts) {
+                self.health_views.insert((member, service), verdicts.clone());
+                inputs.push(Input::HealthViews { member, service, verdicts });
+            }
+        }
+        inputs
+    }
+
+    /// Removes the health views of a member that the core has removed. If the member comes back, they count as new.
+    pub(crate) fn remove_member(&mut self, member: MemberId) {
+        self.health_views.retain(|(id, _), _| *id != member);
+    }
+
+    /// True once, when the values of all live members have arrived. A starting node then knows the overrides.
+    pub(crate) fn becomes_synced(&mut self, core: &Core, now: Time) -> bool {
+        if self.is_synced {
+            return false;
+        }
+        let members = core.members().iter();
+        let mut live = members.filter(|(_, member)| member.state(now) == MemberState::Alive).peekable();
+        self.is_synced = live.peek().is_some() && live.all(|(id, _)| self.received.contains(&id));
+        self.is_synced
+    }
+
+    /// The values that another member has published.
+    pub(crate) fn values_of(&self, name: &str) -> Option<&BTreeMap<String, String>> {
+        self.directory.members.get(name).map(|entry| &entry.values)
+    }
+
+    /// The values of this node that differ from those of the last call. The value of a removed service stays published: the
+    /// others ignore it. `further` are the values that don't come from the core.
+    pub(crate) fn values_to_publish(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        identity: &Identity,
+        digest: &str,
+        further: impl Iterator<Item = (String, String)>,
+    ) -> Vec<(String, String)> {
+        let mut values = gossip_keys::node_values(core, config, identity, digest, self.admin_address);
+        values.extend(further);
+        // An empty value only has to replace an earlier one.
+        values.retain(|key, value| !value.is_empty() || self.published.contains_key(key));
+        let before = std::mem::replace(&mut self.published, values.clone());
+        values.into_iter().filter(|(key, value)| before.get(key) != Some(value)).collect()
+    }
+
+    /// The problems that the present members see, each with the member's name.
+    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, Problem)> {
+        let is_present = |name: &str| {
+            core.members()
+                .get(member_id(name))
+                .is_some_and(|member| member.state(now) <= MemberState::Suspect)
+        };
+        let present = self.problems.iter().filter(|(name, _)| is_present(name));
+        present
+            .flat_map(|(name, problems)| problems.iter().map(|problem| (name.clone(), problem.clone())))
+            .collect()
+    }
+
+    /// A member's latest takeover of a VIP, as the member has published it.
+    pub(crate) fn failover(&self, member: MemberId, vip: VipId) -> Option<Failover> {
+        self.failovers.get(&(member, vip)).copied()
+    }
+
+    pub(crate) fn check_results(&self) -> &CheckResults {
+        &self.check_results
+    }
+
+    pub(crate) fn secret_ids(&self) -> &SecretIds {
+        &self.secret_ids
+    }
+
+    /// The address of each node's admin server, by name.
+    pub(crate) fn scrape_targets(&self) -> BTreeMap<String, String> {
+        self.scrape_targets.addresses()
+    }
+}
+
+fn admin_address(config: &Config, identity: &Identity) -> Option<SocketAddr> {
+    let on_node = config.admin.node_port.as_ref().map(|node| SocketAddr::new(identity.address, node.port));
+    reachable_address(on_node.or(config.admin.listen), identity.address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::start::example;
+
+    const DIGEST: &str = "0123456789abcdef";
+    const CLOCKS: Clocks<'static> =
+        Clocks { wall: 1_000_000_000_000, now: Time::ZERO, ahead: &BTreeMap::new() };
+
+    /// What `ha2` publishes.
+    fn directory(values: &[(&str, &str)]) -> Directory {
+        let values = [(STATE, "up"), ("cfg", DIGEST)].iter().chain(values);
+        let entry = Entry {
+            address: "192.168.56.22:7780".parse().expect("an address"),
+            generation: 1,
+            live: true,
+            values: values.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
+        };
+        Directory { members: [("ha2".to_owned(), entry)].into() }
+    }
+
+    #[test]
+    fn a_node_publishes_a_value_again_only_after_it_has_changed() {
+        let (config, identity, core) = example::node();
+        let mut state = ClusterState::new(&config, &identity);
+        let publish = |state: &mut ClusterState| {
+            state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty())
+        };
+        assert!(publish(&mut state).contains(&("cfg".to_owned(), DIGEST.to_owned())));
+        assert_eq!(publish(&mut state), []);
+        state.admin_address = "192.0.2.1:7781".parse().ok();
+        assert_eq!(publish(&mut state), [("addr".to_owned(), "192.0.2.1:7781".to_owned())]);
+    }
+
+    #[test]
+    fn health_views_are_valid_only_for_the_same_configuration() {
+        let (config, identity, core) = example::node();
+        let mut state = ClusterState::new(&config, &identity);
+        let values = state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty());
+        let (key, letters) = values.into_iter().find(|(key, _)| key.starts_with("h/")).expect("a view");
+        let (up, service) = ("U".repeat(letters.len()), service_id(&config.services[0].name));
+        let view = |verdict| {
+            let verdicts = vec![verdict; letters.len()];
+            Input::HealthViews { member: member_id("ha2"), service, verdicts }
+        };
+        let values = [(key.as_str(), up.as_str())];
+        let mut update = |digest| state.update(directory(&values), &config, digest, CLOCKS).inputs;
+        assert_eq!(update(DIGEST), [view(Verdict::Up)]);
+        assert_eq!(update(DIGEST), [], "nothing has changed");
+        assert_eq!(update("another"), [view(Verdict::Unknown)]);
+        assert_eq!(update(DIGEST), [view(Verdict::Up)]);
+        assert_eq!(
+            state.reload(&config, DIGEST, CLOCKS).inputs,
+            [view(Verdict::Up)],
+            "the core has dropped the views"
+        );
+    }
+}

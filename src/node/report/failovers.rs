@@ -1,0 +1,355 @@
+//! Reports of takeovers for the log, the metrics and the traces.
+//!
+//! The new holder reports how long each phase of its takeover took:
+//!
+//! ```text
+//!   last message of    suspicion or     decision to     address in       first             first
+//!   the old holder     resignation      take over       the kernel       announcement      client
+//!         ├────── detect ────┼───── elect ────┼──── assign ───┼─── announce ───┼ first_connection ┤
+//! ```
+//!
+//! The old holder reports its release if it is alive. Every other node reports when it sees the new holder.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::cluster::gossip_keys::Failover;
+use crate::cluster::state::ClusterState;
+use crate::report::snapshot::member_name;
+use chinthe_config::{Config, Identity};
+use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
+use chinthe_proxy::{ConnectWatch, Proxy};
+use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
+use chinthe_wire::{member_id, service_id, vip_id};
+
+/// How long a new holder waits for its first client.
+const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long connects to backends count as consequences of a takeover. Clients resend after 1 and 3 s.
+const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
+
+/// The takeovers of all VIPs, as this node sees them.
+pub(crate) struct FailoverReport {
+    cluster: String,
+    node: Identity,
+    vips: BTreeMap<VipId, Timeline>,
+    /// `None` if no collector for traces is configured.
+    tracing: Option<Tracing>,
+    /// Connects to backends after this node's latest takeover.
+    connects: Option<ConnectsAfterTakeover>,
+}
+
+/// The latest changes of one VIP.
+struct Timeline {
+    name: String,
+    /// When the state on this node last changed.
+    state_since: Timestamp,
+    /// The holder that was last seen.
+    holder: Option<MemberId>,
+    /// Since when no holder is seen.
+    vacant_since: Option<Time>,
+    /// This node has the address, and has not announced it yet.
+    acquired: Option<Acquired>,
+    /// When the guard got the order to remove the address.
+    release_ordered_at: Option<Time>,
+    /// The term of this node's latest complete takeover.
+    completed_term: Option<u32>,
+    /// This node has taken over, and no client has connected yet.
+    awaited_client: Option<AwaitedClient>,
+}
+
+struct Acquired {
+    transition: Transition,
+    old_holder: Option<MemberId>,
+    at: Time,
+}
+
+#[derive(Clone, Copy)]
+struct AwaitedClient {
+    term: u32,
+    since: Time,
+    /// Connections that this node had accepted before.
+    connections: u64,
+}
+
+struct ConnectsAfterTakeover {
+    trace: FailoverTrace,
+    until: Time,
+    watch: ConnectWatch,
+}
+
+/// A new holder, as another node sees it.
+#[derive(Debug, PartialEq, Eq)]
+struct Move {
+    old_holder: Option<MemberId>,
+    vacant_since: Option<Time>,
+}
+
+impl Timeline {
+    fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            state_since: Timestamp::now(),
+            holder: None,
+            vacant_since: None,
+            acquired: None,
+            release_ordered_at: None,
+            completed_term: None,
+            awaited_client: None,
+        }
+    }
+
+    /// A VIP without a holder has not moved yet: every takeover has such a moment.
+    fn update_holder(&mut self, holder: Option<MemberId>, now: Time) -> Option<Move> {
+        let Some(holder) = holder else {
+            self.vacant_since.get_or_insert(now);
+            return None;
+        };
+        let old_holder = self.holder.replace(holder);
+        let vacant_since = self.vacant_since.take();
+        (old_holder != Some(holder)).then_some(Move { old_holder, vacant_since })
+    }
+}
+
+impl FailoverReport {
+    pub(crate) fn new(config: &Config, node: &Identity, tracing: Option<Tracing>) -> Self {
+        Self {
+            cluster: config.cluster.name.clone(),
+            node: node.clone(),
+            vips: config.vips.iter().map(|vip| (vip_id(&vip.name), Timeline::new(&vip.name))).collect(),
+            tracing,
+            connects: None,
+        }
+    }
+
+    /// Continues with the VIPs of another configuration.
+    pub(crate) fn reload(&mut self, config: &Config) {
+        let mut before = std::mem::take(&mut self.vips);
+        for vip in &config.vips {
+            let id = vip_id(&vip.name);
+            self.vips.insert(id, before.remove(&id).unwrap_or_else(|| Timeline::new(&vip.name)));
+        }
+    }
+
+    /// Continues after an old daemon, which has reported this holder.
+    pub(crate) fn restore(&mut self, vip: VipId, state_since: Timestamp, holder: Option<MemberId>) {
+        if let Some(vip) = self.vips.get_mut(&vip) {
+            (vip.state_since, vip.holder) = (state_since, holder);
+        }
+    }
+
+    pub(crate) fn record_release_order(&mut self, vip: VipId, now: Time) {
+        if let Some(vip) = self.vips.get_mut(&vip) {
+            vip.release_ordered_at.get_or_insert(now);
+        }
+    }
+
+    pub(crate) fn record_transition(&mut self, transition: Transition, metrics: &Metrics, now: Time) {
+        let Some(vip) = self.vips.get_mut(&transition.vip) else { return };
+        let trace = FailoverTrace::of(&self.cluster, &vip.name, transition.term);
+        metrics.transition(&vip.name, &transition, trace);
+        vip.state_since = Timestamp::now();
+        Event::of_transition(&vip.name, &transition).emit();
+        let release_ordered_at = vip.release_ordered_at.take();
+        if transition.to == VipState::Active {
+            vip.acquired = Some(Acquired { transition, old_holder: vip.holder, at: now });
+        } else if transition.from == VipState::Active {
+            (vip.acquired, vip.awaited_client) = (None, None);
+            if let Some(tracing) = &self.tracing {
+                // The release belongs to the trace of the next takeover, whose term is one higher.
+                let term = transition.term.saturating_add(1);
+                let takeover = Takeover { vip: &vip.name, term, from: Some(&self.node.name), to: None };
+                let duration = release_ordered_at.map_or(Duration::ZERO, |at| now.since(at));
+                tracing.release(&takeover, &transition, duration);
+            }
+        }
+    }
+
+    /// This node has announced a VIP for the first time since it acquired the VIP.
+    pub(crate) fn complete_takeover(
+        &mut self,
+        vip: VipId,
+        core: &Core,
+        metrics: &Metrics,
+        proxy: &Proxy,
+        now: Time,
+    ) {
+        let Some(timeline) = self.vips.get_mut(&vip) else { return };
+        let Some(Acquired { transition, old_holder, at }) = timeline.acquired.take() else { return };
+        let Some(phases) = transition.phases else { return };
+        let (term, announce) = (transition.term, now.since(at));
+        let trace = FailoverTrace::of(&self.cluster, &timeline.name, term);
+        let total = phases.detect + phases.elect + phases.assign + announce;
+        metrics.failover_phase(&timeline.name, "announce", announce, trace);
+        metrics.failover_phase(&timeline.name, "total", total, trace);
+        let watch = ConnectWatch::new(proxy);
+        self.connects = Some(ConnectsAfterTakeover { trace, until: now + AFTER_TAKEOVER, watch });
+        timeline.completed_term = Some(term);
+        let trace_id = &trace.trace.to_string();
+        Event::of_takeover(&timeline.name, &transition, phases, announce, trace_id).emit();
+        if let Some(tracing) = &self.tracing {
+            let from = old_holder.map(|id| member_name(core, &self.node, id));
+            let takeover =
+                Takeover { vip: &timeline.name, term, from: from.as_deref(), to: Some(&self.node.name) };
+            tracing.failover(&takeover, &transition, announce);
+            let connections = accepted_connections(proxy);
+            timeline.awaited_client = Some(AwaitedClient { term, since: now, connections });
+        }
+    }
+
+    /// Reports VIPs that have another holder than before. True if there is any.
+    pub(crate) fn report_moves(&mut self, core: &Core, now: Time) -> bool {
+        let me = member_id(&self.node.name);
+        let mut has_moved = false;
+        for vip in core.vips() {
+            let Some(timeline) = self.vips.get_mut(&vip.id()) else { continue };
+            let Some(holder) = core.holder(vip.id(), now) else {
+                timeline.update_holder(None, now);
+                continue;
+            };
+            let Some(moved) = timeline.update_holder(Some(holder), now) else { continue };
+            has_moved = true;
+            let name = |id| member_name(core, &self.node, id);
+            let (from, to) = (moved.old_holder.map(name), name(holder));
+            let (vip, term, from) = (vip.name(), vip.term(), from.as_deref());
+            let trace_id = &FailoverTrace::of(&self.cluster, vip, term).trace.to_string();
+            Event::VipMoved { vip, from, to: &to, term, trace_id }.emit();
+            if let (Some(old_holder), Some(tracing)) = (moved.old_holder, &self.tracing)
+                && holder != me
+                && old_holder != me
+            {
+                let since = match core.members().get(old_holder) {
+                    Some(member) if member.state(now) > MemberState::Alive => member.last_seen_at(),
+                    Some(_) | None => moved.vacant_since.unwrap_or(now),
+                };
+                tracing.observe(&Takeover { vip, term, from, to: Some(&to) }, now.since(since));
+            }
+        }
+        has_moved
+    }
+
+    /// Reports the first client of a new holder, and how long its first connects to the backends take.
+    pub(crate) fn report_connections(
+        &mut self,
+        proxy: &Proxy,
+        config: &Config,
+        metrics: &Metrics,
+        now: Time,
+    ) {
+        for timeline in self.vips.values_mut() {
+            let Some(AwaitedClient { term, since, connections }) = timeline.awaited_client else { continue };
+            let has_client = accepted_connections(proxy) > connections;
+            if has_client && let Some(tracing) = &self.tracing {
+                let takeover = Takeover { vip: &timeline.name, term, from: None, to: Some(&self.node.name) };
+                tracing.first_connection(&takeover, now.since(since));
+            }
+            if has_client || now.since(since) > FIRST_CLIENT_TIMEOUT {
+                timeline.awaited_client = None;
+            }
+        }
+        if let Some(ConnectsAfterTakeover { trace, until, watch }) = &mut self.connects {
+            for (id, duration) in watch.new_connects(proxy) {
+                if let Some(service) = config.services.iter().find(|service| service_id(&service.name) == id)
+                {
+                    metrics.connected_after_failover(&service.name, duration, *trace);
+                }
+            }
+            if now > *until {
+                self.connects = None;
+            }
+        }
+    }
+
+    /// When the VIP's state on this node last changed.
+    pub(crate) fn state_since(&self, vip: VipId) -> Timestamp {
+        self.vips[&vip].state_since
+    }
+
+    /// This node's latest complete takeovers, by the VIP's name.
+    pub(crate) fn own_takeovers(&self) -> impl Iterator<Item = (&str, Failover)> {
+        self.vips.values().filter_map(|vip| Some((vip.name.as_str(), self.own_takeover(vip)?)))
+    }
+
+    /// The trace of a VIP's latest takeover. `None` until the holder has published it.
+    pub(crate) fn latest_trace(
+        &self,
+        vip: &VipInstance,
+        core: &Core,
+        cluster: &ClusterState,
+        now: Time,
+    ) -> Option<FailoverTrace> {
+        let holder = core.holder(vip.id(), now)?;
+        let failover = if holder == member_id(&self.node.name) {
+            self.own_takeover(&self.vips[&vip.id()])?
+        } else {
+            cluster.failover(holder, vip.id())?
+        };
+        (failover.term == vip.term()).then_some(failover.trace)
+    }
+
+    fn own_takeover(&self, vip: &Timeline) -> Option<Failover> {
+        let term = vip.completed_term?;
+        Some(Failover { term, trace: FailoverTrace::of(&self.cluster, &vip.name, term) })
+    }
+}
+
+/// All connections that this node has accepted since its start.
+fn accepted_connections(proxy: &Proxy) -> u64 {
+    proxy.counters().services.values().map(|service| service.connections).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::start::example;
+    use chinthe_core::{Cause, Phases};
+    use chinthe_proxy::Plan;
+
+    #[test]
+    fn a_takeover_is_complete_when_the_vip_is_announced() {
+        let (config, node, core, now) = example::holder();
+        let metrics = Metrics::new(&config, "");
+        let proxy = Proxy::start(Plan::new(&[]), Vec::new(), config.proxy.clone(), |_| {}, |_| {});
+        let proxy = proxy.expect("a proxy");
+        let cluster = ClusterState::new(&config, &node);
+        let mut report = FailoverReport::new(&config, &node, None);
+        let phase = Duration::from_millis(1);
+        let vip = &core.vips()[0];
+        let term = vip.term();
+        let transition = Transition {
+            vip: vip.id(),
+            from: VipState::Backup,
+            to: VipState::Active,
+            cause: Cause::Vacant,
+            at: now,
+            priority: 100,
+            term,
+            phases: Some(Phases { detect: phase, elect: phase, assign: phase }),
+        };
+        report.record_transition(transition, &metrics, now);
+        assert_eq!(report.latest_trace(vip, &core, &cluster, now), None);
+        report.complete_takeover(vip.id(), &core, &metrics, &proxy, now);
+        let trace = FailoverTrace::of("myweb", "vi_1", term);
+        assert_eq!(report.latest_trace(vip, &core, &cluster, now), Some(trace));
+        assert_eq!(report.own_takeovers().collect::<Vec<_>>(), [("vi_1", Failover { term, trace })]);
+    }
+
+    fn at(seconds: u64) -> Time {
+        Time::from_nanos(seconds * 1_000_000_000)
+    }
+
+    #[test]
+    fn a_vip_moves_when_another_holder_is_seen_and_not_while_it_is_vacant() {
+        let (ha1, ha2) = (Some(MemberId(1)), Some(MemberId(2)));
+        let mut vip = Timeline::new("vi_1");
+        assert_eq!(vip.update_holder(ha1, at(1)), Some(Move { old_holder: None, vacant_since: None }));
+        assert_eq!(vip.update_holder(ha1, at(2)), None);
+        assert_eq!(vip.update_holder(None, at(3)), None);
+        assert_eq!(vip.update_holder(None, at(4)), None);
+        let moved = Move { old_holder: ha1, vacant_since: Some(at(3)) };
+        assert_eq!(vip.update_holder(ha2, at(5)), Some(moved));
+        assert_eq!(vip.update_holder(None, at(6)), None);
+        assert_eq!(vip.update_holder(ha2, at(7)), None, "the same holder is back");
+    }
+}

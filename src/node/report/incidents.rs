@@ -1,0 +1,255 @@
+//! What has gone wrong lately, as far as the core does not store it: the reasons that the status shows.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
+use chinthe_health::{CommandFailure, HealthCheckFailure};
+use chinthe_proxy::Source;
+use chinthe_report::status::Refusal;
+use chinthe_wire::seal::Reject;
+
+/// An incident without an end counts for this long after it was last seen.
+const RECENT: Duration = Duration::from_secs(10);
+/// The time between two questions for other machines that use a VIP of this node.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A peer is refused only if its messages arrive for this long. A single datagram proves little.
+const REPEATED: Duration = Duration::from_secs(2);
+/// Addresses whose messages are refused. Any machine can send from any address.
+const MAX_REFUSED: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Incidents {
+    /// The latest failed health check of each address of a backend.
+    backends: BTreeMap<(BackendId, Option<SocketAddr>), HealthCheckFailure>,
+    /// Why the lookup of a backend's name fails.
+    lookups: BTreeMap<BackendId, String>,
+    /// The latest failure of each `[[check]]`.
+    checks: BTreeMap<CheckId, CommandFailure>,
+    /// The latest transition of each VIP whose `notify` still runs.
+    pub(crate) running_notify: BTreeMap<VipId, Transition>,
+    /// The VIPs whose `notify` has failed for their latest transition, with the reason.
+    pub(crate) notify_failures: BTreeMap<VipId, (Transition, String)>,
+    refused: BTreeMap<IpAddr, Refused>,
+    /// For each service that has reached a limit of connections: the source of most of them, if there was one.
+    main_sources: BTreeMap<ServiceId, Option<Source>>,
+    /// When a client of each service was last closed because no backend served it.
+    turned_away: BTreeMap<ServiceId, Time>,
+    /// The last machine outside the cluster that has answered for each VIP.
+    foreign_hosts: BTreeMap<VipId, (Mac, Time)>,
+    /// When this node last asked for other machines with each VIP that it holds.
+    probed: BTreeMap<VipId, Time>,
+    /// When file descriptors or memory were last missing, and how often the proxy had noticed it until then.
+    out_of_resources: Option<Time>,
+    shortages: u64,
+    /// Why the latest reload was refused.
+    pub(crate) reload_error: Option<String>,
+    /// The ids of the secrets that this node accepts. The first one seals its own messages.
+    pub(crate) secret_ids: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Refused {
+    refusal: Refusal,
+    since: Time,
+    last: Time,
+}
+
+impl Incidents {
+    pub(crate) fn record_backend_failure(
+        &mut self,
+        backend: BackendId,
+        address: Option<SocketAddr>,
+        failure: HealthCheckFailure,
+    ) {
+        self.backends.insert((backend, address), failure);
+    }
+
+    /// Why the first address of a backend with a failed health check has failed.
+    pub(crate) fn backend_failure(&self, backend: &Backend) -> Option<&HealthCheckFailure> {
+        backend.endpoints().iter().find_map(|endpoint| self.endpoint_failure(backend, endpoint))
+    }
+
+    pub(crate) fn endpoint_failure(
+        &self,
+        backend: &Backend,
+        endpoint: &Endpoint,
+    ) -> Option<&HealthCheckFailure> {
+        self.backends.get(&(backend.id(), endpoint.address()))
+    }
+
+    /// Records the result of the lookup of a backend's name.
+    pub(crate) fn record_lookup(&mut self, backend: BackendId, failure: Option<String>) {
+        match failure {
+            Some(failure) => self.lookups.insert(backend, failure),
+            None => self.lookups.remove(&backend),
+        };
+    }
+
+    pub(crate) fn lookup_failure(&self, backend: &Backend) -> Option<&String> {
+        self.lookups.get(&backend.id())
+    }
+
+    pub(crate) fn record_check_failure(&mut self, check: CheckId, failure: CommandFailure) {
+        self.checks.insert(check, failure);
+    }
+
+    pub(crate) fn check_failure(&self, check: CheckId) -> Option<CommandFailure> {
+        self.checks.get(&check).cloned()
+    }
+
+    /// Removes the failures of checks, backends and addresses that no longer exist.
+    pub(crate) fn retain(&mut self, core: &Core) {
+        self.backends
+            .retain(|(id, address), _| core.backend(*id).is_some_and(|(_, one)| one.has_endpoint(*address)));
+        self.lookups.retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
+        self.checks.retain(|id, _| core.checks().contains_key(id));
+        self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
+        self.probed.retain(|id, _| core.vip(*id).is_some());
+        self.main_sources.retain(|id, _| core.service(*id).is_some());
+        self.turned_away.retain(|id, _| core.service(*id).is_some());
+    }
+
+    /// Records that a client was closed because no backend served it: all of them refuse connections or are full. Returns
+    /// whether it is the first one for a while.
+    pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) -> bool {
+        self.turned_away.insert(service, now).is_none_or(|before| now.since(before) >= RECENT)
+    }
+
+    pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
+        self.turned_away.get(&service).is_some_and(|at| now.since(*at) < RECENT)
+    }
+
+    /// Records that a service has reached a limit of connections. Returns whether the source is another one than before.
+    pub(crate) fn record_main_source(&mut self, service: ServiceId, source: Option<Source>) -> bool {
+        self.main_sources.insert(service, source) != Some(source)
+    }
+
+    /// The source of most connections when the service last reached a limit.
+    pub(crate) fn main_source(&self, service: ServiceId) -> Option<Source> {
+        self.main_sources.get(&service).copied().flatten()
+    }
+
+    /// Records a datagram that was refused. Only reasons that an operator can remove count.
+    pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
+        let refusal = match reject {
+            // Secrets are told apart by a single byte. If that is the same, the message seems forged.
+            Reject::Key | Reject::Forged => Refusal::Secret,
+            Reject::Cluster => Refusal::Cluster,
+            Reject::Version => Refusal::Version,
+            Reject::Own => Refusal::Name,
+            _ => return,
+        };
+        self.refused.retain(|_, refused| now.since(refused.last) < RECENT);
+        if self.refused.len() < MAX_REFUSED || self.refused.contains_key(&from.ip()) {
+            let refused = self.refused.entry(from.ip()).or_insert(Refused { refusal, since: now, last: now });
+            (refused.refusal, refused.last) = (refusal, now);
+        }
+    }
+
+    /// The addresses whose messages have been refused for a while, with the reason.
+    pub(crate) fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Refusal)> {
+        let recent = self.refused.iter().filter(move |(_, refused)| {
+            now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
+        });
+        recent.map(|(address, refused)| (*address, refused.refusal))
+    }
+
+    /// Records that a machine outside the cluster has answered for a VIP.
+    pub(crate) fn record_foreign_host(&mut self, vip: VipId, mac: Mac, now: Time) {
+        self.foreign_hosts.insert(vip, (mac, now));
+    }
+
+    pub(crate) fn foreign_host(&self, vip: VipId, now: Time) -> Option<Mac> {
+        let (mac, at) = self.foreign_hosts.get(&vip)?;
+        // While this node holds the VIP, the answer counts until the next question.
+        (now.since(*at) < RECENT || self.probed.contains_key(&vip)).then_some(*mac)
+    }
+
+    /// Chooses the VIP for which this node asks for other machines now: one of those that it holds, once per second.
+    pub(crate) fn next_probe(&mut self, held: &[VipId], now: Time) -> Option<VipId> {
+        self.probed.retain(|vip, _| held.contains(vip));
+        if self.probed.values().any(|at| now.since(*at) < PROBE_INTERVAL) {
+            return None;
+        }
+        let vip = *held.iter().min_by_key(|vip| self.probed.get(vip))?;
+        let before = self.probed.insert(vip, now);
+        if self.foreign_hosts.get(&vip).is_some_and(|(_, answered_at)| Some(*answered_at) < before) {
+            self.foreign_hosts.remove(&vip);
+        }
+        Some(vip)
+    }
+
+    /// Records that this node had no file descriptor or memory left.
+    pub(crate) fn record_shortage(&mut self, now: Time) {
+        self.out_of_resources = Some(now);
+    }
+
+    /// Records how often the proxy has noticed a shortage since its start.
+    pub(crate) fn count_shortages(&mut self, shortages: u64, now: Time) {
+        if std::mem::replace(&mut self.shortages, shortages) != shortages {
+            self.record_shortage(now);
+        }
+    }
+
+    pub(crate) fn is_out_of_resources(&self, now: Time) -> bool {
+        self.out_of_resources.is_some_and(|at| now.since(at) < RECENT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Time {
+        Time::from_nanos(seconds * 1_000_000_000)
+    }
+
+    #[test]
+    fn a_peer_is_refused_while_its_messages_arrive_with_another_secret() {
+        let (peer, mut incidents) = ("192.0.2.1:7780".parse().unwrap(), Incidents::default());
+        incidents.record_rejected(peer, Reject::Key, at(1));
+        assert_eq!(incidents.refused(at(2)).count(), 0, "one datagram proves nothing");
+        incidents.record_rejected(peer, Reject::Unproven, at(3));
+        assert_eq!(incidents.refused(at(3)).count(), 0, "a first contact is no refusal");
+        incidents.record_rejected(peer, Reject::Key, at(4));
+        assert_eq!(incidents.refused(at(4)).collect::<Vec<_>>(), [(peer.ip(), Refusal::Secret)]);
+        assert_eq!(incidents.refused(at(14)).count(), 0, "it has stopped");
+    }
+
+    #[test]
+    fn refused_messages_from_many_addresses_use_little_memory() {
+        let mut incidents = Incidents::default();
+        for host in 0..=u8::MAX {
+            let from = SocketAddr::from(([192, 0, 2, host], 7780));
+            incidents.record_rejected(from, Reject::Cluster, at(1));
+            incidents.record_rejected(from, Reject::Cluster, at(4));
+        }
+        assert_eq!(incidents.refused(at(4)).count(), MAX_REFUSED);
+    }
+
+    #[test]
+    fn a_foreign_host_counts_until_it_no_longer_answers() {
+        let (vips, mac, mut incidents) = ([VipId(1), VipId(2)], Mac([2; 6]), Incidents::default());
+        let probed: Vec<_> = (1..=4).map(|second| incidents.next_probe(&vips, at(second))).collect();
+        assert_eq!(probed, [Some(VipId(1)), Some(VipId(2)), Some(VipId(1)), Some(VipId(2))]);
+        assert_eq!(incidents.next_probe(&vips, at(4)), None, "one question per second");
+        incidents.record_foreign_host(VipId(1), mac, at(4));
+        incidents.next_probe(&vips, at(5));
+        assert_eq!(incidents.foreign_host(VipId(1), at(30)), Some(mac));
+        incidents.next_probe(&vips, at(31));
+        incidents.next_probe(&vips, at(32));
+        assert_eq!(incidents.foreign_host(VipId(1), at(32)), None, "it has not answered the last question");
+    }
+
+    #[test]
+    fn a_shortage_counts_for_ten_seconds() {
+        let mut incidents = Incidents::default();
+        incidents.count_shortages(0, at(1));
+        assert!(!incidents.is_out_of_resources(at(1)));
+        incidents.count_shortages(2, at(2));
+        incidents.count_shortages(2, at(11));
+        assert!(incidents.is_out_of_resources(at(11)) && !incidents.is_out_of_resources(at(12)));
+    }
+}

@@ -1,0 +1,540 @@
+//! The snapshot that the admin server shows: the status of the cluster, built from the core and the driver's parts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::cluster::expected_nodes::ExpectedNodes;
+use crate::cluster::state::{CheckResults, SecretIds};
+use crate::guard_supervisor::GuardSupervisor;
+use crate::report::failovers::FailoverReport;
+use crate::report::incidents::Incidents;
+use crate::services::draining::Draining;
+use chinthe_config::{self as config, Config, Identity};
+use chinthe_core::{
+    AdminState, Backend, Cause, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
+    OverrideValue, Service, Time, Verdict, VipId, VipState, Weight,
+};
+use chinthe_health::CommandFailure;
+use chinthe_proxy::{
+    BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
+    Histogram, Rejection, ServiceCounters,
+};
+use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
+use chinthe_report::status::{
+    self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
+};
+use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
+use chinthe_wire::{backend_id, check_id, member_id, service_id};
+
+/// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
+const START_TIME: Duration = Duration::from_secs(10);
+/// A member that has received no advertisement of this node for this many intervals doesn't receive its messages.
+const DEAF_INTERVALS: u32 = 10;
+
+/// What the driver publishes. Readers on other threads get it without waiting for the driver.
+#[derive(Debug, Clone)]
+pub(crate) struct Snapshot {
+    /// Without traffic, see [`Snapshot::status_with_traffic`].
+    pub(crate) status: Status,
+    /// Operator overrides in force.
+    pub(crate) overrides: OverrideList,
+    /// The address of each node's `/metrics`, by the node's name.
+    pub(crate) targets: BTreeMap<String, String>,
+    /// The registry for the configuration of `status`: a reload can replace it.
+    pub(crate) metrics: Arc<Metrics>,
+}
+
+/// The part of a VIP's status that the core does not have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct VipFacts {
+    pub(crate) since: Timestamp,
+    pub(crate) address_present: bool,
+    /// Why the kernel would keep answering for it if this node hangs; `None` if it stops.
+    pub(crate) fence_missing: Option<String>,
+    /// Its address that another program adds to this machine.
+    pub(crate) foreign_address: Option<String>,
+    /// Whether this node has a route to its subnet.
+    pub(crate) knows_subnet: bool,
+    /// Open connections through this node, which has released it.
+    pub(crate) draining: Option<u64>,
+    /// The trace of its latest failover, as published by the holder.
+    pub(crate) failover: Option<FailoverTrace>,
+}
+
+impl VipFacts {
+    /// Without the trace of the latest failover.
+    pub(crate) fn new(
+        vip: VipId,
+        failovers: &FailoverReport,
+        guard: &GuardSupervisor,
+        draining: &Draining,
+    ) -> Self {
+        Self {
+            since: failovers.state_since(vip),
+            address_present: guard.is_present(vip),
+            fence_missing: guard.fence_missing().map(str::to_owned),
+            foreign_address: guard.foreign_address(vip).map(str::to_owned),
+            knows_subnet: guard.knows_subnet(vip),
+            draining: draining.connections(vip),
+            failover: None,
+        }
+    }
+}
+
+/// What a status is built from.
+pub(crate) struct StatusSource<'a> {
+    pub(crate) core: &'a Core,
+    pub(crate) config: &'a Config,
+    pub(crate) identity: &'a Identity,
+    /// Of the configuration, in hexadecimal digits.
+    pub(crate) digest: &'a str,
+    pub(crate) vips: &'a [VipFacts],
+    /// The other members' results of `[[check]]`.
+    pub(crate) check_results: &'a CheckResults,
+    pub(crate) secret_ids: &'a SecretIds,
+    pub(crate) incidents: &'a Incidents,
+    pub(crate) expected_nodes: &'a ExpectedNodes,
+    pub(crate) forwarding: Option<status::Forwarding>,
+    pub(crate) started_at: Time,
+    pub(crate) now: Time,
+}
+
+impl StatusSource<'_> {
+    pub(crate) fn snapshot(&self, targets: BTreeMap<String, String>, metrics: &Arc<Metrics>) -> Snapshot {
+        let overrides = overrides(self.core, self.identity, self.now);
+        Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
+    }
+
+    /// The status without traffic.
+    fn status(&self, overrides: &OverrideList) -> Status {
+        let Self { core, config, identity, now, .. } = *self;
+        let cluster = &config.cluster;
+        let named_members = cluster.nodes.len().max(cluster.seeds.len());
+        let vips: Vec<status::Vip> = (0..config.vips.len()).map(|vip| self.vip(vip)).collect();
+        let knows_cluster = core.is_ready() && vips.iter().all(|vip| vip.holder.is_some());
+        let refused = self.incidents.refused(now);
+        Status {
+            cluster: cluster.name.clone(),
+            node: identity.name.clone(),
+            ready: core.is_ready(),
+            quorum: cluster.quorum.as_str().into(),
+            majority: self.majority(),
+            members: self.members(),
+            vips,
+            services: self.services(),
+            checks: (0..config.checks.len()).filter_map(|check| self.check(check)).collect(),
+            overrides: overrides
+                .entries
+                .iter()
+                .filter(|entry| self.has_effect(entry))
+                .map(shown_override)
+                .collect(),
+            problems: None,
+            forwarding: self.forwarding.clone(),
+            // Known only when a request arrives.
+            age_ms: None,
+            taken_at: now,
+            conditions: vec![
+                ("listeners".into(), core.services().iter().all(Service::is_listening)),
+                ("health checks".into(), core.services().iter().all(Service::is_round_complete)),
+                ("cluster state".into(), core.is_ready()),
+            ],
+            expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
+            starting: !knows_cluster && now.since(self.started_at) < START_TIME,
+            missing_nodes: self.expected_nodes.missing(core, config, identity),
+            refused_peers: refused
+                .map(|(address, refusal)| (self.expected_nodes.peer(address, config), refusal))
+                .collect(),
+            reload_error: self.incidents.reload_error.clone(),
+            is_out_of_resources: self.incidents.is_out_of_resources(now),
+            proxy: ProxyTraffic::default(),
+            daemon: DaemonCounters::default(),
+        }
+    }
+
+    /// Whether an override differs from the default, and applies to something in the configuration. A later one for one
+    /// service can replace one for all services, and the other way round.
+    fn has_effect(&self, entry: &OverrideEntry) -> bool {
+        let applies_in = |service: &config::Service, backend: &str| {
+            let (state, weight) = self.core.overrides().backend(&service.name, backend, self.now);
+            service.backends.iter().any(|known| known.name == backend)
+                && [OverrideSetting::State(state), OverrideSetting::Weight(weight)].contains(&entry.setting)
+        };
+        let mut services = self.config.services.iter();
+        match (&entry.setting, &entry.target) {
+            (
+                OverrideSetting::State(AdminState::Ready)
+                | OverrideSetting::Weight(None)
+                | OverrideSetting::Holder(None),
+                _,
+            ) => false,
+            (_, OverrideTarget::Backend { service, backend }) => {
+                services.any(|known| known.name == *service && applies_in(known, backend))
+            }
+            (_, OverrideTarget::Everywhere { backend }) => services.any(|known| applies_in(known, backend)),
+            (_, OverrideTarget::Vip { vip }) => {
+                self.config.vips.iter().any(|known| known.elected_as() == vip)
+            }
+            (_, OverrideTarget::Node { .. }) => true,
+        }
+    }
+
+    /// Whether a member has sent something lately. This node always counts.
+    pub(crate) fn is_present(&self, id: MemberId) -> bool {
+        id == member_id(&self.identity.name)
+            || self
+                .core
+                .members()
+                .get(id)
+                .is_some_and(|member| member.state(self.now) <= MemberState::Suspect)
+    }
+
+    fn majority(&self) -> Option<status::Majority> {
+        let quorum = self.core.quorum()?;
+        let present = self.core.members().iter().filter(|(id, _)| self.is_present(*id)).count() + 1;
+        Some(status::Majority {
+            expected_nodes: quorum.expected_nodes(self.now),
+            needed: quorum.needed(self.now),
+            present: u16::try_from(present).unwrap_or(u16::MAX),
+        })
+    }
+
+    fn members(&self) -> Vec<status::Member> {
+        let Self { core, identity, now, .. } = *self;
+        let mut members = vec![status::Member {
+            name: identity.name.clone(),
+            address: identity.address.to_string(),
+            state: MemberState::Alive,
+            version: telemetry::VERSION.into(),
+            config: self.digest.into(),
+            own: true,
+            witness: self.is_witness(&identity.name),
+            admin: Some(core.overrides().node(&identity.name, now)),
+            secret_ids: self.incidents.secret_ids.clone(),
+            last_seen: None,
+            misses_this_node: false,
+            clock_difference: Duration::ZERO,
+            configured_address: self.other_configured_address(&identity.name, identity.address),
+        }];
+        let wall_clock = Timestamp::now();
+        members.extend(core.members().iter().map(|(_, member)| status::Member {
+            name: member.name().into(),
+            address: member.address().to_string(),
+            state: member.state(now),
+            version: member.advertisement().version.clone(),
+            config: config::hex(&member.advertisement().config),
+            own: false,
+            witness: self.is_witness(member.name()),
+            admin: Some(core.overrides().node(member.name(), now)),
+            secret_ids: self.secret_ids.get(member.name()).cloned().unwrap_or_default(),
+            last_seen: wall_clock.checked_sub(now.since(member.last_seen_at())).ok(),
+            misses_this_node: self.misses_this_node(member),
+            clock_difference: Duration::from_millis(
+                milliseconds_ahead(member, wall_clock.as_millisecond() as u64, now).unsigned_abs(),
+            ),
+            configured_address: self.other_configured_address(member.name(), member.address()),
+        }));
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members
+    }
+
+    fn other_configured_address(&self, node: &str, address: IpAddr) -> Option<String> {
+        let configured = self.config.cluster.nodes.get(node)?;
+        (*configured != address).then(|| configured.to_string())
+    }
+
+    fn misses_this_node(&self, member: &Member) -> bool {
+        let interval = member.advertisement().interval.max(self.core.interval());
+        let last_receipt = member.last_receipt_from(member_id(&self.identity.name));
+        last_receipt.is_none_or(|(at, _)| member.advertised_at().since(at) > interval * DEAF_INTERVALS)
+    }
+
+    fn check(&self, index: usize) -> Option<status::Check> {
+        let check = &self.config.checks[index];
+        let id = check_id(&check.name);
+        let health = self.core.checks().get(&id)?.verdict();
+        let tracks = || {
+            let all = self.config.vips.iter().flat_map(|vip| &vip.track);
+            all.filter(|track| track.what == config::Tracked::Check(index))
+        };
+        let is_harmless = |&config::Track { weight, reverse, .. }| {
+            let excludes =
+                |number| Weight { weight, reverse }.multiplied_by(number) == Contribution::Ineligible;
+            self.core.check_result(id).number.map_or(reverse, |number| !excludes(number))
+        };
+        Some(status::Check {
+            name: check.name.clone(),
+            health,
+            reason: self
+                .incidents
+                .check_failure(id)
+                .filter(|_| health == Verdict::Down)
+                .as_ref()
+                .map(CommandFailure::to_string),
+            is_harmless: tracks().next().is_some() && tracks().all(is_harmless),
+        })
+    }
+
+    fn vip(&self, index: usize) -> status::Vip {
+        let Self { core, identity, now, .. } = *self;
+        let (vip, facts, election) = (&self.config.vips[index], &self.vips[index], &core.vips()[index]);
+        let address = |address: &config::VipAddress| match address.prefix {
+            Some(prefix) => format!("{}/{prefix}", address.ip),
+            None => address.ip.to_string(),
+        };
+        let grants = core.quorum().map(|quorum| {
+            let granted_by: BTreeSet<String> =
+                quorum.granted_by(election.id(), now).map(|id| self.member_name(id)).collect();
+            let promised_to = quorum.promised_to(election.id(), now).map(|id| self.member_name(id));
+            status::Grants { granted_by: granted_by.into_iter().collect(), promised_to }
+        });
+        let damped = core.members().iter().filter_map(|(id, member)| {
+            let until = election.damping().delayed_until(id, now)?;
+            Some((member.name().to_owned(), until.since(now).as_secs() + 1))
+        });
+        let holder = core.holder(election.id(), now);
+        let other_holders = core.members().alive(now).filter(|(id, member)| {
+            let advertised = member.advertised(election.id());
+            Some(*id) != holder && advertised.is_some_and(|vip| vip.state == VipState::Active)
+        });
+        status::Vip {
+            name: vip.name.clone(),
+            addresses: vip.addresses.iter().map(address).collect(),
+            interface: vip.interface.on(&identity.name).cloned().unwrap_or_default(),
+            leader: vip.leader.clone(),
+            state: election.state(),
+            holder: holder.map(|id| self.member_name(id)),
+            base_priority: vip.priority.on(&identity.name).copied().unwrap_or(100),
+            effective_priority: election.candidacy().effective_priority,
+            term: election.term(),
+            since: facts.since,
+            fence: if facts.fence_missing.is_none() { Fence::On } else { Fence::Off },
+            fence_missing: facts.fence_missing.clone(),
+            grants,
+            damped: damped.collect(),
+            traceparent: facts.failover.map(|failover| failover.traceparent()),
+            candidates: self.candidates(index),
+            draining_connections: facts.draining,
+            address_present: facts.address_present,
+            foreign_address: facts.foreign_address.clone(),
+            subnet_unknown: !facts.knows_subnet,
+            is_partial: core.is_partial(election.id()),
+            tracks: self.tracks(vip, election.id()),
+            other_holders: other_holders.map(|(_, member)| member.name().to_owned()).collect(),
+            clients_unreachable: self.core.obstacle_to(election.id(), now) == Some(Cause::ClientsUnreachable),
+            notify_failure: self.incidents.notify_failures.get(&election.id()).map(|(_, why)| why.clone()),
+            foreign_host: self
+                .incidents
+                .foreign_host(election.id(), now)
+                .filter(|mac| !core.members().is_member_mac(election.id(), *mac))
+                .map(mac_text),
+            obstacle: core.obstacle_to(election.id(), now),
+        }
+    }
+
+    fn tracks(&self, vip: &config::Vip, id: VipId) -> Vec<status::Track> {
+        let tracks = vip.track.iter().zip(self.core.contributions(id)).map(|(track, contribution)| {
+            let (kind, name) = match track.what {
+                config::Tracked::Service(index) => ("service", &self.config.services[index].name),
+                config::Tracked::Check(index) => ("check", &self.config.checks[index].name),
+            };
+            let weight = match contribution {
+                Contribution::Points(points) => points,
+                // Without a weight, a failure excludes the node from the election, as in keepalived.
+                Contribution::Ineligible => 0,
+            };
+            status::Track { kind, name: name.clone(), weight }
+        });
+        tracks.collect()
+    }
+
+    fn services(&self) -> Vec<status::Service> {
+        let enabled = (0..self.config.services.len()).map(|service| self.service(service));
+        let disabled = self.config.disabled_services.iter().map(|name| status::Service {
+            name: name.clone(),
+            enabled: false,
+            ..status::Service::default()
+        });
+        enabled.chain(disabled).collect()
+    }
+
+    fn service(&self, index: usize) -> status::Service {
+        let (service, health) = (&self.config.services[index], &self.core.services()[index]);
+        let is_served = |(configured, backend): (&config::Backend, &Backend)| {
+            let gets_connections = backend.is_usable() || !backend.last_resorts().is_empty();
+            gets_connections && backend.weight().unwrap_or(configured.weight) > 0
+        };
+        let is_served = service.backends.iter().zip(health.backends()).any(is_served);
+        let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
+            // Ignore the views of members that are gone.
+            let views = health.views().filter_members(|id| self.is_present(id));
+            status::Backend {
+                name: configured.name.clone(),
+                address: configured.address.to_string(),
+                endpoints: self.endpoints(health),
+                lookup_failure: self.incidents.lookup_failure(health).cloned(),
+                health: health.verdict(),
+                reason: match health.verdict() {
+                    Verdict::Down => self.incidents.backend_failure(health).map(ToString::to_string),
+                    Verdict::Up if health.is_drained_by_agent() => Some("drained by its agent".into()),
+                    Verdict::Up | Verdict::Unknown => None,
+                },
+                admin: health.admin(),
+                agreed: views.agreed(),
+                views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
+                weight: health.weight().unwrap_or(configured.weight),
+                usable: health.is_usable(),
+                has_check_command: matches!(configured.check.kind, config::HealthCheckKind::Exec(_)),
+                ..status::Backend::default()
+            }
+        });
+        status::Service {
+            name: service.name.clone(),
+            enabled: true,
+            backends: backends.collect(),
+            up: health.is_healthy() == Some(true),
+            // Backends that a reload has added may not have been checked yet. Others pass their checks, but refuse clients.
+            is_unserved: (!is_served && health.is_healthy().is_some())
+                || self.incidents.turns_clients_away(health.id(), self.now),
+            connections_limit: service.max_connections.map(|limit| limit as u64),
+            main_source: self.incidents.main_source(health.id()).map(|source| source.to_string()),
+            ..status::Service::default()
+        }
+    }
+
+    /// The addresses that the lookup of a backend's name has found.
+    fn endpoints(&self, backend: &Backend) -> Vec<status::Endpoint> {
+        if !backend.has_name() {
+            return Vec::new();
+        }
+        let targets = backend.targets();
+        let endpoints = backend.endpoints().iter().filter_map(|endpoint| {
+            let address = endpoint.address()?;
+            let part = targets.iter().find(|(target, _)| *target == address).map_or(0.0, |(_, part)| *part);
+            let failure = self.incidents.endpoint_failure(backend, endpoint);
+            Some(status::Endpoint {
+                address: address.to_string(),
+                health: endpoint.verdict(),
+                reason: failure.filter(|_| endpoint.verdict() == Verdict::Down).map(ToString::to_string),
+                percent: (part * 100.0).round() as u8,
+            })
+        });
+        endpoints.collect()
+    }
+
+    pub(crate) fn member_name(&self, id: MemberId) -> String {
+        member_name(self.core, self.identity, id)
+    }
+}
+
+impl Snapshot {
+    /// The status with the proxy's counters of this moment.
+    pub(crate) fn status_with_traffic(&self, counters: &Counters) -> Status {
+        let mut status = self.status.clone();
+        status.proxy = ProxyTraffic {
+            workers: counters.workers,
+            connections_limit: counters.connections_limit,
+            accept_pauses: counters.accept_pauses,
+        };
+        // Traffic of which nothing has been counted yet is shown as zero.
+        let (no_service, no_backend) = (ServiceCounters::default(), BackendCounters::default());
+        for service in &mut status.services {
+            let counted = counters.services.get(&service_id(&service.name));
+            service.connections_total = counted.map(|counted| counted.connections);
+            let counted = counted.unwrap_or(&no_service);
+            service.connections_active = counted.active;
+            let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
+            service.is_full = counted.full_workers > 0
+                || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
+                || is_at_limit(counters.proxied, counters.connections_limit);
+            service.traffic = ServiceTraffic {
+                waiting: counted.waiting,
+                rejected: Rejection::ALL.map(Rejection::as_str).into_iter().zip(counted.rejected).collect(),
+                bytes_in: counted.bytes.received,
+                bytes_out: counted.bytes.sent,
+                connect_retries: counted.retries,
+                connect_durations: durations(&CONNECT_DURATION_BOUNDS, &counted.connect_duration),
+                connection_durations: durations(&CONNECTION_DURATION_BOUNDS, &counted.connection_duration),
+            };
+            for backend in &mut service.backends {
+                let counted = counters.backends.get(&backend_id(&service.name, &backend.name));
+                backend.connections_total = counted.map(|counted| counted.connections);
+                let counted = counted.unwrap_or(&no_backend);
+                backend.connections_active = counted.active;
+                let failures = ConnectFailure::ALL.map(ConnectFailure::as_str);
+                backend.traffic = BackendTraffic {
+                    connect_failures: failures.into_iter().zip(counted.connect_failures).collect(),
+                    bytes_in: counted.bytes.received,
+                    bytes_out: counted.bytes.sent,
+                };
+            }
+        }
+        status
+    }
+}
+
+fn durations(bounds: &'static [Duration], histogram: &Histogram) -> Durations {
+    let mut buckets = histogram.buckets.clone();
+    buckets.resize(bounds.len() + 1, 0);
+    Durations { bounds, buckets, sum: histogram.sum }
+}
+
+/// The document of `/api/v1/administration`: every operator override that has not expired.
+pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> OverrideList {
+    let timestamp = |ms: u64| i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    let in_force =
+        core.overrides().iter().filter(|(_, entry)| entry.expires_at.is_none_or(|ends| now < ends));
+    let entries = in_force.map(|(target, entry)| OverrideEntry {
+        target: target.clone(),
+        setting: match entry.value {
+            OverrideValue::State(state) => OverrideSetting::State(state),
+            OverrideValue::Weight(weight) => OverrideSetting::Weight(weight),
+            OverrideValue::Holder(holder) => {
+                OverrideSetting::Holder(holder.map(|id| member_name(core, identity, id)))
+            }
+        },
+        // Another node's clock can be so wrong that the time is out of range.
+        since: timestamp(entry.stamp.milliseconds).unwrap_or(Timestamp::MAX),
+        expires: entry.expires_unix_ms.map(|ms| timestamp(ms).unwrap_or(Timestamp::MAX)),
+        by: member_name(core, identity, entry.stamp.writer),
+    });
+    OverrideList { entries: entries.collect() }
+}
+
+fn shown_override(entry: &OverrideEntry) -> status::Override {
+    let setting = match &entry.setting {
+        OverrideSetting::Holder(Some(node)) => format!("moved to {node}"),
+        other => other.to_string(),
+    };
+    status::Override {
+        target: target_text(&entry.target),
+        setting,
+        until: entry.expires,
+        by: entry.by.clone(),
+    }
+}
+
+/// How many milliseconds a member's wall clock is ahead of this node's, which is `wall_clock` at the time `now`.
+pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) -> i64 {
+    let age = now.since(member.advertised_at()).as_millis() as u64;
+    let difference =
+        i128::from(member.advertisement().wall_clock) - i128::from(wall_clock.saturating_sub(age));
+    i64::try_from(difference).unwrap_or(i64::MAX)
+}
+
+/// A link-layer address in the usual notation.
+pub(crate) fn mac_text(Mac(mac): Mac) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// A member's name, or its id in hexadecimal digits if the member is unknown.
+pub(crate) fn member_name(core: &Core, identity: &Identity, id: MemberId) -> String {
+    if id == member_id(&identity.name) {
+        return identity.name.clone();
+    }
+    core.members().get(id).map_or_else(|| format!("{:016x}", id.0), |member| member.name().to_owned())
+}

@@ -1,0 +1,84 @@
+//! Reports to systemd: the end of the start, the status line, and the signs of life for its watchdog. See `sd_notify(3)`.
+//!
+//! A thread sends them, because the socket blocks while systemd is busy. It sends only after a tick of the control loop, so
+//! the watchdog expires when that loop hangs. After an upgrade or a crash, the control loop of the next daemon continues.
+
+use std::env;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
+
+use sd_notify::NotifyState;
+use tokio::sync::watch;
+
+use crate::report::snapshot::Snapshot;
+use chinthe_core::Time;
+use chinthe_report::status::text;
+
+/// How soon the status line follows a change.
+const TICK: Duration = Duration::from_millis(200);
+/// The time between two reports if nothing changes, and the watchdog needs no more.
+const LONGEST_SILENCE: Duration = Duration::from_secs(2);
+
+/// The control loop's side of the reports.
+pub(crate) struct Systemd {
+    /// Each tick carries whether the node is stopping. `None` if systemd expects no reports.
+    ticks: Option<SyncSender<bool>>,
+    tick_at: Time,
+    was_stopping: bool,
+}
+
+impl Systemd {
+    pub(crate) fn start(snapshots: watch::Receiver<Arc<Snapshot>>) -> io::Result<Self> {
+        let mut ticks = None;
+        if env::var_os("NOTIFY_SOCKET").is_some() {
+            let (sender, receiver) = sync_channel(1);
+            std::thread::Builder::new()
+                .name("systemd".into())
+                .spawn(move || report(&receiver, &snapshots))?;
+            ticks = Some(sender);
+        }
+        Ok(Self { ticks, tick_at: Time::ZERO, was_stopping: false })
+    }
+
+    /// Shows that the control loop runs. Never blocks.
+    pub(crate) fn tick(&mut self, is_stopping: bool, now: Time) {
+        if let Some(ticks) = &self.ticks
+            && (now >= self.tick_at || is_stopping != self.was_stopping)
+        {
+            // Fails while the thread waits for systemd.
+            let _ = ticks.try_send(is_stopping);
+            (self.tick_at, self.was_stopping) = (now + TICK, is_stopping);
+        }
+    }
+}
+
+fn report(ticks: &Receiver<bool>, snapshots: &watch::Receiver<Arc<Snapshot>>) {
+    // `sd_notify::watchdog_enabled` answers only in the main process, which is the launcher.
+    let watchdog =
+        env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).map(Duration::from_micros);
+    let silence = watchdog.map_or(LONGEST_SILENCE, |limit| LONGEST_SILENCE.min(limit / 4));
+    let (mut sent_line, mut sent_at, mut has_failed) = (String::new(), Instant::now(), false);
+    for is_stopping in ticks {
+        let snapshot = Arc::clone(&snapshots.borrow());
+        let status = &snapshot.status;
+        let (line, fields): (String, &[NotifyState<'_>]) = if is_stopping {
+            // The last steps of a stop run without the control loop. `TimeoutStopSec` limits them.
+            ("stopping".into(), &[NotifyState::Stopping, NotifyState::WatchdogUsec(0), NotifyState::Watchdog])
+        } else if status.starting {
+            ("starting".into(), &[NotifyState::Watchdog])
+        } else {
+            (text::role(status), &[NotifyState::Ready, NotifyState::Watchdog])
+        };
+        if line == sent_line && sent_at.elapsed() < silence {
+            continue;
+        }
+        if let Err(error) = sd_notify::notify(&[&[NotifyState::Status(&line)], fields].concat())
+            && !std::mem::replace(&mut has_failed, true)
+        {
+            tracing::warn!(%error, "can't report to systemd");
+        }
+        (sent_line, sent_at) = (line, Instant::now());
+    }
+}

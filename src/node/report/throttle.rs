@@ -1,0 +1,47 @@
+//! A limit for log lines that other nodes or clients can cause: one line of each kind in ten seconds.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use chinthe_core::Time;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// A kind of log line. The words come from this program, so their number is limited.
+type Kind = (&'static str, &'static str);
+
+#[derive(Debug, Default)]
+pub(crate) struct Throttle {
+    /// When the last line was written, and how many have been suppressed since.
+    last: BTreeMap<Kind, (Time, u64)>,
+}
+
+impl Throttle {
+    /// `Some` if a line may be written now: how many of its kind were suppressed since the last one.
+    pub(crate) fn admit(&mut self, kind: Kind, now: Time) -> Option<u64> {
+        match self.last.get_mut(&kind) {
+            Some((written_at, suppressed)) if now.since(*written_at) < INTERVAL => {
+                *suppressed += 1;
+                None
+            }
+            _ => self.last.insert(kind, (now, 0)).map_or(Some(0), |(_, suppressed)| Some(suppressed)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_line_of_a_kind_in_ten_seconds_has_the_number_of_suppressed_lines() {
+        let mut throttle = Throttle::default();
+        let at = |seconds: u64| Time::from_nanos(seconds * 1_000_000_000);
+        assert_eq!(throttle.admit(("a", ""), at(1)), Some(0));
+        assert_eq!(throttle.admit(("a", ""), at(2)), None);
+        assert_eq!(throttle.admit(("a", ""), at(10)), None);
+        assert_eq!(throttle.admit(("b", ""), at(10)), Some(0), "another kind");
+        assert_eq!(throttle.admit(("a", ""), at(11)), Some(2));
+        assert_eq!(throttle.admit(("a", ""), at(21)), Some(0));
+    }
+}

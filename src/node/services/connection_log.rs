@@ -1,0 +1,237 @@
+//! The connection log: one line for each finished connection of services with `log`.
+//!
+//! The proxy's workers only put a record into a queue. A thread of its own writes the lines.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, SyncSender, TrySendError};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+
+use chinthe_config::ConnectionLog;
+use chinthe_proxy::{ConnectionRecord, End, Rejection, Served};
+use chinthe_report::telemetry::lines::{Field, Lines};
+use chinthe_report::telemetry::log::LineWriter;
+use chinthe_report::telemetry::milliseconds;
+use chinthe_report::telemetry::syslog::Syslog;
+use chinthe_wire as wire;
+
+/// About 2 MB. Enough for a pause of the writer at 50,000 connections per second.
+const QUEUE: usize = 8192;
+
+/// The writer wakes up at most this often, so that a wake-up serves many records.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a stop waits for the last lines. Standard error may be blocked.
+const LAST_LINES: Duration = Duration::from_secs(1);
+
+/// The queue and the thread. Dropping it writes the records that are left.
+#[derive(Debug)]
+pub(crate) struct ConnectionWriter {
+    /// `None` only while it is dropped.
+    records: Option<SyncSender<Box<ConnectionRecord>>>,
+    missing: Arc<AtomicU64>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// Starts the thread.
+pub(crate) fn start(
+    syslog: Option<SocketAddr>,
+    node: &str,
+    lines: LineWriter,
+) -> io::Result<ConnectionWriter> {
+    let lines = Lines::new(lines, syslog.map(|server| Syslog::new(server, node)).transpose()?);
+    let (sender, records) = mpsc::sync_channel(QUEUE);
+    let missing = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&missing);
+    let write = move || write_all(&records, &counter, lines);
+    let thread = thread::Builder::new().name("connections".into()).spawn(write)?;
+    Ok(ConnectionWriter { records: Some(sender), missing, thread: Some(thread) })
+}
+
+impl ConnectionWriter {
+    /// Never blocks. If the queue is full, the record is dropped, and the log says how many are missing.
+    pub(crate) fn add(&self, record: Box<ConnectionRecord>) {
+        let Some(records) = &self.records else { return };
+        if let Err(TrySendError::Full(_)) = records.try_send(record) {
+            self.missing.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for ConnectionWriter {
+    fn drop(&mut self) {
+        self.records = None;
+        let deadline = Instant::now() + LAST_LINES;
+        while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) && Instant::now() < deadline {
+            thread::park_timeout(Duration::from_millis(1));
+        }
+    }
+}
+
+fn write_all(records: &Receiver<Box<ConnectionRecord>>, missing: &AtomicU64, mut lines: Lines) {
+    while let Ok(first) = records.recv() {
+        // The search for a name computes hashes.
+        let mut names = BTreeMap::new();
+        for record in std::iter::once(first).chain(records.try_iter().take(QUEUE)) {
+            let backend = record.served.as_ref().map(|served| {
+                names.entry(served.backend).or_insert_with(|| backend_name(&record, served)).as_str()
+            });
+            if record.service.log == ConnectionLog::Tcplog {
+                lines.add(&tcplog(&record, backend, Timestamp::now()), &[]);
+            } else {
+                lines.add("connection", &fields(&record, backend));
+            }
+        }
+        lines.flush();
+        let connections = missing.swap(0, Ordering::Relaxed);
+        if connections > 0 {
+            tracing::warn!(
+                connections,
+                "connections are missing in the log: they ended faster than it is written"
+            );
+        }
+        thread::park_timeout(PAUSE);
+    }
+}
+
+fn fields<'a>(
+    record: &'a ConnectionRecord,
+    backend: Option<&'a str>,
+) -> [(&'static str, Option<Field<'a>>); 11] {
+    let time = |duration| Field::Number(milliseconds(duration));
+    [
+        ("service", Some(Field::Text(&record.service.name))),
+        ("client", record.client.map(Field::Address)),
+        ("backend", backend.map(Field::Text)),
+        ("address", record.served.map(|served| Field::Address(served.address))),
+        ("wait_ms", record.served.map(|served| time(served.waited))),
+        ("connect_ms", record.served.map(|served| time(served.connected_after))),
+        ("duration_ms", Some(time(record.duration))),
+        ("received_bytes", Some(Field::Count(record.bytes.received))),
+        ("sent_bytes", Some(Field::Count(record.bytes.sent))),
+        ("retries", Some(Field::Count(record.retries.into()))),
+        ("end", Some(Field::Text(record.end.as_str()))),
+    ]
+}
+
+/// The address, if a reload has added the backend since the client was accepted.
+fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
+    let service = &record.service;
+    let is_it = |name: &&str| wire::backend_id(&service.name, name) == served.backend;
+    let name = service.backends.iter().map(|backend| backend.name.as_str()).find(is_it);
+    name.map_or_else(|| served.address.to_string(), str::to_owned)
+}
+
+/// A line in the format of `HAProxy`'s `option tcplog`. The time is that of the accepted client, in UTC.
+fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> String {
+    let service = &record.service.name;
+    let client =
+        record.client.map_or_else(|| "-:0".to_owned(), |client| format!("{}:{}", client.ip(), client.port()));
+    let accepted = now.checked_sub(record.duration).unwrap_or(now).strftime("%d/%b/%Y:%H:%M:%S%.3f");
+    let backend = backend.unwrap_or("<NOSRV>");
+    let [waited, connected] = record.served.map_or([-1, -1], |served| {
+        [served.waited, served.connected_after].map(|time| time.as_millis() as i64)
+    });
+    format!(
+        "{client} [{accepted}] {service} {service}/{backend} {waited}/{connected}/{total} {bytes} {end} \
+         {node}/{open}/{open}/{at_backend}/{retries} 0/0",
+        total = record.duration.as_millis(),
+        bytes = record.bytes.sent,
+        end = termination(record),
+        node = record.node_connections,
+        open = record.service_connections,
+        at_backend = record.backend_connections,
+        retries = record.retries,
+    )
+}
+
+/// `HAProxy`'s two letters: who ended the connection, and whether it was still without a backend (`C`) or not (`D`).
+fn termination(record: &ConnectionRecord) -> &'static str {
+    match record.end {
+        End::Closed => "--",
+        End::ClientReset => "CD",
+        End::BackendReset => "SD",
+        End::ClientTimeout => "cD",
+        End::ServerTimeout => "sD",
+        End::BackendDown => "DD",
+        End::Cut if record.served.is_some() => "KD",
+        End::Cut => "KC",
+        End::Rejected(Rejection::ClientGone) => "CC",
+        End::Rejected(Rejection::NoBackend) => "SC",
+        End::Rejected(Rejection::Resources) => "RC",
+        End::Rejected(Rejection::SourceLimit | Rejection::NotAllowed | Rejection::ProxyHeader) => "PR",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use chinthe_config as config;
+    use chinthe_proxy::Bytes;
+
+    fn record() -> ConnectionRecord {
+        let text = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+                    log = 'tcplog'\nbackend = [{ name = 'web1', address = '10.0.0.3:80' }]";
+        let (config, _) = config::parse(text, "test").expect("it is valid");
+        ConnectionRecord {
+            service: Arc::new(config.services[0].clone()),
+            client: Some("192.0.2.7:50123".parse().expect("an address")),
+            served: Some(Served {
+                backend: wire::backend_id("web", "web1"),
+                address: "10.0.0.3:80".parse().expect("an address"),
+                waited: Duration::from_millis(2),
+                connected_after: Duration::from_millis(1),
+            }),
+            retries: 1,
+            bytes: Bytes { received: 70, sent: 212 },
+            duration: Duration::from_millis(1500),
+            end: End::Closed,
+            backend_connections: 3,
+            service_connections: 4,
+            node_connections: 5,
+        }
+    }
+
+    #[test]
+    fn a_tcplog_line_has_the_fields_of_haproxy() {
+        let now = "2026-12-23T04:05:06.5Z".parse().expect("a time");
+        assert_eq!(
+            tcplog(&record(), Some("web1"), now),
+            "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/web1 2/1/1500 212 -- 5/4/4/3/1 0/0"
+        );
+        let refused = ConnectionRecord { served: None, end: End::Rejected(Rejection::NoBackend), ..record() };
+        assert_eq!(
+            tcplog(&refused, None, now),
+            "192.0.2.7:50123 [23/Dec/2026:04:05:05.000] web web/<NOSRV> -1/-1/1500 212 SC 5/4/4/3/1 0/0"
+        );
+    }
+
+    #[test]
+    fn a_line_has_named_fields() {
+        let record = record();
+        let backend = backend_name(&record, &record.served.unwrap());
+        let fields = fields(&record, Some(&backend))
+            .map(|(name, value)| format!("{name}={}", serde_json::json!(value)));
+        assert_eq!(
+            format!("connection {}", fields.join(" ")),
+            "connection service=\"web\" client=\"192.0.2.7:50123\" backend=\"web1\" address=\"10.0.0.3:80\" \
+             wait_ms=2.0 connect_ms=1.0 duration_ms=1500.0 received_bytes=70 sent_bytes=212 retries=1 end=\"closed\""
+        );
+    }
+
+    #[test]
+    fn records_that_do_not_fit_are_counted_and_never_block() {
+        let (sender, records) = mpsc::sync_channel(1);
+        let log = ConnectionWriter { records: Some(sender), missing: Arc::default(), thread: None };
+        for _ in 0..3 {
+            log.add(Box::new(record()));
+        }
+        assert_eq!((log.missing.load(Ordering::Relaxed), records.try_iter().count()), (2, 1));
+    }
+}

@@ -1,0 +1,365 @@
+//! Services with `forward = "kernel"`: what the forwarder process has to do, and another process when one has ended.
+//!
+//! The kernel continues to forward without a forwarder. Only changes wait for the next one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::services::pools::pools;
+use chinthe_config::{Config, Forward, Service};
+use chinthe_core::{
+    self as core, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict,
+};
+use chinthe_privileged::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
+use chinthe_privileged::guard::SpareOwner;
+use chinthe_privileged::launcher::{Launcher, Role};
+use chinthe_proxy::{Forwarded, Pool};
+use chinthe_report::status;
+use chinthe_report::telemetry::Event;
+use chinthe_wire::{service_id, vip_id};
+
+/// The time between two attempts to start a forwarder.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a forwarder that is not needed any more has to remove its rules and connections.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the rules of a removed entrance stay, without backends for new connections. Requests that are on their way can finish.
+const RETIREMENT: Duration = Duration::from_secs(1);
+/// How long a forwarder that runs may need to install changed rules.
+const INSTALL_TIME: Duration = Duration::from_millis(100);
+
+/// The forwarder process, and the state that it has reported.
+pub(crate) struct Forwarding {
+    launcher: Arc<Launcher>,
+    forwarder: Option<Forwarder>,
+    /// `None` while no service needs the rules, or if the kernel has no firewall.
+    pub(crate) spare_owner: Option<SpareOwner>,
+    /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
+    stopping: Option<(Forwarder, Time)>,
+    /// When the next forwarder can be started.
+    start_at: Time,
+    /// What the forwarder has to do.
+    task: Task,
+    /// The number of the task's entrances that the configuration has. Those after them are retired.
+    configured: usize,
+    /// When the retired entrances are removed.
+    remove_retired_at: Option<Time>,
+    /// The proxy's listeners of services that have changed to the kernel, and the earliest time to close them. They serve the clients
+    /// until the rules are installed.
+    replaced_listeners: (Vec<(ServiceId, SocketAddr)>, Time),
+    /// The last task that it has received.
+    sent: Option<Task>,
+    state: State,
+    /// The last state that the core has received.
+    reported: Option<Transfers>,
+    /// The service and the backend of the connections from an entrance to an address.
+    owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
+}
+
+impl Forwarding {
+    /// `instance` is the number of the daemon in its network namespace.
+    pub(crate) fn new(launcher: Arc<Launcher>, instance: u8) -> Self {
+        Self {
+            launcher,
+            forwarder: None,
+            spare_owner: None,
+            stopping: None,
+            start_at: Time::ZERO,
+            task: Task { instance, ..Task::default() },
+            configured: 0,
+            remove_retired_at: None,
+            replaced_listeners: (Vec::new(), Time::ZERO),
+            sent: None,
+            state: Self::initial_state(),
+            reported: None,
+            owners: BTreeMap::new(),
+        }
+    }
+
+    /// Sets what the kernel forwards, after a change of the configuration or of the backends.
+    pub(crate) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
+        let mut retired = std::mem::take(&mut self.task.entrances);
+        self.add_entrances(core, config, node);
+        self.configured = self.task.entrances.len();
+        let place = |entrance: &Entrance| (entrance.transport, entrance.address);
+        let places: BTreeSet<_> = self.task.entrances.iter().map(place).collect();
+        retired.retain(|entrance| !places.contains(&place(entrance)));
+        self.task
+            .entrances
+            .extend(retired.into_iter().map(|entrance| Entrance { backends: Vec::new(), ..entrance }));
+    }
+
+    fn add_entrances(&mut self, core: &Core, config: &Config, node: &str) {
+        let services: Vec<&Service> =
+            config.services.iter().filter(|service| service.forward == Forward::Kernel).collect();
+        if services.is_empty() {
+            return;
+        }
+        let pools = pools(core, config);
+        let nowhere = Pool::default();
+        self.task.interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
+        for service in services {
+            let id = service_id(&service.name);
+            let pool = pools.get(&id).unwrap_or(&nowhere);
+            for address in entrances(service, config) {
+                let owners =
+                    pool.targets.iter().map(|target| ((address, target.address), (id, target.backend)));
+                self.owners.extend(owners);
+                let down = core.service(id).map(down).unwrap_or_default();
+                self.task.entrances.push(Entrance {
+                    transport: service.transport,
+                    address,
+                    backends: pool.turns(),
+                    all_backends: core.service(id).map(all_backends).unwrap_or_default(),
+                    down,
+                });
+            }
+        }
+    }
+
+    /// Whether a service has `forward = "kernel"`.
+    fn is_needed(&self) -> bool {
+        self.configured > 0
+    }
+
+    /// Whether the kernel needs rules, also if only for retired entrances.
+    pub(crate) fn has_rules(&self) -> bool {
+        !self.task.entrances.is_empty()
+    }
+
+    /// Takes the listeners of services that `config` gives to the kernel out of `closed`.
+    pub(crate) fn delay_closing(
+        &mut self,
+        closed: &mut Vec<(ServiceId, SocketAddr)>,
+        config: &Config,
+        now: Time,
+    ) {
+        let is_forwarded = |(id, _): &mut (ServiceId, SocketAddr)| {
+            config
+                .services
+                .iter()
+                .any(|service| service.forward == Forward::Kernel && service_id(&service.name) == *id)
+        };
+        self.replaced_listeners.0.extend(closed.extract_if(.., is_forwarded));
+        self.replaced_listeners.1 = now + INSTALL_TIME;
+    }
+
+    /// The listeners from [`delay_closing`](Self::delay_closing) that can be closed now.
+    pub(crate) fn take_replaced_listeners(&mut self, now: Time) -> Vec<(ServiceId, SocketAddr)> {
+        let is_due = now >= self.replaced_listeners.1 && (self.is_working().is_some() || !self.is_needed());
+        if is_due { std::mem::take(&mut self.replaced_listeners.0) } else { Vec::new() }
+    }
+
+    fn remove_retired(&mut self, now: Time) {
+        let has_retired = self.task.entrances.len() > self.configured;
+        if !has_retired || now >= *self.remove_retired_at.get_or_insert(now + RETIREMENT) {
+            self.task.entrances.truncate(self.configured);
+            self.remove_retired_at = None;
+        }
+    }
+
+    /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
+    pub(crate) fn update(&mut self, core: &Core, config: &Config, now: Time) {
+        self.supervise_stop(now);
+        self.remove_retired(now);
+        if !self.has_rules() {
+            // First, so that the forwarder closes the last copy. That waits for the kernel.
+            self.spare_owner = None;
+            if let Some(forwarder) = self.forwarder.take() {
+                forwarder.begin_stop();
+                self.stopping = Some((forwarder, now + STOP_TIMEOUT));
+                (self.sent, self.state) = (None, Self::initial_state());
+            }
+            return;
+        }
+        self.task.peers = core.replication_peers(now);
+        let is_held = |name: &str| core.vip(vip_id(name)).is_some_and(|vip| vip.hold_until().is_some());
+        let held = config.vips.iter().filter(|vip| is_held(&vip.name)).flat_map(|vip| &vip.addresses);
+        self.task.held = held.map(|address| address.ip).collect();
+        if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
+            self.start_at = now + RESTART_INTERVAL;
+            self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
+            match Forwarder::start(&self.launcher, self.spare_owner.as_ref()) {
+                Ok(forwarder) => self.forwarder = Some(forwarder),
+                Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),
+            }
+        }
+        if let Some(forwarder) = self.forwarder.as_ref().filter(|_| self.sent.as_ref() != Some(&self.task)) {
+            // If it is too slow now, it gets the next task.
+            if forwarder.set_task(&self.task).is_ok() {
+                self.sent = Some(self.task.clone());
+            }
+        }
+    }
+
+    fn supervise_stop(&mut self, now: Time) {
+        let Some((forwarder, deadline)) = &mut self.stopping else { return };
+        if !matches!(forwarder.receive(), Ok(Some(_))) {
+            self.stopping = None;
+        } else if now >= *deadline {
+            // Fails if the launcher is dead. Then this process dies, too.
+            let _ = self.launcher.kill(Role::Forwarder);
+            self.stopping = None;
+        }
+    }
+
+    /// The next reports, if some have arrived.
+    pub(crate) fn receive(&mut self) -> Vec<Report> {
+        let Some(forwarder) = &mut self.forwarder else { return Vec::new() };
+        let reason = match forwarder.receive() {
+            Ok(Some(reports)) => return reports,
+            Ok(None) => "the process has ended".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Event::ForwarderLost { error: &reason }.emit();
+        (self.forwarder, self.sent) = (None, None);
+        Vec::new()
+    }
+
+    /// Stores a new state.
+    pub(crate) fn set_state(&mut self, state: State) {
+        if state.missing != self.state.missing {
+            match &state.missing {
+                None => Event::ForwardingUp {}.emit(),
+                Some(missing) => Event::ForwardingMissing { reason: &missing.reason }.emit(),
+            }
+        }
+        for chain in state.dropping_chains.iter().filter(|chain| !self.state.dropping_chains.contains(chain))
+        {
+            Event::ForwardingFiltered { chain }.emit();
+        }
+        self.state = state;
+    }
+
+    /// Passes on a message of the forwarder on the node with this address.
+    pub(crate) fn deliver(&self, from: IpAddr, message: Vec<u8>) {
+        if let Some(forwarder) = &self.forwarder {
+            // If it is too slow, the message is lost, and the other node repeats it.
+            let _ = forwarder.deliver(from, message);
+        }
+    }
+
+    fn initial_state() -> State {
+        State { missing: Some(Missing::starting()), ..State::default() }
+    }
+
+    /// Whether the kernel forwards, according to the last report. It continues without a forwarder. `None` before the first
+    /// report.
+    pub(crate) fn is_working(&self) -> Option<bool> {
+        (self.state != Self::initial_state()).then_some(self.state.missing.is_none())
+    }
+
+    /// The state of the transfers for the core, if it has changed since the last call.
+    pub(crate) fn take_transfers(&mut self) -> Option<Input> {
+        let transfers = self.is_needed().then_some(&self.state.transfers);
+        (transfers != self.reported.as_ref()).then(|| {
+            self.reported = transfers.cloned();
+            Input::Transfers(transfers.cloned())
+        })
+    }
+
+    /// The numbers of connections.
+    pub(crate) fn counts(&self) -> Forwarded {
+        let mut counts = BTreeMap::<_, (u64, u64)>::new();
+        for count in &self.state.counts {
+            if let Some(owner) = self.owners.get(&(count.entrance, count.backend)) {
+                let sum = counts.entry(*owner).or_default();
+                *sum = (sum.0 + count.begun, sum.1 + count.open);
+            }
+        }
+        Forwarded(counts)
+    }
+
+    /// What the status shows; `None` without a service that the kernel forwards.
+    pub(crate) fn status(&self) -> Option<status::Forwarding> {
+        self.is_needed().then(|| {
+            let missing = self.state.missing.as_ref();
+            status::Forwarding {
+                missing: missing.map(|missing| missing.reason.clone()),
+                hint: missing.map(|missing| missing.hint.clone()),
+                copies: self.state.copies,
+                unconfirmed: self.state.unconfirmed,
+                delay_microseconds: self.state.delay.as_micros() as u64,
+            }
+        })
+    }
+
+    /// Readable when a report has arrived or the forwarder has ended.
+    pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
+        self.forwarder.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Ends the forwarder, and waits until it has removed its rules.
+    pub(crate) fn stop(self) {
+        drop(self.spare_owner);
+        if let Some(forwarder) = self.forwarder {
+            forwarder.stop();
+        }
+    }
+}
+
+fn all_backends(service: &core::Service) -> BTreeSet<SocketAddr> {
+    service.backends().iter().flat_map(Backend::endpoints).filter_map(Endpoint::address).collect()
+}
+
+/// The addresses of the backends that are down.
+fn down(service: &core::Service) -> BTreeSet<SocketAddr> {
+    let endpoints = service.backends().iter().flat_map(Backend::endpoints);
+    endpoints.filter(|endpoint| endpoint.verdict() == Verdict::Down).filter_map(Endpoint::address).collect()
+}
+
+/// Where clients connect to a service: its addresses, or those of all VIPs.
+fn entrances(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
+    let vips: Vec<IpAddr> =
+        config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect();
+    let expand = |listen: &SocketAddr| -> Vec<SocketAddr> {
+        let is_meant = |vip: &&IpAddr| {
+            listen.ip() == **vip || (listen.ip().is_unspecified() && listen.is_ipv4() == vip.is_ipv4())
+        };
+        vips.iter().filter(is_meant).map(|vip| SocketAddr::new(*vip, listen.port())).collect()
+    };
+    service.listen.iter().flat_map(expand).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::start::example;
+    use chinthe_config::Transport;
+
+    #[test]
+    fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {
+        let (config, identity, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n\
+             [[vip]]\nname = 'one'\naddresses = ['192.0.2.69', '2001:db8::69']\ninterface = 'eth1'\n\
+             [[vip]]\nname = 'two'\naddress = '192.0.2.70'\ninterface = 'eth2'\n\
+             [[service]]\nname = 'web'\nlisten = ['0.0.0.0:80', '192.0.2.70:81']\nforward = 'kernel'\n\
+             [[service.backend]]\nname = 'a'\naddress = '192.0.2.1:8080'\nweight = 2\n\
+             [[service.backend]]\nname = 'b'\naddress = '192.0.2.2:8080'\n\
+             [[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:82']\n",
+        );
+        for index in [0, 1] {
+            let backend = &core.services()[0].backends()[index];
+            let (backend, address) = (backend.id(), backend.endpoints()[0].address());
+            core.handle(Input::HealthChecked { backend, address, success: true }, Time::ZERO);
+        }
+        let mut forwarding = Forwarding::new(Arc::new(Launcher::missing()), 1);
+        forwarding.set_services(&core, &config, &identity.name);
+        let backends: Vec<SocketAddr> =
+            ["192.0.2.1:8080", "192.0.2.2:8080", "192.0.2.1:8080"].map(|text| text.parse().unwrap()).into();
+        let expected: Vec<Entrance> = ["192.0.2.69:80", "192.0.2.70:80", "192.0.2.70:81"]
+            .map(|address| Entrance {
+                transport: Transport::Tcp,
+                address: address.parse().unwrap(),
+                backends: backends.clone(),
+                all_backends: backends.iter().copied().collect(),
+                down: BTreeSet::new(),
+            })
+            .into();
+        assert_eq!(forwarding.task.entrances, expected);
+        assert_eq!(forwarding.task.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
+    }
+}

@@ -1,0 +1,206 @@
+//! Where the proxy sends new connections. That follows from the state of the core and the configured weights.
+
+use chinthe_config::{self as config, Config};
+use chinthe_core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
+use chinthe_proxy::{Pool, Pools, Target};
+
+/// The pools of all services.
+pub(crate) fn pools(core: &Core, config: &Config) -> Pools {
+    let services = core.services().iter().zip(&config.services);
+    services.map(|(service, configured)| (service.id(), pool(service, configured))).collect()
+}
+
+/// Uses one of the backups, in the file's order, while no other backend is usable.
+fn pool(service: &Service, configured: &config::Service) -> Pool {
+    let backends = service.backends().iter().zip(&configured.backends);
+    let (backups, others): (Vec<_>, Vec<_>) = backends.partition(|(_, configured)| configured.backup);
+    let groups = std::iter::once(&others[..]).chain(backups.chunks(1));
+    let (mut chosen, mut fallback) = (Pool::default(), Vec::new());
+    for group in groups {
+        let mut pool = pool_of(group);
+        fallback.append(&mut pool.fallback);
+        // Backends that have not been checked yet are worth the wait.
+        if !pool.targets.is_empty() || pool.has_unchecked {
+            chosen = pool;
+            break;
+        }
+    }
+    let is_closed =
+        |endpoint: &&Endpoint| configured.close_when_backend_down && endpoint.verdict() == Verdict::Down;
+    let endpoints = service.backends().iter().flat_map(Backend::endpoints);
+    let mut ready =
+        service.backends().iter().filter(|backend| backend.admin() == AdminState::Ready).peekable();
+    let checked = service.backends().iter().filter(|backend| backend.admin() != AdminState::Maint);
+    let alive = checked.flat_map(Backend::endpoints).filter(|endpoint| endpoint.verdict() != Verdict::Down);
+    Pool {
+        balance: configured.balance,
+        alive: alive.filter_map(Endpoint::address).collect(),
+        is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
+        closed: endpoints.filter(is_closed).filter_map(Endpoint::address).collect(),
+        fallback,
+        ..chosen
+    }
+}
+
+fn pool_of(backends: &[(&Backend, &config::Backend)]) -> Pool {
+    let (mut targets, mut fallback, mut has_unchecked) = (Vec::new(), Vec::new(), false);
+    for (backend, configured) in backends {
+        let (id, weight) = (backend.id(), backend.weight().unwrap_or(configured.weight));
+        if weight > 0 {
+            has_unchecked |= backend.is_unchecked();
+            let parts = backend.targets().into_iter();
+            let target = |address| Target {
+                max_connections: configured.max_connections,
+                proxy_header: configured.proxy_header,
+                ..Target::new(id, address, weight)
+            };
+            targets.extend(parts.map(|(address, part)| (target(address), part * f64::from(weight))));
+            fallback.extend(backend.last_resorts().into_iter().map(target));
+        }
+    }
+    Pool { targets: with_whole_weights(&targets), fallback, has_unchecked, ..Pool::default() }
+}
+
+/// The proxy distributes connections by whole numbers.
+fn with_whole_weights(targets: &[(Target, f64)]) -> Vec<Target> {
+    /// Has many divisors, so that a backend with two to six addresses gets exactly as many connections as one with one address.
+    const LARGEST: f64 = 240.0;
+    let largest = targets.iter().map(|(.., weight)| *weight).fold(0.0, f64::max);
+    let is_whole = targets.iter().all(|(.., weight)| weight.fract() == 0.0);
+    let scale = if is_whole { 1.0 } else { LARGEST / largest };
+    let target = |(target, weight): &(Target, f64)| Target {
+        weight: (weight * scale).round().max(1.0) as u16,
+        ..*target
+    };
+    targets.iter().map(target).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::start::example;
+    use chinthe_core::{Input, Output, ResolvedAddress, Time};
+
+    fn address(host: u8) -> SocketAddr {
+        ([192, 0, 2, host], 80).into()
+    }
+
+    /// The weights of the only service's targets, by the last byte of their addresses.
+    fn weights(core: &Core, config: &Config) -> Vec<(u8, u16)> {
+        let pools = pools(core, config);
+        let targets = pools.values().flat_map(|pool| &pool.targets);
+        let host = |address: SocketAddr| address.to_string().split(['.', ':']).nth(3)?.parse().ok();
+        targets.map(|target| (host(target.address).expect("an IPv4 address"), target.weight)).collect()
+    }
+
+    #[test]
+    fn one_backup_is_used_while_all_other_backends_are_down() {
+        let backend = |host: u8, backup| {
+            format!(
+                "[[service.backend]]\nname = 'b{host}'\naddress = '192.0.2.{host}:80'\nbackup = {backup}\n"
+            )
+        };
+        let service =
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n";
+        let text = [service, &backend(1, true), &backend(2, false), &backend(3, true)].concat();
+        let (config, _, mut core) = example::started(&text);
+        let mut check = |host: u8, success| {
+            let (backend, address) =
+                (core.services()[0].backends()[usize::from(host) - 1].id(), Some(address(host)));
+            core.handle(Input::HealthChecked { backend, address, success }, Time::ZERO);
+            weights(&core, &config)
+        };
+        check(1, true);
+        assert_eq!(check(3, true), [], "the other backend may be up");
+        assert_eq!(check(2, false), [(1, 1)]);
+        for _ in 0..3 {
+            check(1, false);
+        }
+        assert_eq!(check(1, false), [(3, 1)]);
+        check(2, true);
+        assert_eq!(check(2, true), [(2, 1)]);
+        let main = core.services()[0].backends()[1].id();
+        core.handle(Input::ConnectFailed { backend: main, address: address(2) }, Time::ZERO);
+        assert_eq!(
+            weights(&core, &config),
+            [(3, 1)],
+            "it has refused a client, and its check has not failed yet"
+        );
+    }
+
+    #[test]
+    fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it() {
+        for (option, closed) in [("keep", vec![]), ("close", vec![address(1)])] {
+            let (config, _, mut core) = example::started(&format!(
+                "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+                 when_backend_down = '{option}'\n\
+                 [[service.backend]]\nname = 'one'\naddress = '192.0.2.1:80'\n\
+                 [[service.backend]]\nname = 'two'\naddress = '192.0.2.2:80'\n"
+            ));
+            for (index, host, success) in [(0, 1, false), (1, 2, true)] {
+                let backend = core.services()[0].backends()[index].id();
+                let address = Some(address(host));
+                core.handle(Input::HealthChecked { backend, address, success }, Time::ZERO);
+            }
+            let pools = pools(&core, &config);
+            assert_eq!(pools.into_values().next().map(|pool| pool.closed), Some(closed), "{option}");
+        }
+    }
+
+    #[test]
+    fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
+        let (config, _, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             [[service.backend]]\nname = 'one'\naddress = '192.0.2.1:80'\nweight = 2\n\
+             [[service.backend]]\nname = 'many'\naddress = 'many.example:80'\n\
+             [[service.backend]]\nname = 'none'\naddress = '192.0.2.9:80'\nweight = 0\n",
+        );
+        let [one, many, none] = [0, 1, 2].map(|index| core.services()[0].backends()[index].id());
+        let mut check = |backend, host| {
+            let address = Some(address(host));
+            core.handle(Input::HealthChecked { backend, address, success: true }, Time::ZERO);
+        };
+        check(one, 1);
+        check(none, 9);
+        assert_eq!(weights(&core, &config), [(1, 2)]);
+        let resolved = |host| ResolvedAddress { priority: 0, address: address(host), share: 1 };
+        let (name, addresses) = ("many.example:80".into(), vec![resolved(2), resolved(3), resolved(4)]);
+        core.handle(Input::Resolved { backend: many, name, addresses }, Time::ZERO);
+        for host in [2, 3, 4] {
+            let address = Some(address(host));
+            core.handle(Input::HealthChecked { backend: many, address, success: true }, Time::ZERO);
+        }
+        assert_eq!(weights(&core, &config), [(1, 240), (2, 40), (3, 40), (4, 40)]);
+    }
+
+    #[test]
+    fn the_share_of_a_backend_that_is_up_again_grows_during_its_slow_start() {
+        let (config, _, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             check = { rise = 1, fall = 1, slow_start = '9s' }\n\
+             [[service.backend]]\nname = 'one'\naddress = '192.0.2.1:80'\n\
+             [[service.backend]]\nname = 'two'\naddress = '192.0.2.2:80'\n",
+        );
+        let [one, two] = [0, 1].map(|index| core.services()[0].backends()[index].id());
+        for (backend, host, success) in [(one, 1, true), (two, 2, true), (two, 2, false), (two, 2, true)] {
+            let address = Some(address(host));
+            core.handle(Input::HealthChecked { backend, address, success }, Time::ZERO);
+        }
+        while core.poll_output().is_some() {}
+        let (mut now, mut shares) = (Time::ZERO, vec![weights(&core, &config)]);
+        while now < Time::ZERO + Duration::from_secs(9) {
+            now = core.next_deadline(now);
+            core.handle(Input::Deadline, now);
+            while let Some(output) = core.poll_output() {
+                if output == Output::PoolsChanged {
+                    shares.push(weights(&core, &config));
+                }
+            }
+        }
+        assert_eq!((&shares[0], shares.len()), (&vec![(1, 240), (2, 24)], 10));
+        assert_eq!(shares[9], [(1, 1), (2, 1)]);
+    }
+}

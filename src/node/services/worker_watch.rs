@@ -1,0 +1,60 @@
+//! Detection of proxy workers that hang.
+
+use std::time::Duration;
+
+use chinthe_core::Time;
+
+/// A worker's loop turns at least once a second.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The loop counters of all workers.
+#[derive(Debug, Default)]
+pub(crate) struct WorkerWatch {
+    /// The last count of each worker, and when it was first seen.
+    counts: Vec<(u64, Time)>,
+    is_hung: bool,
+}
+
+impl WorkerWatch {
+    /// Compares the counters with the last ones. `Some` if the state has changed: whether all workers run.
+    pub(crate) fn update(&mut self, counts: &[u64], now: Time) -> Option<bool> {
+        self.counts.resize(counts.len(), (u64::MAX, now));
+        for (last, count) in self.counts.iter_mut().zip(counts) {
+            if last.0 != *count {
+                *last = (*count, now);
+            }
+        }
+        let is_hung = self.counts.iter().any(|(_, since)| now.since(*since) > TIMEOUT);
+        (std::mem::replace(&mut self.is_hung, is_hung) != is_hung).then_some(!is_hung)
+    }
+
+    /// Whether all workers run, according to the last comparison.
+    pub(crate) fn are_running(&self) -> bool {
+        !self.is_hung
+    }
+
+    /// Gives all workers the full time again: the driver was late, and so the workers may have been late, too.
+    pub(crate) fn extend_time(&mut self, now: Time) {
+        for (_, since) in &mut self.counts {
+            *since = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_hangs_if_its_counter_stays_the_same_for_more_than_three_seconds() {
+        let at = |seconds: u64| Time::from_nanos(seconds * 1_000_000_000);
+        let mut watch = WorkerWatch::default();
+        assert_eq!(watch.update(&[1, 1], at(0)), None);
+        assert_eq!(watch.update(&[2, 1], at(3)), None);
+        assert_eq!(watch.update(&[3, 1], at(4)), Some(false), "the second worker hangs");
+        assert_eq!(watch.update(&[4, 1], at(5)), None);
+        assert_eq!(watch.update(&[5, 2], at(6)), Some(true), "it runs again");
+        watch.extend_time(at(20));
+        assert_eq!(watch.update(&[5, 2], at(21)), None);
+    }
+}
