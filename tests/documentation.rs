@@ -5,6 +5,8 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use chinthe_config as config;
 use chinthe_core::Cause;
 use chinthe_report::status::{
@@ -218,7 +220,7 @@ fn the_list_of_problems_is_complete() {
 
 #[test]
 fn the_list_of_causes_is_complete() {
-    let causes: BTreeSet<String> = Cause::ALL.iter().map(|cause| cause.as_str().to_owned()).collect();
+    let causes: BTreeSet<String> = Cause::VARIANTS.iter().map(|cause| cause.as_str().to_owned()).collect();
     assert_eq!(first_column(DASHBOARDS, "| cause |"), causes);
 }
 

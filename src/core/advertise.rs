@@ -217,7 +217,7 @@ mod tests {
                 name: "me".into(),
                 address: address(ME),
                 version: String::new(),
-                sync_patience: Duration::ZERO,
+                sync_timeout: Duration::ZERO,
                 config: [0; 8],
                 majority_of: None,
                 witness: false,

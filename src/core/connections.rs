@@ -12,13 +12,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::{Core, Member, MemberState, Members, Time, VipId, VipState};
 
 /// Transfers without progress for this long are given up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the transfers of connections between this node and the others, by their addresses.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfers {
     /// The nodes whose connections have arrived.
     pub received: BTreeSet<IpAddr>,

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use serde::{Deserialize, Serialize};
+
 use super::connections::Transfers;
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 use super::message::{Advertisement, Incarnation, Mac, Message, Resignation};
@@ -182,7 +184,7 @@ pub enum Input {
 }
 
 /// Whether the interface of a VIP can have its addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum LinkState {
     /// It can.
     Up,

@@ -169,7 +169,7 @@ impl Core {
             services: settings.services.iter().map(Service::new).collect(),
             checks: checks.map(|check| (check.id, Health::new(check.rise, check.fall))).collect(),
             added: Vec::new(),
-            readiness: Readiness::new(settings.expected_peers, interval, settings.sync_patience, now),
+            readiness: Readiness::new(settings.expected_peers, interval, settings.sync_timeout, now),
             outbox: Outbox::default(),
             outputs: VecDeque::new(),
             guard: Incarnation::default(),

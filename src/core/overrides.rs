@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use strum::{EnumString, IntoStaticStr, VariantArray};
 
 use super::ids::MemberId;
 use super::time::Time;
@@ -92,8 +93,23 @@ impl OverrideValue {
 }
 
 /// The state that operators set for a backend or node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Default,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+    EnumString,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum AdminState {
     /// In use while it is healthy.
     #[default]
@@ -105,16 +121,9 @@ pub enum AdminState {
 }
 
 impl AdminState {
-    /// All states, in order.
-    pub const ALL: [Self; 3] = [Self::Ready, Self::Drain, Self::Maint];
-
     /// The name in status and commands.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Drain => "drain",
-            Self::Maint => "maint",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -368,7 +377,7 @@ mod tests {
             let entries: Vec<Override> = parameters
                 .iter()
                 .enumerate()
-                .map(|(n, (ms, writer, state))| set_state(AdminState::ALL[*state], ms * 100 + n as u64, *writer))
+                .map(|(n, (ms, writer, state))| set_state(AdminState::VARIANTS[*state], ms * 100 + n as u64, *writer))
                 .collect();
             let mut rotated = entries.clone();
             if !rotated.is_empty() {

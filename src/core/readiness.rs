@@ -68,14 +68,14 @@ pub(super) struct Facts {
 }
 
 impl Readiness {
-    /// The readiness of a node that starts `now`. It waits up to `sync_patience` for the cluster's state.
-    pub(super) fn new(expected_peers: usize, interval: Duration, sync_patience: Duration, now: Time) -> Self {
+    /// The readiness of a node that starts `now`. It waits up to `sync_timeout` for the cluster's state.
+    pub(super) fn new(expected_peers: usize, interval: Duration, sync_timeout: Duration, now: Time) -> Self {
         Self {
             expected_peers,
             settles_at: now + SETTLE_TIME.max(interval * 3),
             settled: false,
-            sync_ends_at: now + sync_patience,
-            synced: sync_patience.is_zero(),
+            sync_ends_at: now + sync_timeout,
+            synced: sync_timeout.is_zero(),
             transfers: TransferWait::default(),
             has_started: false,
             ready: false,
@@ -225,8 +225,8 @@ mod tests {
         Time::from_nanos(milliseconds * 1_000_000)
     }
 
-    fn node(expected_peers: usize, sync_patience: Duration) -> Readiness {
-        Readiness::new(expected_peers, INTERVAL, sync_patience, at(0))
+    fn node(expected_peers: usize, sync_timeout: Duration) -> Readiness {
+        Readiness::new(expected_peers, INTERVAL, sync_timeout, at(0))
     }
 
     #[test]
@@ -316,15 +316,15 @@ mod tests {
 
     #[test]
     fn a_node_waits_for_the_state_of_the_cluster_for_a_limited_time() {
-        let patience = Duration::from_secs(2);
-        let mut readiness = node(1, patience);
+        let timeout = Duration::from_secs(2);
+        let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert!(readiness.obstacle().is_some());
         readiness.set_synced();
         readiness.update(&HEALTHY, at(200));
         assert_eq!(readiness.obstacle(), None);
 
-        let mut readiness = node(1, patience);
+        let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert_eq!(readiness.deadline(), Some(at(2000)));
         readiness.update(&HEALTHY, at(2000));
@@ -333,15 +333,15 @@ mod tests {
 
     #[test]
     fn a_node_does_not_wait_for_the_state_of_the_cluster_when_all_peers_are_gone() {
-        let patience = Duration::from_secs(2);
+        let timeout = Duration::from_secs(2);
         let gone = Facts { peers_gone: true, ..HEALTHY };
-        let mut readiness = node(1, patience);
+        let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert!(readiness.obstacle().is_some());
         readiness.update(&gone, at(200));
         assert_eq!(readiness.obstacle(), None);
 
-        let mut readiness = node(2, patience);
+        let mut readiness = node(2, timeout);
         readiness.update(&gone, at(1500));
         assert!(readiness.obstacle().is_some(), "the second peer may be alive");
         readiness.update(&gone, at(2000));

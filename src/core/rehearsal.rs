@@ -170,7 +170,7 @@ mod tests {
             name: format!("ha{id}"),
             address: [192, 0, 2, id].into(),
             version: String::new(),
-            sync_patience: Duration::ZERO,
+            sync_timeout: Duration::ZERO,
             config: [0; 8],
             majority_of: None,
             witness: false,

@@ -142,7 +142,7 @@ mod tests {
             name: "ha1".into(),
             address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
             version: String::new(),
-            sync_patience: Duration::ZERO,
+            sync_timeout: Duration::ZERO,
             config: [0; 8],
             majority_of: None,
             witness: false,

@@ -17,7 +17,7 @@ pub struct Settings {
     /// The program's version.
     pub version: String,
     /// How long a starting node waits for the peers' state. Zero if there can be no peers.
-    pub sync_patience: Duration,
+    pub sync_timeout: Duration,
     /// The first bytes of the configuration's digest.
     pub config: [u8; 8],
     /// The number of nodes of which a majority has to grant a hold; `None` with `quorum = "none"`.

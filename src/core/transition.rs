@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strum::{EnumString, IntoStaticStr, VariantArray};
 
 use super::ids::VipId;
 use super::time::Time;
@@ -28,9 +29,24 @@ pub struct Transition {
     pub phases: Option<Phases>,
 }
 
-/// The state of a VIP on one node, with the names of RFC 9568.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+/// The state of a VIP on one node, with the names of RFC 9568. Advertisements carry the position of a variant.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum VipState {
     /// The node is not a candidate: it is starting, or something tracked with weight 0 is unhealthy (keepalived: FAULT).
     #[default]
@@ -42,21 +58,30 @@ pub enum VipState {
 }
 
 impl VipState {
-    /// All states, in order.
-    pub const ALL: [Self; 3] = [Self::Initialize, Self::Backup, Self::Active];
-
     /// The name in status, logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Initialize => "initialize",
-            Self::Backup => "backup",
-            Self::Active => "active",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
-/// Why a VIP's state changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// Why a VIP's state changed, or why a node can't hold a VIP. Advertisements carry the position of a variant: add new ones at the end.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    IntoStaticStr,
+    VariantArray,
+    EnumString,
+    Serialize,
+    Deserialize,
+)]
+#[strum(serialize_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
 pub enum Cause {
     /// The node became a candidate: it listens, and its backends have been checked.
     Ready,
@@ -101,30 +126,6 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// All causes, in order.
-    pub const ALL: [Self; 20] = [
-        Self::Ready,
-        Self::Vacant,
-        Self::HolderSilent,
-        Self::Resignation,
-        Self::Priority,
-        Self::Moved,
-        Self::Ineligible,
-        Self::LinkDown,
-        Self::WithoutAddress,
-        Self::AddressRefused,
-        Self::ClientsUnreachable,
-        Self::Isolated,
-        Self::Conflict,
-        Self::NoMajority,
-        Self::HoldExpired,
-        Self::GuardLost,
-        Self::AddressRemoved,
-        Self::Drain,
-        Self::Shutdown,
-        Self::Group,
-    ];
-
     /// Whether a node that releases a VIP for this reason still reaches its clients.
     pub(super) const fn leaves_holder_working(self) -> bool {
         matches!(
@@ -134,29 +135,8 @@ impl Cause {
     }
 
     /// The name in logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Vacant => "vacant",
-            Self::HolderSilent => "holder_silent",
-            Self::Resignation => "resignation",
-            Self::Priority => "priority",
-            Self::Moved => "moved",
-            Self::Ineligible => "ineligible",
-            Self::LinkDown => "link_down",
-            Self::WithoutAddress => "without_address",
-            Self::AddressRefused => "address_refused",
-            Self::ClientsUnreachable => "clients_unreachable",
-            Self::Isolated => "isolated",
-            Self::Conflict => "conflict",
-            Self::NoMajority => "no_majority",
-            Self::HoldExpired => "hold_expired",
-            Self::GuardLost => "guard_lost",
-            Self::AddressRemoved => "address_removed",
-            Self::Drain => "drain",
-            Self::Shutdown => "shutdown",
-            Self::Group => "group",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -172,8 +152,23 @@ pub struct Phases {
 }
 
 /// The result of a backend's health checks on one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Verdict {
     /// There is no result yet.
     #[default]
@@ -185,15 +180,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// All verdicts, in order.
-    pub const ALL: [Self; 3] = [Self::Unknown, Self::Up, Self::Down];
-
     /// The name in status, logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Unknown => "unknown",
-            Self::Up => "up",
-            Self::Down => "down",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use strum::EnumString;
+
 /// The script of `--script demo` with `--config`. Unlike the demo, it works with any configuration.
 pub(super) const FAILOVERS: &str = "\
 say Two daemons share one virtual IP; a client opens a new connection to it every 4 ms.
@@ -84,10 +86,13 @@ pub(super) enum Action {
 }
 
 /// An action on a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString)]
+#[cfg_attr(test, derive(strum::Display, strum::VariantArray))]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum Act {
     Kill,
     KillAll,
+    #[strum(serialize = "term")]
     Terminate,
     Freeze,
     Thaw,
@@ -175,10 +180,12 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
         ("expect", [what @ .., "within", time]) => Action::Expect(expectation(what)?, duration(time)?),
         ("expect", _) => return Err("`expect` needs `within` and a time at its end".into()),
         (verb, [machine]) => {
-            let act = act(verb).ok_or_else(|| format!("there is no action `{verb}`"))?;
+            let act = verb.parse().map_err(|_| format!("there is no action `{verb}`"))?;
             Action::Do(act, name(machine))
         }
-        (verb, _) if act(verb).is_some() => return Err(format!("`{verb}` needs the name of one machine")),
+        (verb, _) if verb.parse::<Act>().is_ok() => {
+            return Err(format!("`{verb}` needs the name of one machine"));
+        }
         ("wait", _) => return Err("`wait` needs a time".into()),
         ("cut" | "heal", _) => return Err(format!("`{verb}` needs the names of two machines")),
         (verb, _) => return Err(format!("there is no action `{verb}`")),
@@ -187,36 +194,6 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
 }
 
 impl Act {
-    const ALL: [Self; 11] = [
-        Self::Kill,
-        Self::KillAll,
-        Self::Terminate,
-        Self::Freeze,
-        Self::Thaw,
-        Self::PowerOff,
-        Self::PowerOn,
-        Self::Unplug,
-        Self::Plug,
-        Self::Stop,
-        Self::Start,
-    ];
-
-    const fn verb(self) -> &'static str {
-        match self {
-            Self::Kill => "kill",
-            Self::KillAll => "killall",
-            Self::Terminate => "term",
-            Self::Freeze => "freeze",
-            Self::Thaw => "thaw",
-            Self::PowerOff => "poweroff",
-            Self::PowerOn => "poweron",
-            Self::Unplug => "unplug",
-            Self::Plug => "plug",
-            Self::Stop => "stop",
-            Self::Start => "start",
-        }
-    }
-
     /// Whether a holder loses the VIP by this action.
     pub(super) const fn is_fault(self) -> bool {
         match self {
@@ -253,10 +230,6 @@ impl fmt::Display for Name {
             Self::Victim => f.write_str("the victim"),
         }
     }
-}
-
-fn act(verb: &str) -> Option<Act> {
-    Act::ALL.into_iter().find(|act| act.verb() == verb)
 }
 
 pub(super) fn name(word: &str) -> Name {
@@ -335,8 +308,8 @@ mod tests {
         for (text, action) in table {
             assert_eq!(parse_line(text), Ok(Some(action)), "{text}");
         }
-        for act in Act::ALL {
-            assert_eq!(parse_line(&format!("{} ha1", act.verb())), Ok(Some(Action::Do(act, given("ha1")))));
+        for &act in <Act as strum::VariantArray>::VARIANTS {
+            assert_eq!(parse_line(&format!("{act} ha1")), Ok(Some(Action::Do(act, given("ha1")))));
         }
         assert_eq!(parse_line("  # nothing"), Ok(None));
     }

@@ -86,7 +86,7 @@ pub enum End {
 
 impl End {
     /// The word in the log.
-    pub const fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Closed => "closed",
             Self::ClientReset => "client_reset",

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use super::backend_selection::Load;
 use super::service_table::ServiceIndex;
 use super::{ConnectFailure, Proxy, Rejection, ServicePlan};
@@ -43,8 +45,8 @@ pub struct ServiceCounters {
     pub waiting: u64,
     /// Workers at which clients wait because a limit of connections is reached.
     pub full_workers: u64,
-    /// Connections closed before a backend was connected, by [`Rejection`] in the order of [`Rejection::ALL`].
-    pub rejected: [u64; Rejection::ALL.len()],
+    /// Connections closed before a backend was connected, by [`Rejection`] in the order of [`Rejection::VARIANTS`].
+    pub rejected: [u64; Rejection::VARIANTS.len()],
     /// Bytes relayed.
     pub bytes: Bytes,
     /// Connection attempts that followed a failed or overdue one of the same client.
@@ -62,8 +64,8 @@ pub struct BackendCounters {
     pub connections: u64,
     /// Connections open now.
     pub active: u64,
-    /// Failed connects, by [`ConnectFailure`] in the order of [`ConnectFailure::ALL`].
-    pub connect_failures: [u64; ConnectFailure::ALL.len()],
+    /// Failed connects, by [`ConnectFailure`] in the order of [`ConnectFailure::VARIANTS`].
+    pub connect_failures: [u64; ConnectFailure::VARIANTS.len()],
     /// Bytes relayed.
     pub bytes: Bytes,
 }
@@ -191,7 +193,7 @@ pub(super) struct WorkerServiceCounters {
     pub(super) waiting: Count,
     /// 1 while clients wait because a limit of connections is reached.
     is_full: Count,
-    rejected: [Count; Rejection::ALL.len()],
+    rejected: [Count; Rejection::VARIANTS.len()],
     pub(super) received: Count,
     pub(super) sent: Count,
     pub(super) retries: Count,
@@ -205,7 +207,7 @@ pub(super) struct WorkerServiceCounters {
 pub(super) struct WorkerBackendCounters {
     pub(super) connections: Count,
     pub(super) active: Count,
-    connect_failures: [Count; ConnectFailure::ALL.len()],
+    connect_failures: [Count; ConnectFailure::VARIANTS.len()],
     pub(super) received: Count,
     pub(super) sent: Count,
     /// The open connections over all workers.

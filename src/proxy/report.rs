@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use strum::{IntoStaticStr, VariantArray};
+
 use super::Source;
 use chinthe_core::{BackendId, ServiceId};
 
@@ -49,7 +51,8 @@ pub enum Report {
 }
 
 /// Why a connect to a backend failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum ConnectFailure {
     /// The host answered that the port is closed.
     Refused,
@@ -68,33 +71,15 @@ pub enum ConnectFailure {
 }
 
 impl ConnectFailure {
-    /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; 7] = [
-        Self::Refused,
-        Self::Timeout,
-        Self::Overdue,
-        Self::Unreachable,
-        Self::NoRoute,
-        Self::NoPort,
-        Self::Other,
-    ];
-
     /// The name in logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Refused => "refused",
-            Self::Timeout => "timeout",
-            Self::Overdue => "overdue",
-            Self::Unreachable => "unreachable",
-            Self::NoRoute => "no_route",
-            Self::NoPort => "no_port",
-            Self::Other => "other",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
 /// Why a client's connection was closed before a backend was connected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Rejection {
     /// No backend was usable, and the queue timeout was over.
     NoBackend,
@@ -111,25 +96,8 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; 6] = [
-        Self::NoBackend,
-        Self::Resources,
-        Self::ClientGone,
-        Self::SourceLimit,
-        Self::NotAllowed,
-        Self::ProxyHeader,
-    ];
-
     /// The name in logs and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::NoBackend => "no_backend",
-            Self::Resources => "resources",
-            Self::ClientGone => "client_gone",
-            Self::SourceLimit => "source_limit",
-            Self::NotAllowed => "not_allowed",
-            Self::ProxyHeader => "proxy_header",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }

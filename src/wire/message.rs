@@ -10,6 +10,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use chinthe_core::{
     Advertisement, Cause, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, MemberId, Message,
     RequestedVip, Resignation, VipAdvertisement, VipId, VipState, VoteRequest,
@@ -170,11 +172,7 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeErro
 
 fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
     out.extend(vip.vip.0.to_be_bytes());
-    out.push(match vip.state {
-        VipState::Initialize => 0,
-        VipState::Backup => 1,
-        VipState::Active => 2,
-    });
+    out.push(vip.state as u8);
     out.push(vip.effective_priority);
     // The first flag is the lowest bit.
     let flags = [
@@ -199,8 +197,7 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
     if let Some(address) = vip.neighbour {
         put_address(out, address);
     }
-    let obstacle = vip.obstacle.and_then(|cause| Cause::ALL.iter().position(|known| *known == cause));
-    out.push(obstacle.map_or(0, |index| index as u8 + 1));
+    out.push(vip.obstacle.map_or(0, |cause| cause as u8 + 1));
     out.push(u8::from(vip.draining));
     let seconds = vip.delayed_hand_back.map_or(0, |delayed| delayed.seconds);
     out.extend(seconds.to_be_bytes());
@@ -211,12 +208,7 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
 
 fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
     let vip = VipId(input.u64()?);
-    let state = match input.u8()? {
-        0 => VipState::Initialize,
-        1 => VipState::Backup,
-        2 => VipState::Active,
-        _other => return Err(DecodeError::Malformed),
-    };
+    let state = *VipState::VARIANTS.get(usize::from(input.u8()?)).ok_or(DecodeError::Malformed)?;
     let effective_priority = input.u8()?;
     if effective_priority == 0 {
         return Err(DecodeError::Malformed);
@@ -233,7 +225,7 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
     let obstacle = match input.u8()? {
         0 => None,
         // A newer version may have more causes.
-        number => Some(Cause::ALL.get(usize::from(number) - 1).copied().unwrap_or(Cause::Ineligible)),
+        number => Some(Cause::VARIANTS.get(usize::from(number) - 1).copied().unwrap_or(Cause::Ineligible)),
     };
     let draining = input.bool()?;
     let delayed_hand_back = match input.u16()? {
@@ -476,6 +468,19 @@ mod tests {
         let mut bytes = encode(&Message::Advertisement(advertisement()));
         bytes.extend([1, 2, 3]);
         assert_eq!(decode(&bytes), Ok(Message::Advertisement(advertisement())));
+    }
+
+    #[test]
+    fn the_numbers_of_states_and_causes_do_not_change() {
+        let states: Vec<&str> = VipState::VARIANTS.iter().map(Into::into).collect();
+        assert_eq!(states, ["initialize", "backup", "active"]);
+        let causes: Vec<&str> = Cause::VARIANTS.iter().map(Into::into).collect();
+        assert_eq!(
+            causes[..20].join(" "),
+            "ready vacant holder_silent resignation priority moved ineligible link_down without_address \
+             address_refused clients_unreachable isolated conflict no_majority hold_expired guard_lost \
+             address_removed drain shutdown group"
+        );
     }
 
     #[test]

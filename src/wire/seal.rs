@@ -45,6 +45,7 @@ use std::time::Duration;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use chinthe_core::{Incarnation, MemberId, Time};
 
@@ -77,7 +78,8 @@ const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
 const WINDOW: u64 = 128;
 
 /// A kind of traffic between nodes. Each has its own keys, so a datagram of one can't be used in another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Channel {
     /// Messages between two daemons.
     Advertisement,
@@ -93,14 +95,8 @@ pub enum Channel {
 
 impl Channel {
     /// The label in metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Advertisement => "advertisement",
-            Self::Beacon => "beacon",
-            Self::Guard => "guard",
-            Self::Gossip => "gossip",
-            Self::Connections => "connections",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 
     /// The third byte of the header.

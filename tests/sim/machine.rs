@@ -281,7 +281,7 @@ pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, com
         name: node_name(index),
         address: address(index),
         version: String::new(),
-        sync_patience: if common.gossip.is_some() { SYNC_PATIENCE } else { Duration::ZERO },
+        sync_timeout: if common.gossip.is_some() { SYNC_TIMEOUT } else { Duration::ZERO },
         config: config.to_be_bytes(),
         majority_of: common.majority.then_some(nodes as u16),
         witness: is_witness,
@@ -309,7 +309,7 @@ pub(crate) fn core(
 pub(crate) const SERVICE: &str = "service";
 pub(crate) const SERVICE_ID: ServiceId = ServiceId(0);
 /// How long a starting node waits for the state of the cluster.
-const SYNC_PATIENCE: Duration = Duration::from_secs(2);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn backend_name(backend: usize) -> String {
     format!("b{backend}")

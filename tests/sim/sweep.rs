@@ -7,6 +7,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strum::VariantArray;
+
 use chinthe_core::Cause;
 
 use crate::run::{Features, Outcome, moves_by_loss, run};
@@ -107,7 +109,7 @@ fn sweep() {
         // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the next guard continues its
         // holds. For the core, an interface without addresses is the same as one that is down. Groups have their own test.
         let exceptions = [Cause::GuardLost, Cause::WithoutAddress, Cause::AddressRefused, Cause::Group];
-        for cause in Cause::ALL.iter().filter(|cause| !exceptions.contains(cause)) {
+        for cause in Cause::VARIANTS.iter().filter(|cause| !exceptions.contains(cause)) {
             let occurs = outcomes.iter().any(|(_, outcome)| outcome.causes.contains(cause.as_str()));
             assert!(occurs, "no transition has the cause {}", cause.as_str());
         }

@@ -50,7 +50,7 @@ impl Node {
             name: "me".into(),
             address: address(ME),
             version: String::new(),
-            sync_patience: Duration::ZERO,
+            sync_timeout: Duration::ZERO,
             config: [0; 8],
             majority_of: None,
             witness: false,

@@ -22,11 +22,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use crate::background::cluster_reload::{Answer, Request};
 use chinthe_config::{Config, Identity, Service, is_name};
 use chinthe_core::{
-    AdminState, CheckResult, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue,
-    Stamp, Time, Verdict, VipId,
+    CheckResult, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue, Stamp, Time,
+    Verdict, VipId,
 };
 use chinthe_peers::gossip::{MAX_VALUE_LENGTH, STATE};
 use chinthe_report::status::Problem;
@@ -267,7 +269,7 @@ pub(crate) fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(Overrid
     let [name, kind, setting, expires, milliseconds, writer] = fields[..] else { return None };
     let target = parse_target(name, kind)?;
     let setting = match kind {
-        "state" => OverrideValue::State(AdminState::ALL.into_iter().find(|state| state.as_str() == setting)?),
+        "state" => OverrideValue::State(setting.parse().ok()?),
         "weight" if setting == "-" => OverrideValue::Weight(None),
         "weight" => OverrideValue::Weight(Some(setting.parse().ok().filter(|weight| *weight <= 256)?)),
         "holder" if setting == "-" => OverrideValue::Holder(None),
@@ -333,7 +335,7 @@ fn letter(verdict: Verdict) -> char {
 }
 
 fn verdict(letter: char) -> Option<Verdict> {
-    Verdict::ALL.into_iter().find(|verdict| self::letter(*verdict) == letter)
+    Verdict::VARIANTS.iter().copied().find(|verdict| self::letter(*verdict) == letter)
 }
 
 fn id(name: &str) -> String {
@@ -352,6 +354,7 @@ pub(crate) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use chinthe_core::AdminState;
     use chinthe_report::status::ProblemKind;
     use proptest::prelude::*;
 

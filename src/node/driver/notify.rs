@@ -35,7 +35,7 @@ impl Driver {
             vip,
             from: instance.state(),
             to: instance.state(),
-            cause: Cause::ALL.into_iter().find(|known| known.as_str() == cause).unwrap_or(Cause::Ready),
+            cause: cause.parse().unwrap_or(Cause::Ready),
             at: now,
             priority: instance.candidacy().effective_priority,
             term: instance.term(),

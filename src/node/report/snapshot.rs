@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use strum::VariantArray;
 
 use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::state::{CheckResults, SecretIds};
@@ -453,7 +454,7 @@ impl Snapshot {
                 || is_at_limit(counters.proxied, counters.connections_limit);
             service.traffic = ServiceTraffic {
                 waiting: counted.waiting,
-                rejected: Rejection::ALL.map(Rejection::as_str).into_iter().zip(counted.rejected).collect(),
+                rejected: Rejection::VARIANTS.iter().map(Into::into).zip(counted.rejected).collect(),
                 bytes_in: counted.bytes.received,
                 bytes_out: counted.bytes.sent,
                 connect_retries: counted.retries,
@@ -465,9 +466,9 @@ impl Snapshot {
                 backend.connections_total = counted.map(|counted| counted.connections);
                 let counted = counted.unwrap_or(&no_backend);
                 backend.connections_active = counted.active;
-                let failures = ConnectFailure::ALL.map(ConnectFailure::as_str);
+                let failures = ConnectFailure::VARIANTS.iter().map(Into::into);
                 backend.traffic = BackendTraffic {
-                    connect_failures: failures.into_iter().zip(counted.connect_failures).collect(),
+                    connect_failures: failures.zip(counted.connect_failures).collect(),
                     bytes_in: counted.bytes.received,
                     bytes_out: counted.bytes.sent,
                 };

@@ -37,7 +37,7 @@ use chinthe_wire::seal::Keyring;
 use chinthe_wire::{backend_id, check_id, member_id, random, service_id, vip_id};
 
 /// How long a starting node waits for the health views and overrides of its peers.
-const SYNC_PATIENCE: Duration = Duration::from_secs(2);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// In clusters with more other nodes than this, backups advertise less often.
 const SMALL_CLUSTER_PEERS: usize = 6;
 
@@ -251,11 +251,11 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         name: identity.name.clone(),
         address: identity.address,
         version: env!("CARGO_PKG_VERSION").into(),
-        sync_patience: match (config.cluster.seeds.is_empty(), expected_peers) {
+        sync_timeout: match (config.cluster.seeds.is_empty(), expected_peers) {
             (true, 0) if config.vips.is_empty() => Duration::ZERO,
             // This node is the only seed, or there is none. Nodes that joined through it may have state that it does not have.
-            (_, 0) => SYNC_PATIENCE / 2,
-            _ => SYNC_PATIENCE,
+            (_, 0) => SYNC_TIMEOUT / 2,
+            _ => SYNC_TIMEOUT,
         },
         config: std::array::from_fn(|i| digest[i]),
         majority_of: config.cluster.quorum.majority_of(),

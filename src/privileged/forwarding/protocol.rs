@@ -74,7 +74,6 @@ pub struct State {
     /// The chains of the host's firewall that dropped forwarded packets by default when the forwarder started.
     pub dropping_chains: Vec<String>,
     /// The state of the copies of connections between this node and its peers.
-    #[serde(with = "TransfersFormat")]
     pub transfers: Transfers,
     /// The time until the slowest peer confirms a change.
     pub delay: Duration,
@@ -84,14 +83,6 @@ pub struct State {
     pub unconfirmed: u64,
     /// The connections of each entrance to each backend.
     pub counts: Vec<Count>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Transfers")]
-struct TransfersFormat {
-    received: BTreeSet<IpAddr>,
-    confirmed: BTreeSet<IpAddr>,
-    progress: u64,
 }
 
 /// What the kernel needs to forward.

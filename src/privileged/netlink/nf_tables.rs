@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use rustix::io::Errno;
 use rustix::net::netlink::NETFILTER;
 use rustix::net::{RecvFlags, recv};
+use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
 use super::rule::{Rule, Verdict};
@@ -53,7 +54,7 @@ pub(crate) const VERDICTS: (u32, u32) = (0xffff_ff00, 16);
 const MAX_ELEMENTS: usize = 500;
 
 /// The packets that a table sees.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Family {
     /// IPv4 and IPv6, on their way through the machine.
     Inet,
@@ -68,8 +69,6 @@ pub(crate) enum Family {
 }
 
 impl Family {
-    const ALL: [Self; 5] = [Self::Inet, Self::Ipv4, Self::Ipv6, Self::Arp, Self::Netdev];
-
     const fn header(self) -> [u8; NETFILTER_HEADER] {
         let family = match self {
             Self::Inet => 1,
@@ -421,7 +420,8 @@ fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<
             && !own_ports.contains(&message.port)
             && message.body.get(NETFILTER_HEADER..).is_some_and(|rest| rest.starts_with(name.as_bytes()))
     });
-    let family = |body: &[u8]| Family::ALL.into_iter().find(|family| body.first() == family.header().first());
+    let family =
+        |body: &[u8]| Family::VARIANTS.iter().copied().find(|family| body.first() == family.header().first());
     changes.filter_map(|message| family(message.body)).collect()
 }
 

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end, wait_until,
 };
@@ -145,7 +147,7 @@ fn a_hundred_plans_lose_no_client() {
     let served: u64 = clients.into_iter().map(|client| client.join().unwrap()).sum();
     service.wait_until_idle();
     assert_eq!(service.service_counters().connections, served);
-    assert_eq!(service.service_counters().rejected, [0; Rejection::ALL.len()]);
+    assert_eq!(service.service_counters().rejected, [0; Rejection::VARIANTS.len()]);
     assert_eq!(service.counters().backends.len(), 2);
 }
 

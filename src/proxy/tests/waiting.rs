@@ -4,6 +4,8 @@ use std::io::Write;
 use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
+use strum::VariantArray;
+
 use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets, wait_until,
 };
@@ -38,7 +40,7 @@ fn a_client_that_arrives_before_the_first_health_check_is_served_after_it() {
     service.wait_until_idle();
     assert_eq!(
         (service.service_counters().waiting, service.service_counters().rejected),
-        (0, [0; Rejection::ALL.len()])
+        (0, [0; Rejection::VARIANTS.len()])
     );
 }
 

@@ -8,10 +8,16 @@ use std::collections::BTreeSet;
 use prometheus::core::{Collector, Desc, MetricVec, MetricVecBuilder};
 use prometheus::proto::MetricFamily;
 use prometheus::{CounterVec, GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, Opts, Registry};
+use strum::VariantArray;
 
 use chinthe_config::Config;
 use chinthe_core::{Cause, MemberState, Verdict, VipState};
 use chinthe_wire::seal::Reject;
+
+/// The names of all variants of an enum.
+fn names<T: VariantArray + Copy + Into<&'static str>>() -> Vec<&'static str> {
+    T::VARIANTS.iter().map(|variant| (*variant).into()).collect()
+}
 
 macro_rules! counters {
     ($($field:ident: $kind:ident [$($label:literal),*] $values:expr, $options:expr;)*) => {
@@ -56,12 +62,12 @@ counters! {
         // A timer is exact to 0.1 ms. 15 ms are a stall at the usual interval. Seconds mean that the host was paused.
         .buckets(vec![0.000_1, 0.000_5, 0.001, 0.002_5, 0.005, 0.015, 0.05, 0.25, 1.0, 10.0]);
 
-    member_transitions: IntCounterVec["to"] vec![MemberState::ALL.map(MemberState::as_str).into()], Opts::new(
+    member_transitions: IntCounterVec["to"] vec![names::<MemberState>()], Opts::new(
         "chinthe_member_transitions_total",
         "State changes of other members, as seen from this node. Short suspicions are not counted.");
 
     vip_transitions: IntCounterVec["vip", "to", "cause"]
-        vec![VipState::ALL.map(VipState::as_str).into(), Cause::ALL.map(Cause::as_str).into()], Opts::new(
+        vec![names::<VipState>(), names::<Cause>()], Opts::new(
         "chinthe_vip_transitions_total", "State changes of the VIP on this node.");
     vip_conflicts: IntCounterVec["vip", "source"] vec![vec!["arp", "advertisement"]], Opts::new(
         "chinthe_vip_conflicts_total", "Times that another holder was detected while this node held the VIP.");
@@ -80,7 +86,7 @@ counters! {
         ]);
 
     backend_transitions: IntCounterVec["service", "backend", "to"]
-        vec![Verdict::ALL.map(Verdict::as_str).into()], Opts::new(
+        vec![names::<Verdict>()], Opts::new(
         "chinthe_backend_transitions_total", "Changes of this node's verdict on the backend.");
     backend_changed: GaugeVec["service", "backend"] vec![], Opts::new(
         "chinthe_backend_last_transition_timestamp_seconds",
@@ -97,7 +103,7 @@ counters! {
     peer_messages: IntCounterVec["channel", "direction"] vec![CHANNELS.into(), vec!["in", "out"]], Opts::new(
         "chinthe_peer_messages_total", "Messages sent to other nodes and accepted from them.");
     peer_messages_rejected: IntCounterVec["channel", "reason"]
-        vec![CHANNELS.into(), [&Reject::ALL.map(Reject::as_str)[..], &["busy", "large", "foreign"]].concat()],
+        vec![CHANNELS.into(), [names::<Reject>(), vec!["busy", "large", "foreign"]].concat()],
         Opts::new("chinthe_peer_messages_rejected_total", "Messages from the network that were dropped, by reason.");
     gossip_bytes: IntCounterVec["direction"] vec![vec!["in", "out"]], Opts::new(
         "chinthe_gossip_bytes_total",

@@ -1,5 +1,7 @@
 //! The metrics that show values of the status. To add one, add a call of [`Families::add`].
 
+use strum::VariantArray;
+
 use super::families::Families;
 use super::metrics::{REVISION, VERSION};
 use crate::status::{Backend, ProblemKind, Service, Status, Vip};
@@ -32,7 +34,7 @@ fn add_node(families: &mut Families, status: &Status) {
         "Role of this node: a member can hold VIPs, a witness only votes; always 1.");
     families.add("chinthe_ready", &[], status.ready,
         "Whether this node can serve: it listens, has checked all backends and has received its peers' state.");
-    for state in AdminState::ALL {
+    for &state in AdminState::VARIANTS {
         families.add("chinthe_node_admin_state", &[("state", state.as_str())], state == admin,
             "State that operators have set for this node: 1 for the current one, 0 for the others.");
     }
@@ -76,7 +78,7 @@ fn add_node(families: &mut Families, status: &Status) {
 
 #[rustfmt::skip]
 fn add_cluster(families: &mut Families, status: &Status) {
-    for state in MemberState::ALL {
+    for &state in MemberState::VARIANTS {
         let members = status.members.iter().filter(|member| member.state == state).count();
         families.add("chinthe_cluster_members", &[("state", state.as_str())], members,
             "Members of the cluster by state, as seen from this node, itself included.");
@@ -189,11 +191,11 @@ fn add_backend(families: &mut Families, service: &str, backend: &Backend) {
         "Whether the backend is down because it answers health checks with HTTP status 503, as replicas of a database do.");
     families.add("chinthe_backend_disagreement", &name, backend.is_disputed(),
         "Whether this node's own verdict differs from that of the majority of the members.");
-    for state in AdminState::ALL {
+    for &state in AdminState::VARIANTS {
         families.add("chinthe_backend_admin_state", &with("state", state.as_str()), state == backend.admin,
             "State that operators have set for the backend: 1 for the current one, 0 for the others.");
     }
-    for verdict in Verdict::ALL {
+    for &verdict in Verdict::VARIANTS {
         let members = backend.views.values().filter(|view| **view == verdict).count();
         families.add("chinthe_backend_views", &with("verdict", verdict.as_str()), members,
             "Members by their verdict on the backend, this node included.");

@@ -1,7 +1,10 @@
 //! The reasons for which datagrams are refused.
 
+use strum::{IntoStaticStr, VariantArray};
+
 /// Why a datagram was refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reject {
     /// Too short for an envelope.
     Short,
@@ -32,39 +35,8 @@ pub enum Reject {
 }
 
 impl Reject {
-    /// All reasons.
-    pub const ALL: [Self; 13] = [
-        Self::Short,
-        Self::Version,
-        Self::Channel,
-        Self::Cluster,
-        Self::Key,
-        Self::Forged,
-        Self::Route,
-        Self::Own,
-        Self::Full,
-        Self::Replayed,
-        Self::Unproven,
-        Self::Malformed,
-        Self::Name,
-    ];
-
     /// The label in metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Short => "short",
-            Self::Version => "version",
-            Self::Channel => "channel",
-            Self::Cluster => "cluster",
-            Self::Key => "key",
-            Self::Forged => "forged",
-            Self::Route => "route",
-            Self::Own => "own",
-            Self::Full => "full",
-            Self::Replayed => "replayed",
-            Self::Unproven => "unproven",
-            Self::Malformed => "malformed",
-            Self::Name => "name",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }

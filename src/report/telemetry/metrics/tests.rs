@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use strum::VariantArray;
+
 use super::*;
 use crate::status::{
     Backend, BackendTraffic, Check, DaemonCounters, Durations, Grants, Majority, Member, ProblemKind,
@@ -288,7 +290,7 @@ fn every_documented_family_is_there_with_its_type() {
 fn every_series_exists_from_the_start_at_zero() {
     let scrape = scrape(&metrics(), &status());
     for (name, series) in [
-        ("chinthe_vip_transitions_total", 2 * 3 * Cause::ALL.len()),
+        ("chinthe_vip_transitions_total", 2 * 3 * Cause::VARIANTS.len()),
         ("chinthe_vip_conflicts_total", 2 * 2),
         ("chinthe_vip_announcements_total", 2 * 2),
         ("chinthe_failover_duration_seconds_count", 2 * 5),
