@@ -173,6 +173,20 @@ pub enum Input {
         /// A machine that isn't a member, and from which a packet has just arrived. `None` if no machine answers.
         address: Option<IpAddr>,
     },
+    /// An operator moves a VIP here from a machine outside the cluster: acquire it although its address is in use. Ignored if a
+    /// member may hold it, or if a majority has to agree.
+    Adopt(VipId),
+    /// While a VIP is offered, this node releases it when another machine announces the address, instead of defending it.
+    Offer {
+        /// The VIP.
+        vip: VipId,
+        /// `false` ends the offer.
+        is_offered: bool,
+    },
+    /// This node has another address of its own.
+    OwnAddress(IpAddr),
+    /// The incarnation of the guard that may resign on this node's behalf from now on.
+    GuardIncarnation(Incarnation),
     /// The guard has installed the fence, which is open only until the holds end. A beacon has to follow before.
     FenceInstalled,
     /// The control loop ran late by more than half an advertisement interval.

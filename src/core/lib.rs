@@ -55,7 +55,6 @@ mod transition;
 mod vip;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
 use std::time::Duration;
 
 pub use self::connections::Transfers;
@@ -190,19 +189,6 @@ impl Core {
         }
     }
 
-    /// Sets the guard that may resign on this node's behalf.
-    pub fn set_guard(&mut self, guard: Incarnation) {
-        self.guard = guard;
-        self.advertise_now = true;
-    }
-
-    /// Sets this node's own address.
-    pub fn set_address(&mut self, address: IpAddr) {
-        self.settings.address = address;
-        self.revision += 1;
-        self.advertise_now = true;
-    }
-
     /// Handles an event. `now` never goes back.
     pub fn handle(&mut self, input: Input, now: Time) {
         self.handle_all([input], now);
@@ -238,6 +224,14 @@ impl Core {
             Input::AddressAnswered { vip, mac, by_ip } => {
                 self.with_vip(vip, now, |vip, context| vip.address_answered(mac, by_ip, context));
             }
+            Input::Adopt(vip) => self.with_vip(vip, now, VipInstance::adopt),
+            Input::Offer { vip, is_offered } => self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered),
+            Input::OwnAddress(address) => {
+                self.settings.address = address;
+                self.revision += 1;
+                self.advertise_now = true;
+            }
+            Input::GuardIncarnation(guard) => (self.guard, self.advertise_now) = (guard, true),
             Input::FenceInstalled => self.is_beacon_due = true,
             Input::Stalled => {
                 (0..self.vips.len()).for_each(|index| self.with_vip_at(index, now, VipInstance::stalled));

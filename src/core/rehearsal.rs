@@ -55,7 +55,7 @@ impl Rehearsal {
         let mut incarnation = Incarnation::default();
         incarnation.0[..8].copy_from_slice(&id.0.to_be_bytes());
         let mut core = Core::new(settings, self.now);
-        core.set_guard(incarnation);
+        core.handle(Input::GuardIncarnation(incarnation), self.now);
         self.nodes.insert(id, Node { core, address, incarnation, health_checks: BTreeMap::new() });
     }
 

@@ -181,7 +181,7 @@ mod tests {
             let (backends, checks) = (settings.services[0].backends.clone(), settings.checks.clone());
             let mut node =
                 Self { core: Core::new(settings, Time::ZERO), now: Time::ZERO, outputs: Vec::new() };
-            node.core.set_guard(Incarnation([1; 16]));
+            node.handle(Input::GuardIncarnation(Incarnation([1; 16])));
             node.handle(Input::Listening { service: WEB, listening: true });
             node.handle(Input::Link { vip: VIP, state: LinkState::Up, mac: Mac([2; 6]) });
             for backend in backends {

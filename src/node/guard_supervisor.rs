@@ -101,7 +101,7 @@ impl GuardSupervisor {
     pub(super) fn start(&mut self, core: &mut Core) -> Result<(), GuardError> {
         let (config, incarnation) = self.next_config(&BTreeMap::new());
         self.guard = Some(Guard::start(Arc::clone(&self.launcher), config, self.spare_owner.as_ref())?);
-        core.set_guard(incarnation);
+        core.handle(Input::GuardIncarnation(incarnation), clock::now());
         Ok(())
     }
 
@@ -198,7 +198,7 @@ impl GuardSupervisor {
             let incarnation = Incarnation(random());
             let sealer = self.sealer(incarnation);
             self.order(|guard| guard.set_sealer(sealer));
-            core.set_guard(incarnation);
+            core.handle(Input::GuardIncarnation(incarnation), clock::now());
         }
     }
 
@@ -425,7 +425,7 @@ impl GuardSupervisor {
                 for vip in &mut self.vips {
                     vip.is_inherited = holds.contains_key(&vip.id);
                 }
-                core.set_guard(incarnation);
+                core.handle(Input::GuardIncarnation(incarnation), clock::now());
                 true
             }
             Err(error) => {

@@ -138,7 +138,7 @@ impl Daemon {
         (self.guard, self.guard_lost) = (Some(guard), false);
         self.guard_timeout_at = (!is_first).then_some(local + GUARD_START);
         self.guard_started_at = (!is_first).then_some(local);
-        self.core.set_guard(incarnation(guard));
+        self.core.handle(Input::GuardIncarnation(incarnation(guard)), local);
     }
 
     /// When it has to wake up, if the core needs its deadline at `deadline`.

@@ -66,6 +66,10 @@ impl Trace {
             | Input::HoldLost { .. }
             | Input::Link { .. }
             | Input::Neighbour { .. }
+            | Input::Adopt(_)
+            | Input::Offer { .. }
+            | Input::OwnAddress(_)
+            | Input::GuardIncarnation(_)
             | Input::FenceInstalled
             | Input::Stalled
             | Input::Advised { .. }

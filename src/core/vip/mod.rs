@@ -41,11 +41,9 @@
 //! | `ranking` | the order of the candidates, and the choice of a successor |
 //! | `placement` | the distribution of VIPs over nodes of equal priority |
 //! | `group` | VIPs that are held by the same node |
-//! | `adoption` | moves from and to a machine outside the cluster |
 //! | `handback` | the delay of repeated hand-backs to the same node |
 
 mod acquire;
-mod adoption;
 pub(super) mod candidacy;
 mod group;
 mod handback;
@@ -100,7 +98,7 @@ pub struct VipInstance {
     peak_priority: u8,
     damping: Damping,
     /// An operator gives the VIP to the next machine that announces its address.
-    is_offered: bool,
+    pub(super) is_offered: bool,
     group: group::Group,
     /// Clients are still connected through this node, although it has released the VIP.
     pub(super) is_draining: bool,

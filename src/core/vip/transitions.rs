@@ -173,6 +173,16 @@ impl VipInstance {
         }
     }
 
+    /// An operator moves the VIP here from a machine outside the cluster, which removes the address just after this node has added
+    /// it. A vacancy check in between would be a gap for clients.
+    pub(crate) fn adopt(&mut self, context: &ElectionContext<'_>) {
+        let is_outside = matches!(&self.state, Suspecting(check) if check.holder.is_none());
+        if is_outside && context.grants.is_none() && !self.waits_for_claim(context) {
+            let takeover = Takeover { cause: Cause::Moved, detect: Duration::ZERO, started_at: context.now };
+            self.state = self.acquire(takeover, context);
+        }
+    }
+
     /// After a stall a resignation can be old. Its sender can have restarted and hold the VIP again, even with the same term, so that
     /// the members' reports of it seem outdated. Only a vacancy check shows that. Without ARP it takes seconds: then a named
     /// successor relies on the members.

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use chinthe_config::{Config, Vip, VipProbe};
-use chinthe_core::{Core, Time, VipId};
+use chinthe_core::{Core, Input, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
@@ -133,7 +133,7 @@ impl Adoption {
             (Step::Testing { number: 1 }, ANSWER_TIME)
         };
         for vip in &vips {
-            core.offer(*vip, request.undo);
+            core.handle(Input::Offer { vip: *vip, is_offered: request.undo }, now);
         }
         self.routers_of(&vips).for_each(|router| router.resign(now));
         self.request = Some(Request { name: request.vip, vips, step, ends_at: now + time, answer });
@@ -240,7 +240,7 @@ impl Adoption {
             None => self.request = Some(request),
             Some(result) => {
                 for vip in request.vips {
-                    core.offer(vip, false);
+                    core.handle(Input::Offer { vip, is_offered: false }, now);
                 }
                 // Fails if the client has closed its connection.
                 let _ = request.answer.send(result);
@@ -258,7 +258,7 @@ impl Adoption {
         match *step {
             Step::Testing { number: TESTS } if is_answered => {
                 for vip in vips {
-                    core.adopt(*vip, now);
+                    core.handle(Input::Adopt(*vip), now);
                 }
                 (*step, *ends_at) = (Step::Acquiring, now + STEP_TIME);
             }

@@ -8,6 +8,7 @@ use super::Driver;
 use crate::RunError;
 use chinthe_config::Config;
 use chinthe_config::identity::{self, ThisHost};
+use chinthe_core::Input;
 use chinthe_peers as peers;
 use chinthe_privileged::guard::clock;
 use chinthe_report::telemetry::Event;
@@ -83,7 +84,7 @@ impl Driver {
         let (node, from, to) = (&self.identity.name, &before.to_string(), &address.to_string());
         Event::NodeMoved { node, from, to }.emit();
         self.check_address_at = None;
-        self.core.set_address(address);
+        self.core.handle(Input::OwnAddress(address), clock::now());
         self.guard.set_address(address);
         self.node_port.set_address(address);
         self.gossip.set_address(SocketAddr::new(address, peers::PORT));
