@@ -8,11 +8,12 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use chinthe_report::admin::{
-    Daemon, ForecastResult, HostNames, Listeners, MetricsFormat, Operator, OverrideEntry, OverrideList,
-    OverrideRefused, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded, RequestCounts,
-    Sources, bind_socket, parse_backend, serve,
+    Daemon, ForecastResult, HostNames, Listeners, Operator, OverrideEntry, OverrideList, OverrideRefused,
+    OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded, RequestCounts, Sources,
+    bind_socket, parse_backend, serve,
 };
 use chinthe_report::status::Status;
+use chinthe_report::telemetry::MetricsFormat;
 use futures_util::stream;
 use serde_json::json;
 use tokio::sync::oneshot;

@@ -13,7 +13,7 @@ use chinthe_report::status::{
     Backend, BackendTraffic, Check, DaemonCounters, Member, MemberState, ProblemKind, Service,
     ServiceTraffic, Status, Track, Verdict, Vip,
 };
-use chinthe_report::telemetry::{Exposition, Metrics, VOCABULARY};
+use chinthe_report::telemetry::{Metrics, MetricsFormat, VOCABULARY};
 
 const README: &str = include_str!("../README.md");
 const GUIDE: &str = include_str!("../config/README.md");
@@ -173,7 +173,7 @@ fn the_list_of_metrics_is_complete() {
         daemon: DaemonCounters { admin_requests: vec![("/", 200, 0)], ..DaemonCounters::default() },
         ..Status::default()
     };
-    let scrape = Metrics::new(&config, "").render(Exposition::Text, &status);
+    let scrape = Metrics::new(&config, "").render(MetricsFormat::Text, &status);
     assert_generated("dashboards/README.md", DASHBOARDS, "metrics", &metrics_table(&scrape));
 }
 

@@ -34,7 +34,7 @@ fn connect(backend: &Backend) -> Result<(), String> {
         Endpoint::Address(address) => vec![*address],
         Endpoint::Name(name, port) => resolve(name, *port)?,
         Endpoint::Service(name) => {
-            let hosts = health::look_up_at_once(name, CONNECT_TIMEOUT)?;
+            let hosts = health::look_up_blocking(name, CONNECT_TIMEOUT)?;
             let addresses = hosts.iter().filter_map(|(host, port)| resolve(host, *port).ok());
             addresses.flatten().collect()
         }

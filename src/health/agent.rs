@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::backends::Target;
 use super::connection;
 use super::conversation::Conversation;
-use super::{Report, Reporter};
+use super::{HealthReport, Reporter};
 use chinthe_core::{Advice, BackendId};
 
 /// The state according to an agent.
@@ -30,7 +30,7 @@ pub(super) async fn ask_repeatedly(target: &Target, address: SocketAddr, port: u
         let deadline = Instant::now() + target.check.timeout;
         if let Some(line) = ask(SocketAddr::new(address.ip(), port), deadline).await {
             agent.apply(&line);
-            report(Report::Agent(AgentReport {
+            report(HealthReport::Agent(AgentReport {
                 backend: target.id,
                 address,
                 advice: agent.advice(),

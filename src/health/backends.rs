@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::conversation::Conversation;
 use super::names::{Addresses, Known};
 use super::{
-    CommandFailure, HealthCheckFailure, Report, Reporter, Task, agent, commands, connection, datagrams, http,
-    protocols,
+    CommandFailure, HealthCheckFailure, HealthReport, Reporter, Task, agent, commands, connection, datagrams,
+    http, protocols,
 };
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
 use chinthe_core::{BackendId, Health, Verdict};
@@ -158,7 +158,7 @@ impl AddressCheck {
                 (true, true) => self.target.check.interval_down,
                 (false, true) | (true, false) => self.target.check.interval_fast,
             };
-            (self.report)(Report::Backend(HealthCheckResult { backend, address, outcome }));
+            (self.report)(HealthReport::Backend(HealthCheckResult { backend, address, outcome }));
             tokio::select! {
                 () = sleep(pause) => {}
                 _ = self.requested.changed() => sleep_until(started_at + MIN_INTERVAL).await,

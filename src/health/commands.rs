@@ -220,7 +220,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::{HealthChecks, Report, Reporter};
+    use crate::{HealthChecks, HealthReport, Reporter};
     use chinthe_config::{Check, CheckKind};
     use chinthe_wire::check_id;
 
@@ -403,7 +403,7 @@ mod tests {
         let health = HealthChecks::start(report).unwrap();
         health.replace(&[], &[check("endless", endless), check("disk", command(&["true"]))]);
         for _ in 0..3 {
-            let expected = Report::Command { check: check_id("disk"), outcome: Ok(()) };
+            let expected = HealthReport::Command { check: check_id("disk"), outcome: Ok(()) };
             assert_eq!(reports.recv().await, Some(expected));
         }
         let pid = pid.wait_for_pid().await;

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!                                         ┌── a task for each name of a backend ─────┐
-//!   driver ── Order ──> thread "health" ──┼── a task for each address of a backend ──┼── Report ──> driver
+//!   driver ── Order ──> thread "health" ──┼── a task for each address of a backend ──┼── HealthReport ──> driver
 //!                                         └── a task for each command ───────────────┘
 //! ```
 //!
@@ -41,7 +41,7 @@ pub use self::failure::HealthCheckFailure;
 pub use self::names::LookupResult;
 pub use self::notify::StateChange;
 pub use self::protocols::fuzz;
-pub use self::service_records::look_up_at_once;
+pub use self::service_records::look_up_blocking;
 
 use self::backends::{BackendCheck, Target};
 use chinthe_config::{Check, Service};
@@ -50,7 +50,7 @@ use chinthe_wire::check_id;
 
 /// The result of one check or lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Report {
+pub enum HealthReport {
     /// Of the health check of a backend's address.
     Backend(HealthCheckResult),
     /// Of the lookup of a backend's name.
@@ -74,7 +74,7 @@ pub enum Report {
 }
 
 /// Receives the reports on the health thread, so it must not block.
-pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
+pub(crate) type Reporter = Arc<dyn Fn(HealthReport) + Send + Sync>;
 
 /// Controls the health thread. Dropping it stops all checks and kills their commands, after a short wait for those of `notify`.
 #[derive(Debug)]

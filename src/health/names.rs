@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::service_records::{self, ServiceRecord};
-use super::{Report, Reporter, Task};
+use super::{HealthReport, Reporter, Task};
 use chinthe_config::Endpoint;
 use chinthe_core::{BackendId, ResolvedAddress};
 
@@ -37,7 +37,7 @@ pub struct LookupResult {
     /// Why the lookup failed.
     pub failure: Option<String>,
     /// The lookup before had another result.
-    pub is_news: bool,
+    pub has_changed: bool,
 }
 
 /// The addresses of a backend, and the task that keeps them up to date.
@@ -79,10 +79,10 @@ async fn look_up_repeatedly(
         let failure = name.look_up().await.err();
         let mut addresses = name.addresses();
         let result = Some((addresses.clone(), failure.clone()));
-        let is_news = last != result;
+        let has_changed = last != result;
         last = result;
         if addresses.len() > MAX_ADDRESSES {
-            if is_news {
+            if has_changed {
                 tracing::warn!(
                     name = configured,
                     "only {MAX_ADDRESSES} of {} addresses are used",
@@ -93,12 +93,12 @@ async fn look_up_repeatedly(
         }
         let current = Some(addresses.iter().map(|resolved| resolved.address).collect());
         // The core has to know the addresses before their first results arrive.
-        report(Report::Lookup(LookupResult {
+        report(HealthReport::Lookup(LookupResult {
             backend,
             name: configured.clone(),
             addresses,
             failure,
-            is_news,
+            has_changed,
         }));
         known.send_if_modified(|known| {
             let has_changed = *known != current;

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::commands::{self, CommandFailure};
-use super::{Report, Reporter};
+use super::{HealthReport, Reporter};
 use chinthe_config::{Vip, duration_text};
 use chinthe_core::{Cause, Transition, VipState};
 
@@ -128,7 +128,7 @@ async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: 
                 Some("killed, because the state has changed again".to_owned())
             }),
         };
-        report(Report::Notified { change: Arc::clone(&change), failure });
+        report(HealthReport::Notified { change: Arc::clone(&change), failure });
         if !changes.has_changed().unwrap_or(false) {
             return;
         }

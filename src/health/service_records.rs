@@ -36,7 +36,7 @@ pub(super) async fn look_up(name: &str) -> Result<Vec<ServiceRecord>, String> {
 }
 
 /// The hosts and ports of a service, for programs without a health thread.
-pub fn look_up_at_once(name: &str, limit: Duration) -> Result<Vec<(String, u16)>, String> {
+pub fn look_up_blocking(name: &str, limit: Duration) -> Result<Vec<(String, u16)>, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let found = runtime.block_on(async { timeout(limit, look_up(name)).await });

@@ -55,18 +55,20 @@ impl HealthChecks {
     }
 }
 
-fn start(targets: Vec<Target>) -> (HealthChecks, Receiver<Report>) {
+fn start(targets: Vec<Target>) -> (HealthChecks, Receiver<HealthReport>) {
     let (sender, reports) = mpsc::channel(1000);
     let health = HealthChecks::start(Arc::new(move |report| drop(sender.try_send(report)))).unwrap();
     health.replace_targets(targets);
     (health, reports)
 }
 
-async fn next(reports: &mut Receiver<Report>) -> HealthCheckResult {
+async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
     match timeout(Duration::from_secs(20), reports.recv()).await.unwrap().unwrap() {
-        Report::Backend(result) => result,
-        Report::Lookup(_) => Box::pin(next(reports)).await,
-        other @ (Report::Agent(_) | Report::Command { .. } | Report::Notified { .. }) => panic!("{other:?}"),
+        HealthReport::Backend(result) => result,
+        HealthReport::Lookup(_) => Box::pin(next(reports)).await,
+        other @ (HealthReport::Agent(_) | HealthReport::Command { .. } | HealthReport::Notified { .. }) => {
+            panic!("{other:?}")
+        }
     }
 }
 
@@ -133,7 +135,8 @@ async fn the_addresses_of_a_name_are_reported_before_they_are_checked() {
     let (listener, open) = listener();
     let port = listener.local_addr().unwrap().port();
     let (health, mut reports) = start(vec![target(ONE, &Endpoint::Name("localhost".into(), port), HOUR)]);
-    let Some(Report::Lookup(lookup)) = timeout(Duration::from_secs(20), reports.recv()).await.unwrap() else {
+    let Some(HealthReport::Lookup(lookup)) = timeout(Duration::from_secs(20), reports.recv()).await.unwrap()
+    else {
         panic!("no lookup");
     };
     assert_eq!((lookup.name, lookup.failure), (format!("localhost:{port}"), None));

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::commands::{self, CommandFailure};
-use super::{Report, Reporter};
+use super::{HealthReport, Reporter};
 use chinthe_config::{Check, CheckKind};
 use chinthe_core::CheckId;
 
@@ -33,7 +33,7 @@ pub(super) async fn run_repeatedly(id: CheckId, check: Check, report: Reporter) 
         let is_uncertain = has_failed && outcome.is_ok() && matches!(check.kind, CheckKind::File(_));
         has_failed = outcome.is_err();
         if !is_uncertain {
-            report(Report::Command { check: id, outcome });
+            report(HealthReport::Command { check: id, outcome });
         }
         sleep(check.interval).await;
     }

@@ -48,7 +48,7 @@ impl ClientPlan {
 
 /// Why an exchange failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Failure {
+pub enum ExchangeFailure {
     /// No program listened on the port.
     Refused,
     /// There was no route to the host.
@@ -63,7 +63,7 @@ pub enum Failure {
     Other,
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for ExchangeFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Refused => "refused",
@@ -84,7 +84,7 @@ pub struct Exchange {
     /// The time of the complete answer or of the failure.
     pub ended: Instant,
     /// The first line of the answer's body, which is the web server's name.
-    pub outcome: Result<Arc<str>, Failure>,
+    pub outcome: Result<Arc<str>, ExchangeFailure>,
 }
 
 /// The results of several exchanges.
@@ -93,7 +93,7 @@ pub struct Tally {
     /// The number of answers by web server.
     pub answers: BTreeMap<String, u64>,
     /// The number of failures by reason.
-    pub failures: BTreeMap<Failure, u64>,
+    pub failures: BTreeMap<ExchangeFailure, u64>,
 }
 
 impl Tally {
@@ -256,7 +256,7 @@ impl Tally {
                 *self.answers.entry(name.to_string()).or_default() += 1;
             }
             // A lab has fewer web servers, so this isn't one of their answers.
-            Ok(_) => *self.failures.entry(Failure::Other).or_default() += 1,
+            Ok(_) => *self.failures.entry(ExchangeFailure::Other).or_default() += 1,
             Err(failure) => *self.failures.entry(*failure).or_default() += 1,
         }
     }
@@ -291,29 +291,29 @@ async fn probe(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: &Mu
 
 async fn exchange(plan: ClientPlan) -> Exchange {
     let started = Instant::now();
-    let outcome = timeout(plan.timeout, ask(plan.target)).await.unwrap_or(Err(Failure::TimedOut));
+    let outcome = timeout(plan.timeout, ask(plan.target)).await.unwrap_or(Err(ExchangeFailure::TimedOut));
     Exchange { started, ended: Instant::now(), outcome }
 }
 
-async fn ask(target: SocketAddr) -> Result<Arc<str>, Failure> {
+async fn ask(target: SocketAddr) -> Result<Arc<str>, ExchangeFailure> {
     let mut stream = TcpStream::connect(target).await.map_err(|e| failure(&e))?;
     let request = format!("GET / HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|e| failure(&e))?;
     let mut answer = String::new();
     stream.take(LONGEST_ANSWER).read_to_string(&mut answer).await.map_err(|e| failure(&e))?;
     let body = answer.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/1.1 200 "));
-    let name = body.and_then(|(_, body)| body.lines().next()).ok_or(Failure::Empty)?;
+    let name = body.and_then(|(_, body)| body.lines().next()).ok_or(ExchangeFailure::Empty)?;
     Ok(name.into())
 }
 
-fn failure(error: &io::Error) -> Failure {
+fn failure(error: &io::Error) -> ExchangeFailure {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => Failure::Refused,
-        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => Failure::Unreachable,
-        io::ErrorKind::TimedOut => Failure::TimedOut,
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Failure::Reset,
-        io::ErrorKind::UnexpectedEof => Failure::Empty,
-        _ => Failure::Other,
+        io::ErrorKind::ConnectionRefused => ExchangeFailure::Refused,
+        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => ExchangeFailure::Unreachable,
+        io::ErrorKind::TimedOut => ExchangeFailure::TimedOut,
+        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => ExchangeFailure::Reset,
+        io::ErrorKind::UnexpectedEof => ExchangeFailure::Empty,
+        _ => ExchangeFailure::Other,
     }
 }
 
@@ -327,7 +327,7 @@ mod tests {
         let mut record = Record::default();
         for &(millis, success) in ended {
             let moment = start + Duration::from_millis(millis);
-            let outcome = if success { Ok("web1".into()) } else { Err(Failure::Refused) };
+            let outcome = if success { Ok("web1".into()) } else { Err(ExchangeFailure::Refused) };
             record.add(Exchange { started: moment, ended: moment, outcome });
         }
         (start, record)

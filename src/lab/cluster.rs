@@ -39,7 +39,7 @@ const HUB: u8 = 1;
 pub enum ConfigSource {
     /// The default cluster: one VIP and one service with all backends.
     #[default]
-    Post,
+    Default,
     /// The same with an additional IPv6 address and a second service. The kernel forwards the connections.
     Kernel,
     /// The same, but the proxy relays the connections.
@@ -171,7 +171,7 @@ impl Builder {
 
     fn config_text(&self, node: usize) -> String {
         match &self.config {
-            ConfigSource::Post => settings::post(&node_names(self.nodes), &backends(self.backends)),
+            ConfigSource::Default => settings::post(&node_names(self.nodes), &backends(self.backends)),
             ConfigSource::Kernel => {
                 settings::with_sessions(&node_names(self.nodes), &backends(self.backends), "kernel")
             }
@@ -192,7 +192,7 @@ impl Lab {
             sandbox,
             nodes: 2,
             backends: 2,
-            config: ConfigSource::Post,
+            config: ConfigSource::Default,
             program: own_program(),
             environment: Vec::new(),
             daemons: true,

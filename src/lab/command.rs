@@ -135,7 +135,7 @@ fn prepare(options: &Options) -> Result<Prepared, StartError> {
         _ if !texts.is_empty() => ConfigSource::Texts(texts),
         Some("demo") => ConfigSource::Demo,
         Some("survive") => ConfigSource::Kernel,
-        Some(_) | None => ConfigSource::Post,
+        Some(_) | None => ConfigSource::Default,
     };
     let script = match options.script.as_deref() {
         None => None,

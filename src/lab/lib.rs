@@ -47,7 +47,7 @@ use std::io;
 use std::time::Duration;
 
 pub use arp_monitor::{ArpMonitor, DoubleAnswer, Span};
-pub use client::{Client, ClientPlan, Exchange, Failure, Tally};
+pub use client::{Client, ClientPlan, Exchange, ExchangeFailure, Tally};
 pub use cluster::{Builder, ConfigSource, Lab, MOST_BACKENDS, MOST_NODES, show_logs};
 pub use command::{Options, run};
 pub use machine::{INTERFACE, Machine};

@@ -15,7 +15,7 @@ use super::relay::Relay;
 use super::service_table::ServiceIndex;
 use super::side::Side;
 use super::worker_context::WorkerContext;
-use super::{ConnectFailure, Rejection, Report};
+use super::{ConnectFailure, ProxyReport, Rejection};
 use admission::Origin;
 use chinthe_core::Time;
 
@@ -122,8 +122,8 @@ impl Connection {
             Stage::Connecting(connecting) => match &mut connecting.attempt {
                 Some(attempt) if attempt.side.writable => {
                     let side = &attempt.side;
-                    let entrance = || self.client.socket().local_addr().ok();
-                    let address = context.destination(self.service, &attempt.target, entrance);
+                    let frontend = || self.client.socket().local_addr().ok();
+                    let address = context.destination(self.service, &attempt.target, frontend);
                     match connect_attempt::result(side.socket(), side.has_error, address) {
                         Ok(connected) => {
                             attempt.side.is_reset = connected == Connected::Reset;
@@ -319,7 +319,7 @@ impl Connection {
     }
 
     fn reject_without_backend(&self, context: &WorkerContext) -> Outcome {
-        context.report(Report::NoBackend { service: context.service_id(self.service) });
+        context.report(ProxyReport::NoBackend { service: context.service_id(self.service) });
         Outcome::Close(End::Rejected(Rejection::NoBackend))
     }
 
@@ -418,7 +418,7 @@ impl Connection {
         let (target, started) = (attempt.target, attempt.started);
         let Target { backend, address, .. } = target;
         if !context.keeps_port(self.service) {
-            context.report(Report::ConnectOverdue { backend, address });
+            context.report(ProxyReport::ConnectOverdue { backend, address });
         }
         if !connecting.selection.exclude_slow(target, &context.pools) {
             return Outcome::Wait;

@@ -6,7 +6,7 @@
 //!                        ▼                           │
 //!   clients ──▶ workers: one thread with one epoll instance per core ──▶ backends
 //!                        │
-//!                        └──▶ Report: a connect failed or is overdue, or no backend is left
+//!                        └──▶ ProxyReport: a connect failed or is overdue, or no backend is left
 //! ```
 //!
 //! The life of a connection, which stays on one worker:
@@ -69,7 +69,7 @@ pub use listener::{
     check_congestion_control, check_port_is_free, listen, listen_udp, prepare_listener,
     raise_open_files_limit,
 };
-pub use report::{ConnectFailure, Rejection, Report};
+pub use report::{ConnectFailure, ProxyReport, Rejection};
 pub use sources::{Source, SourceLimits};
 
 use backend_selection::PoolTable;
@@ -163,7 +163,7 @@ impl Proxy {
         plan: Plan,
         listeners: Vec<Vec<(ServiceId, Socket)>>,
         settings: config::Proxy,
-        report: impl Fn(Report) + Send + Sync + 'static,
+        report: impl Fn(ProxyReport) + Send + Sync + 'static,
         log: impl Fn(Box<ConnectionRecord>) + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let workers = listeners.len().max(1);
@@ -359,7 +359,7 @@ impl WorkerHandle {
 /// The same for all workers, and constant.
 struct WorkerConfig {
     settings: config::Proxy,
-    report: Box<dyn Fn(Report) + Send + Sync>,
+    report: Box<dyn Fn(ProxyReport) + Send + Sync>,
     log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
     /// How many connections one worker may have.
     max_connections: usize,

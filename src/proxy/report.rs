@@ -9,7 +9,7 @@ use chinthe_core::{BackendId, ServiceId};
 
 /// Events that the driver needs immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Report {
+pub enum ProxyReport {
     /// A connect failed. The proxy tries the next backend for this client.
     ConnectFailed {
         /// The backend.

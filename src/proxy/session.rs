@@ -33,7 +33,7 @@ const LONGEST_KEPT: usize = 1500;
 pub(super) struct Client {
     pub(super) address: SocketAddr,
     /// Where the client sends its datagrams.
-    pub(super) entrance: SocketAddr,
+    pub(super) frontend: SocketAddr,
     /// The number of the listener that receives them.
     pub(super) listener: usize,
 }
@@ -87,7 +87,7 @@ impl Backend {
         };
         loop {
             let (target, place) = selection.next(&context.pools).ok_or(Rejection::NoBackend)?;
-            let address = context.destination(service, &target, || Some(client.entrance));
+            let address = context.destination(service, &target, || Some(client.frontend));
             match open_socket(address).map_err(|error| start_error(&error)) {
                 Ok(socket) => {
                     let registered = context.registry.register(
@@ -163,14 +163,14 @@ impl Session {
         buffer: &mut [u8],
         context: &WorkerContext,
     ) -> Result<(), Rejection> {
-        let Client { address, entrance, .. } = self.client;
+        let Client { address, frontend, .. } = self.client;
         for _ in 0..DATAGRAMS_PER_TURN {
             match self.backend.socket.recv(buffer) {
                 Ok(length) => {
                     self.unanswered = None;
                     self.selection.forget_failures();
                     let sent =
-                        datagram::send(listener, &buffer[..length], entrance.ip(), address).unwrap_or(0);
+                        datagram::send(listener, &buffer[..length], frontend.ip(), address).unwrap_or(0);
                     self.count(Bytes { received: 0, sent: sent as u64 }, context);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
@@ -230,7 +230,7 @@ impl Session {
         let duration = context.now.since(self.begun_at);
         if let Some(mut record) = self.record {
             let target = self.backend.target;
-            let address = context.destination(self.service, &target, || Some(self.client.entrance));
+            let address = context.destination(self.service, &target, || Some(self.client.frontend));
             let (waited, connected_after) = (Duration::ZERO, Duration::ZERO);
             record.served = Some(Served { backend: target.backend, address, waited, connected_after });
             (record.end, record.duration) = (end, duration);

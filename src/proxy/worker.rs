@@ -22,7 +22,7 @@ use super::sources::Source;
 use super::spin::{LoopStats, Spin};
 use super::timers::Timers;
 use super::worker_context::{Pace, WorkerContext};
-use super::{Report, WorkerConfig, WorkerShared, is_closed, now};
+use super::{ProxyReport, WorkerConfig, WorkerShared, is_closed, now};
 use chinthe_core::Time;
 use datagrams::Sessions;
 
@@ -317,7 +317,7 @@ impl Worker {
             if let Some(sessions) = &mut self.sessions {
                 sessions.end_all(End::Cut, &self.context, |session| {
                     service.is_none_or(|service| service == session.service)
-                        && addresses.contains(&session.client.entrance.ip())
+                        && addresses.contains(&session.client.frontend.ip())
                 });
             }
             self.cut_connections(|connection| {

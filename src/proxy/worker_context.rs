@@ -14,7 +14,7 @@ use super::counters::{WorkerBackendCounters, WorkerServiceCounters};
 use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::{Source, SourceLimits, SourcePlace};
-use super::{ConnectFailure, Rejection, Report, WorkerConfig, WorkerShared, now};
+use super::{ConnectFailure, ProxyReport, Rejection, WorkerConfig, WorkerShared, now};
 use chinthe_config::Timeouts;
 use chinthe_core::{BackendId, ServiceId, Time};
 
@@ -88,18 +88,18 @@ impl WorkerContext {
         self.plan.services[service.position()].keep_port
     }
 
-    /// The address at which `target` gets a client that has connected to `entrance`.
+    /// The address at which `target` gets a client that has connected to `frontend`.
     pub(super) fn destination(
         &self,
         service: ServiceIndex,
         target: &Target,
-        entrance: impl FnOnce() -> Option<SocketAddr>,
+        frontend: impl FnOnce() -> Option<SocketAddr>,
     ) -> SocketAddr {
         let mut address = target.address;
         if self.keeps_port(service)
-            && let Some(entrance) = entrance()
+            && let Some(frontend) = frontend()
         {
-            address.set_port(entrance.port());
+            address.set_port(frontend.port());
         }
         address
     }
@@ -127,7 +127,7 @@ impl WorkerContext {
             return Ok(Some(place));
         }
         if self.source_limit_reports.is_due(self.now) {
-            self.report(Report::SourceLimit { service: self.service_id(service), source });
+            self.report(ProxyReport::SourceLimit { service: self.service_id(service), source });
         }
         Err(Rejection::SourceLimit)
     }
@@ -231,7 +231,7 @@ impl WorkerContext {
         }
     }
 
-    pub(super) fn report(&self, report: Report) {
+    pub(super) fn report(&self, report: ProxyReport) {
         (self.config.report)(report);
     }
 
@@ -247,7 +247,7 @@ impl WorkerContext {
         }
         // If clients choose the port, a closed one is no failure of the whole backend.
         if !self.keeps_port(service) {
-            self.report(Report::ConnectFailed { backend, address, reason });
+            self.report(ProxyReport::ConnectFailed { backend, address, reason });
         }
     }
 

@@ -5,7 +5,9 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{Client, ClientPlan, ConfigSource, Exchange, Failure, Lab, LabError, Sandbox, TARGET};
+use chinthe_lab::{
+    Client, ClientPlan, ConfigSource, Exchange, ExchangeFailure, Lab, LabError, Sandbox, TARGET,
+};
 
 use crate::harness::{Outcome, Test};
 use crate::host;
@@ -164,13 +166,13 @@ fn without_any_backend(sandbox: Sandbox) -> Outcome {
     // The last clients that wait are closed when the queue timeout is over.
     let waiting = Instant::now();
     scene.lab.wait_for("the end of the queue timeout", PATIENCE, || {
-        scene.client.tally(waiting).failures.contains_key(&Failure::Empty)
+        scene.client.tally(waiting).failures.contains_key(&ExchangeFailure::Empty)
     })?;
     let down = Instant::now();
     scene.lab.wait_for("clients to be turned away", PATIENCE, || scene.client.tally(down).failed() > 20)?;
     scene.client.finish();
     let tally = scene.client.tally(down);
-    let closed = |kind: &Failure| matches!(kind, Failure::Empty | Failure::Reset);
+    let closed = |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
     assert!(tally.answered() == 0 && tally.failures.keys().all(closed), "{tally:?}");
     let holder =
         scene.lab.nodes().iter().find(|node| scene.arp_monitor.holder().as_deref() == Some(node.name()));
@@ -233,7 +235,8 @@ fn client_of_the_vip(lab: &Lab, interval: Duration) -> Result<Client, LabError> 
 
 /// The requests since `since` that failed although the node has accepted the connection.
 fn lost(client: &Client, since: Instant) -> Vec<Exchange> {
-    let is_lost = |exchange: &Exchange| exchange.outcome.as_ref().is_err_and(|f| *f != Failure::Refused);
+    let is_lost =
+        |exchange: &Exchange| exchange.outcome.as_ref().is_err_and(|f| *f != ExchangeFailure::Refused);
     client.exchanges(since).into_iter().filter(is_lost).collect()
 }
 

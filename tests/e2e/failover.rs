@@ -161,7 +161,7 @@ fn an_interface_that_vanishes(sandbox: Sandbox) -> Outcome {
 }
 
 fn three_nodes_succeed_each_other(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(chinthe_lab::ConfigSource::Post).nodes(3))?;
+    let scene = Scene::of(scene::post(sandbox).config(chinthe_lab::ConfigSource::Default).nodes(3))?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.moves_to("ha3", FAILOVER, |lab| lab.node("ha2")?.power_off())?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha2")?.power_on())?;

@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Instant;
 
-use chinthe_lab::{ConfigSource, Exchange, Failure, Machine, Node, Sandbox, Sessions};
+use chinthe_lab::{ConfigSource, Exchange, ExchangeFailure, Machine, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;
@@ -163,7 +163,7 @@ fn changed_forwarding(sandbox: Sandbox) -> Outcome {
     change(ha1, &with(&file(ha1)?, "'proxy'", "\"kernel\""))?;
     await_table(&scene, ha1, "inet chinthe_spare")?;
     scene.await_home()?;
-    let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(Failure::Refused));
+    let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
     assert_eq!(scene.client.exchanges(began).iter().filter(is_refused).count(), 0);
     Ok(())
 }

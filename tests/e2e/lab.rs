@@ -5,7 +5,7 @@ use std::io;
 use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, Failure, Lab, LabError, Machine, Sandbox};
+use chinthe_lab::{ClientPlan, ExchangeFailure, Lab, LabError, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
 
@@ -150,7 +150,7 @@ fn the_prober_counts_a_stopped_web_server(sandbox: Sandbox) -> Outcome {
     web1.stop()?;
     let stopped = Instant::now();
     lab.wait_for("refusals", PATIENCE, || {
-        client.tally(stopped).failures.get(&Failure::Refused).is_some_and(|&n| n >= 20)
+        client.tally(stopped).failures.get(&ExchangeFailure::Refused).is_some_and(|&n| n >= 20)
     })?;
     assert_eq!(client.tally(stopped).answered(), 0, "a stopped server gives no answers");
     web1.start()?;

@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
-    Daemon, ForecastResult, HostNames, Listeners, MetricsFormat, NewEvent, Operator, OverrideList,
-    OverrideRequest, OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
+    Daemon, ForecastResult, HostNames, Listeners, NewEvent, Operator, OverrideList, OverrideRequest,
+    OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
 use chinthe_report::status::Status;
+use chinthe_report::telemetry::MetricsFormat;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;

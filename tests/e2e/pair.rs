@@ -225,7 +225,7 @@ fn status_prints_a_table(sandbox: Sandbox) -> Outcome {
 }
 
 fn daemon_and_guard_are_called_chinthe(sandbox: Sandbox) -> Outcome {
-    let lab = scene::post(sandbox).config(ConfigSource::Post).start()?;
+    let lab = scene::post(sandbox).config(ConfigSource::Default).start()?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("both names", PATIENCE, || ha1.is_named().unwrap_or(false))?;
     Ok(())

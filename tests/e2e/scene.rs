@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ArpMonitor, Sandbox, TARGET};
-use chinthe_lab::{Builder, Client, ClientPlan, ConfigSource, Failure, Lab, LabError, Machine, Node};
+use chinthe_lab::{Builder, Client, ClientPlan, ConfigSource, ExchangeFailure, Lab, LabError, Machine, Node};
 use serde_json::Value;
 
 use crate::program::Program;
@@ -125,7 +125,7 @@ impl Scene {
 
     /// Checks that since `began` no more requests have failed than are in flight during a planned move.
     pub(crate) fn assert_only_in_flight_failed(&self, began: Instant) {
-        let failures: Vec<Failure> = self
+        let failures: Vec<ExchangeFailure> = self
             .client
             .exchanges(began)
             .into_iter()

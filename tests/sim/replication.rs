@@ -17,7 +17,7 @@ use crate::world::World;
 
 /// A message between forwarders takes one step.
 const STEP: Duration = Duration::from_millis(2);
-const ENTRANCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 69)), 80);
+const FRONTEND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 69)), 80);
 /// A younger connection may end with its holder, because its copy can be lost several times.
 const YOUNG: Duration = Duration::from_millis(80);
 const SECOND: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ impl Cluster {
         let connection = Connection {
             transport: Transport::Tcp,
             client: (Ipv4Addr::from_bits(self.opened), 40_000).into(),
-            entrance: ENTRANCE,
+            frontend: FRONTEND,
             backend: ([192, 0, 2, 11 + self.world.random.below(2) as u8], 80).into(),
             source_port: self.opened as u16,
         };
@@ -146,7 +146,7 @@ impl Cluster {
         self.forwarders[node].take_if(|forwarder| forwarder.incarnation != incarnation);
         let Forwarder { replica, reported, .. } = self.forwarders[node].get_or_insert_with(|| {
             let mut replica = Replica::default();
-            replica.set_entrances([(Transport::Tcp, ENTRANCE)].into());
+            replica.set_frontends([(Transport::Tcp, FRONTEND)].into());
             let left =
                 kernel.values().map(|connection| Entry { connection: *connection, state: EntryState::Open });
             replica.handle_list(&left.collect::<Vec<_>>());
@@ -154,7 +154,7 @@ impl Cluster {
         });
         replica.set_peers(&daemon.core.replication_peers(local), || stream);
         replica
-            .set_held(&BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| ENTRANCE.ip())), now);
+            .set_held(&BTreeSet::from_iter(daemon.core.vips()[0].hold_until().map(|_| FRONTEND.ip())), now);
         for (from, _, message) in arrived.iter().filter(|(_, to, _)| *to == node && machine.is_connected()) {
             replica.handle_message(address(*from), message.clone(), now);
         }
@@ -162,7 +162,7 @@ impl Cluster {
             match change {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
                 KernelChange::Remove(key) => kernel.remove(&key),
-                KernelChange::Loosen(_) | KernelChange::Renew(_) => None,
+                KernelChange::AcceptAnySequence(_) | KernelChange::Renew(_) => None,
             };
         }
         for (to, message) in replica.due_messages(now) {

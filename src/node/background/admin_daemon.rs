@@ -12,11 +12,11 @@ use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{Counters, Proxy};
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, MetricsFormat, Operator, OverrideList,
-    OverrideRequest, OverrideResult, ReloadResult, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, Operator, OverrideList, OverrideRequest,
+    OverrideResult, ReloadResult, RequestCounts,
 };
 use chinthe_report::status::{DaemonCounters, Status};
-use chinthe_report::telemetry::{Event, Exposition, Tracing, log};
+use chinthe_report::telemetry::{Event, MetricsFormat, Tracing, log};
 
 pub(crate) struct AdminDaemon {
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -58,10 +58,6 @@ impl Daemon for AdminDaemon {
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
         // Metrics and status must be of the same configuration.
         let snapshot = self.snapshot();
-        let format = match format {
-            MetricsFormat::Text => Exposition::Text,
-            MetricsFormat::OpenMetrics => Exposition::OpenMetrics,
-        };
         let [spans_ended, spans_delivered] = self.tracing.as_ref().map(Tracing::counts).unwrap_or_default();
         let daemon = DaemonCounters {
             admin_requests,

@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 use crate::background::cluster_reload;
 use crate::background::reload::{Checked, Current};
 use crate::report::forecast::Situation;
-use chinthe_health as health;
+use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
-use chinthe_proxy as proxy;
+use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult,
 };
@@ -26,8 +26,8 @@ const CAPACITY: usize = 4096;
 #[derive(Debug)]
 pub(crate) enum Notification {
     /// The result of a health check or of a `[[check]]` command.
-    Health(health::Report),
-    Proxy(proxy::Report),
+    Health(HealthReport),
+    Proxy(ProxyReport),
     Gossip(gossip::Report),
     /// The addresses of a seed that is a name.
     Seed {

@@ -23,10 +23,10 @@ use crate::{name_taken, start};
 use chinthe_config::{self as config, Forward};
 use chinthe_core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
 use chinthe_health::{
-    self as health, AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, LookupResult,
+    AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, HealthReport, LookupResult,
 };
 use chinthe_peers::{Received, gossip};
-use chinthe_privileged::forwarding;
+use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::{Report, VipReport, clock};
 use chinthe_proxy::{Listeners, Plan};
 use chinthe_report::admin::{
@@ -138,11 +138,11 @@ impl Driver {
         let was_working = self.forwarding.is_working();
         for report in self.forwarding.receive() {
             match report {
-                forwarding::Report::Send { to, message } => {
+                ForwarderReport::Send { to, message } => {
                     self.peers.send_connections(to, &message);
                     self.metrics.counters.peer_messages.with(["connections", "out"]).inc();
                 }
-                forwarding::Report::State(state) => {
+                ForwarderReport::State(state) => {
                     self.forwarding.set_state(state);
                     self.count_other_connections();
                     self.status.mark_changed();
@@ -169,13 +169,13 @@ impl Driver {
     pub(super) fn read_inbox(&mut self) {
         for notification in self.inbox.take() {
             match notification {
-                Notification::Health(health::Report::Backend(result)) => self.handle_health_check(&result),
-                Notification::Health(health::Report::Agent(report)) => self.handle_agent(report),
-                Notification::Health(health::Report::Lookup(result)) => self.handle_lookup(result),
-                Notification::Health(health::Report::Command { check, outcome }) => {
+                Notification::Health(HealthReport::Backend(result)) => self.handle_health_check(&result),
+                Notification::Health(HealthReport::Agent(report)) => self.handle_agent(report),
+                Notification::Health(HealthReport::Lookup(result)) => self.handle_lookup(result),
+                Notification::Health(HealthReport::Command { check, outcome }) => {
                     self.handle_command_check(check, outcome);
                 }
-                Notification::Health(health::Report::Notified { change, failure }) => {
+                Notification::Health(HealthReport::Notified { change, failure }) => {
                     self.handle_notified(&change, failure);
                 }
                 Notification::Proxy(report) => self.handle_proxy_report(report),
@@ -261,9 +261,9 @@ impl Driver {
     }
 
     fn handle_lookup(&mut self, result: LookupResult) {
-        let LookupResult { backend: id, name, addresses, failure, is_news } = result;
+        let LookupResult { backend: id, name, addresses, failure, has_changed } = result;
         let Some((service, backend)) = self.core.backend(id) else { return };
-        if is_news {
+        if has_changed {
             let (service, backend, name) = (service.name(), backend.name(), &name);
             if let Some(reason) = &failure {
                 Event::BackendLookupFailed { service, backend, name, reason }.emit();
@@ -275,7 +275,7 @@ impl Driver {
         }
         self.incidents.record_lookup(id, failure);
         self.handle(Input::Resolved { backend: id, name, addresses });
-        if is_news {
+        if has_changed {
             self.incidents.retain(&self.core);
             self.status.mark_changed();
         }

@@ -5,28 +5,28 @@ use std::net::SocketAddr;
 use super::Driver;
 use chinthe_core::{AdminState, Backend, BackendId, Input, Service, Verdict};
 use chinthe_privileged::guard::clock;
-use chinthe_proxy::{self as proxy, ConnectFailure};
+use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::telemetry::Event;
 
 impl Driver {
-    pub(super) fn handle_proxy_report(&mut self, report: proxy::Report) {
+    pub(super) fn handle_proxy_report(&mut self, report: ProxyReport) {
         match report {
             // That says nothing about the backend. The health checks notice if it lasts.
-            proxy::Report::ConnectFailed { reason: ConnectFailure::NoRoute, .. } => {}
-            proxy::Report::ConnectFailed { backend, reason: ConnectFailure::NoPort, .. } => {
+            ProxyReport::ConnectFailed { reason: ConnectFailure::NoRoute, .. } => {}
+            ProxyReport::ConnectFailed { backend, reason: ConnectFailure::NoPort, .. } => {
                 let Some((service, backend)) = self.core.backend(backend) else { return };
                 if let Some(more) = self.throttle.admit(("no_port", ""), clock::now()) {
                     Event::BackendNoLocalPort { service: service.name(), backend: backend.name(), more }
                         .emit();
                 }
             }
-            proxy::Report::ConnectFailed { backend, address, reason } => {
+            ProxyReport::ConnectFailed { backend, address, reason } => {
                 self.handle_connect_failure(backend, address, reason.as_str());
             }
-            proxy::Report::ConnectOverdue { backend, address } => {
+            ProxyReport::ConnectOverdue { backend, address } => {
                 self.handle_connect_failure(backend, address, "overdue");
             }
-            proxy::Report::NoBackend { service } => {
+            ProxyReport::NoBackend { service } => {
                 // Otherwise the health checks show the reason, for as long as it lasts.
                 let passes = |backend: &Backend| {
                     backend.admin() == AdminState::Ready && backend.verdict() == Verdict::Up
@@ -41,7 +41,7 @@ impl Driver {
                     Event::ServiceNoBackend { service, more }.emit();
                 }
             }
-            proxy::Report::Full { service: id, main_source } => {
+            ProxyReport::Full { service: id, main_source } => {
                 let Some(service) = self.core.service(id).map(Service::name) else { return };
                 if self.throttle.admit(("full", ""), clock::now()).is_some() {
                     let source = main_source.map(|source| source.to_string());
@@ -51,7 +51,7 @@ impl Driver {
                     self.status.mark_changed();
                 }
             }
-            proxy::Report::SourceLimit { service, source } => {
+            ProxyReport::SourceLimit { service, source } => {
                 let Some(service) = self.core.service(service).map(Service::name) else { return };
                 if self.throttle.admit(("source_limit", ""), clock::now()).is_some() {
                     Event::ServiceSourceLimit { service, source: &source.to_string() }.emit();

@@ -13,7 +13,7 @@ use chinthe_config::{Config, Forward, Service};
 use chinthe_core::{
     self as core, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict,
 };
-use chinthe_privileged::forwarding::{Entrance, Forwarder, Missing, Report, State, Task};
+use chinthe_privileged::forwarding::{Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Task};
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::{Forwarded, Pool};
@@ -26,7 +26,7 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the rules of a removed entrance stay, without backends for new connections. Requests that are on their way can finish.
+/// How long the rules of a removed frontend stay, without backends for new connections. Requests that are on their way can finish.
 const RETIREMENT: Duration = Duration::from_secs(1);
 /// How long a forwarder that runs may need to install changed rules.
 const INSTALL_TIME: Duration = Duration::from_millis(100);
@@ -43,19 +43,19 @@ pub(crate) struct Forwarding {
     start_at: Time,
     /// What the forwarder has to do.
     task: Task,
-    /// The number of the task's entrances that the configuration has. Those after them are retired.
+    /// The number of the task's frontends that the configuration has. Those after them are retired.
     configured: usize,
-    /// When the retired entrances are removed.
+    /// When the retired frontends are removed.
     remove_retired_at: Option<Time>,
     /// The proxy's listeners of services that have changed to the kernel, and the earliest time to close them. They serve the clients
     /// until the rules are installed.
     replaced_listeners: (Vec<(ServiceId, SocketAddr)>, Time),
     /// The last task that it has received.
     sent: Option<Task>,
-    state: State,
+    state: ForwarderState,
     /// The last state that the core has received.
     reported: Option<Transfers>,
-    /// The service and the backend of the connections from an entrance to an address.
+    /// The service and the backend of the connections from a frontend to an address.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
 }
 
@@ -81,18 +81,18 @@ impl Forwarding {
 
     /// Sets what the kernel forwards, after a change of the configuration or of the backends.
     pub(crate) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
-        let mut retired = std::mem::take(&mut self.task.entrances);
-        self.add_entrances(core, config, node);
-        self.configured = self.task.entrances.len();
-        let place = |entrance: &Entrance| (entrance.transport, entrance.address);
-        let places: BTreeSet<_> = self.task.entrances.iter().map(place).collect();
-        retired.retain(|entrance| !places.contains(&place(entrance)));
+        let mut retired = std::mem::take(&mut self.task.frontends);
+        self.add_frontends(core, config, node);
+        self.configured = self.task.frontends.len();
+        let place = |frontend: &Frontend| (frontend.transport, frontend.address);
+        let places: BTreeSet<_> = self.task.frontends.iter().map(place).collect();
+        retired.retain(|frontend| !places.contains(&place(frontend)));
         self.task
-            .entrances
-            .extend(retired.into_iter().map(|entrance| Entrance { backends: Vec::new(), ..entrance }));
+            .frontends
+            .extend(retired.into_iter().map(|frontend| Frontend { backends: Vec::new(), ..frontend }));
     }
 
-    fn add_entrances(&mut self, core: &Core, config: &Config, node: &str) {
+    fn add_frontends(&mut self, core: &Core, config: &Config, node: &str) {
         let services: Vec<&Service> =
             config.services.iter().filter(|service| service.forward == Forward::Kernel).collect();
         if services.is_empty() {
@@ -104,12 +104,12 @@ impl Forwarding {
         for service in services {
             let id = service_id(&service.name);
             let pool = pools.get(&id).unwrap_or(&nowhere);
-            for address in entrances(service, config) {
+            for address in frontends(service, config) {
                 let owners =
                     pool.targets.iter().map(|target| ((address, target.address), (id, target.backend)));
                 self.owners.extend(owners);
                 let down = core.service(id).map(down).unwrap_or_default();
-                self.task.entrances.push(Entrance {
+                self.task.frontends.push(Frontend {
                     transport: service.transport,
                     address,
                     backends: pool.turns(),
@@ -125,9 +125,9 @@ impl Forwarding {
         self.configured > 0
     }
 
-    /// Whether the kernel needs rules, also if only for retired entrances.
+    /// Whether the kernel needs rules, also if only for retired frontends.
     pub(crate) fn has_rules(&self) -> bool {
-        !self.task.entrances.is_empty()
+        !self.task.frontends.is_empty()
     }
 
     /// Takes the listeners of services that `config` gives to the kernel out of `closed`.
@@ -154,9 +154,9 @@ impl Forwarding {
     }
 
     fn remove_retired(&mut self, now: Time) {
-        let has_retired = self.task.entrances.len() > self.configured;
+        let has_retired = self.task.frontends.len() > self.configured;
         if !has_retired || now >= *self.remove_retired_at.get_or_insert(now + RETIREMENT) {
-            self.task.entrances.truncate(self.configured);
+            self.task.frontends.truncate(self.configured);
             self.remove_retired_at = None;
         }
     }
@@ -207,7 +207,7 @@ impl Forwarding {
     }
 
     /// The next reports, if some have arrived.
-    pub(crate) fn receive(&mut self) -> Vec<Report> {
+    pub(crate) fn receive(&mut self) -> Vec<ForwarderReport> {
         let Some(forwarder) = &mut self.forwarder else { return Vec::new() };
         let reason = match forwarder.receive() {
             Ok(Some(reports)) => return reports,
@@ -220,7 +220,7 @@ impl Forwarding {
     }
 
     /// Stores a new state.
-    pub(crate) fn set_state(&mut self, state: State) {
+    pub(crate) fn set_state(&mut self, state: ForwarderState) {
         if state.missing != self.state.missing {
             match &state.missing {
                 None => Event::ForwardingUp {}.emit(),
@@ -242,8 +242,8 @@ impl Forwarding {
         }
     }
 
-    fn initial_state() -> State {
-        State { missing: Some(Missing::starting()), ..State::default() }
+    fn initial_state() -> ForwarderState {
+        ForwarderState { missing: Some(Missing::starting()), ..ForwarderState::default() }
     }
 
     /// Whether the kernel forwards, according to the last report. It continues without a forwarder. `None` before the first
@@ -265,7 +265,7 @@ impl Forwarding {
     pub(crate) fn counts(&self) -> Forwarded {
         let mut counts = BTreeMap::<_, (u64, u64)>::new();
         for count in &self.state.counts {
-            if let Some(owner) = self.owners.get(&(count.entrance, count.backend)) {
+            if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 let sum = counts.entry(*owner).or_default();
                 *sum = (sum.0 + count.begun, sum.1 + count.open);
             }
@@ -312,7 +312,7 @@ fn down(service: &core::Service) -> BTreeSet<SocketAddr> {
 }
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
-fn entrances(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
+fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
     let vips: Vec<IpAddr> =
         config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect();
     let expand = |listen: &SocketAddr| -> Vec<SocketAddr> {
@@ -350,8 +350,8 @@ mod tests {
         forwarding.set_services(&core, &config, &identity.name);
         let backends: Vec<SocketAddr> =
             ["192.0.2.1:8080", "192.0.2.2:8080", "192.0.2.1:8080"].map(|text| text.parse().unwrap()).into();
-        let expected: Vec<Entrance> = ["192.0.2.69:80", "192.0.2.70:80", "192.0.2.70:81"]
-            .map(|address| Entrance {
+        let expected: Vec<Frontend> = ["192.0.2.69:80", "192.0.2.70:80", "192.0.2.70:81"]
+            .map(|address| Frontend {
                 transport: Transport::Tcp,
                 address: address.parse().unwrap(),
                 backends: backends.clone(),
@@ -359,7 +359,7 @@ mod tests {
                 down: BTreeSet::new(),
             })
             .into();
-        assert_eq!(forwarding.task.entrances, expected);
+        assert_eq!(forwarding.task.frontends, expected);
         assert_eq!(forwarding.task.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
     }
 }

@@ -89,10 +89,10 @@ pub(super) fn read(report: &Message<'_>) -> Option<Entry> {
 pub(super) fn read_entry(body: &[u8]) -> Option<Entry> {
     // Family, version and resource come first.
     let entry = body.get(4..)?;
-    let (transport, client, entrance) = read_tuple(entry, CTA_TUPLE_ORIG)?;
+    let (transport, client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
     let (_, backend, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
     // The backend answers to the VIP. Other software, for example Docker, only translates the target.
-    if backend == entrance || source.ip() != entrance.ip() {
+    if backend == frontend || source.ip() != frontend.ip() {
         return None;
     }
     let number = |kind| {
@@ -107,7 +107,7 @@ pub(super) fn read_entry(body: &[u8]) -> Option<Entry> {
         EntryState::Opening
     };
     Some(Entry {
-        connection: Connection { transport, client, entrance, backend, source_port: source.port() },
+        connection: Connection { transport, client, frontend, backend, source_port: source.port() },
         state,
     })
 }
@@ -146,9 +146,9 @@ pub(super) fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     if !matches!(attributes(tcp, 1).next()?, [TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE]) {
         return None;
     }
-    let (transport, client, entrance) = read_tuple(entry, CTA_TUPLE_ORIG)?;
+    let (transport, client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
     let key =
-        tuple(CTA_TUPLE_ORIG, transport, client, entrance).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
+        tuple(CTA_TUPLE_ORIG, transport, client, frontend).bytes(CTA_ID, attributes(entry, CTA_ID).next()?);
     Some(message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, *header, &key))
 }
 
@@ -156,20 +156,20 @@ pub(super) fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (index, change) in changes.iter().enumerate() {
-        let (transport, client, entrance) = change.key();
-        let key = tuple(CTA_TUPLE_ORIG, transport, client, entrance);
-        let loosened = |key: Attributes| key.append(&state(transport, Attributes::new()));
+        let (transport, client, frontend) = change.key();
+        let key = tuple(CTA_TUPLE_ORIG, transport, client, frontend);
+        let any_sequence = |key: Attributes| key.append(&state(transport, Attributes::new()));
         let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
         let (kind, flags, attributes) = match change {
             KernelChange::Add(connection) => {
                 (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection))
             }
-            KernelChange::Loosen(_) => (IPCTNL_MSG_CT_NEW, 0, loosened(key)),
-            KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, loosened(renewed(key))),
+            KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
+            KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };
-        let family = if entrance.is_ipv4() { 2 } else { 10 };
+        let family = if frontend.is_ipv4() { 2 } else { 10 };
         bytes.extend(message(NFNL_SUBSYS_CTNETLINK | kind, flags, index, [family, 0, 0, 0], &attributes));
     }
     bytes
@@ -177,14 +177,14 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
 
 /// Completes the entry of a connection that another node forwards.
 fn established(entry: Attributes, connection: &Connection) -> Attributes {
-    let Connection { transport, client, entrance, backend, source_port } = *connection;
+    let Connection { transport, client, frontend, backend, source_port } = *connection;
     entry
         // The answer as it is without translation. The kernel applies the two translations to it.
-        .append(&tuple(CTA_TUPLE_REPLY, transport, entrance, client))
+        .append(&tuple(CTA_TUPLE_REPLY, transport, frontend, client))
         .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED)
         .append(&state(transport, Attributes::new().bytes(1, &[TCP_CONNTRACK_ESTABLISHED])))
         .nested(CTA_NAT_DST, &translation(backend))
-        .nested(CTA_NAT_SRC, &translation(SocketAddr::new(entrance.ip(), source_port)))
+        .nested(CTA_NAT_SRC, &translation(SocketAddr::new(frontend.ip(), source_port)))
 }
 
 fn tuple(kind: u16, transport: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {
@@ -239,8 +239,8 @@ mod tests {
 
     /// An entry as the kernel describes it.
     fn entry(connection: &Connection, status: u32, mark: u32) -> Vec<u8> {
-        let source = SocketAddr::new(connection.entrance.ip(), connection.source_port);
-        let attributes = tuple(CTA_TUPLE_ORIG, connection.transport, connection.client, connection.entrance)
+        let source = SocketAddr::new(connection.frontend.ip(), connection.source_port);
+        let attributes = tuple(CTA_TUPLE_ORIG, connection.transport, connection.client, connection.frontend)
             .append(&tuple(CTA_TUPLE_REPLY, connection.transport, connection.backend, source))
             .number(CTA_STATUS, status)
             .number(CTA_MARK, mark);
@@ -255,8 +255,8 @@ mod tests {
                 let (last, port) = end.split_once(':').expect("a port");
                 address(&format!("{host}{last}{close}:{port}"))
             };
-            let (client, entrance, backend) = (address("1:40000"), address("69:80"), address("11:8080"));
-            let connection = Connection { transport, client, entrance, backend, source_port: 40_001 };
+            let (client, frontend, backend) = (address("1:40000"), address("69:80"), address("11:8080"));
+            let connection = Connection { transport, client, frontend, backend, source_port: 40_001 };
             let state = |status, mark| {
                 let entry = read_entry(&entry(&connection, status, mark)).expect("it is forwarded");
                 assert_eq!(entry.connection, connection);
@@ -265,9 +265,9 @@ mod tests {
             assert_eq!(state(IPS_CONFIRMED, 0), EntryState::Opening);
             assert_eq!(state(IPS_ASSURED, 0), EntryState::Open);
             assert_eq!(state(IPS_ASSURED, ENDED), EntryState::Ended);
-            let direct = Connection { backend: entrance, ..connection };
+            let direct = Connection { backend: frontend, ..connection };
             assert_eq!(read_entry(&entry(&direct, IPS_ASSURED, 0)), None);
-            let foreign = tuple(CTA_TUPLE_ORIG, transport, client, entrance).append(&tuple(
+            let foreign = tuple(CTA_TUPLE_ORIG, transport, client, frontend).append(&tuple(
                 CTA_TUPLE_REPLY,
                 transport,
                 backend,

@@ -33,7 +33,7 @@ use self::protocol::Order;
 
 pub use self::settings::{dropping_chains, has_flowtables, missing_for};
 
-pub use self::protocol::{Entrance, Missing, Report, State, Task};
+pub use self::protocol::{ForwarderReport, ForwarderState, Frontend, Missing, Task};
 
 // For the simulator.
 pub use self::conntrack::{Entry, EntryState};
@@ -89,7 +89,7 @@ impl Forwarder {
     }
 
     /// The next reports, if some have arrived. `None` if the process has ended.
-    pub fn receive(&mut self) -> io::Result<Option<Vec<Report>>> {
+    pub fn receive(&mut self) -> io::Result<Option<Vec<ForwarderReport>>> {
         Ok(match self.0.receive()? {
             Received::Messages(reports, _) => Some(reports),
             Received::Nothing => Some(Vec::new()),

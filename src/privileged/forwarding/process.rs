@@ -23,7 +23,7 @@ use chinthe_config::Transport;
 use chinthe_wire::random;
 
 use super::conntrack::{self, Entry, EntryState};
-use super::protocol::{Connection, Entrance, Message, Missing, Order, Report, State, Task};
+use super::protocol::{Connection, ForwarderReport, ForwarderState, Frontend, Message, Missing, Order, Task};
 use super::replica::{KernelChange, Replica};
 use super::settings::{dropping_chains, has_flowtables, missing_setting};
 use super::table::{FAMILY, Table};
@@ -101,7 +101,7 @@ struct Forwarder {
     dropping_chains: Vec<String>,
     /// When to check whether the kernel still forwards.
     check_at: Instant,
-    last_state: Option<(State, Instant)>,
+    last_state: Option<(ForwarderState, Instant)>,
     is_stopped: bool,
 }
 
@@ -220,11 +220,11 @@ impl Forwarder {
         match order {
             Order::Do(task) => {
                 self.replica.set_peers(&task.peers, || u64::from_ne_bytes(random()));
-                let entrances = task.entrances.iter().map(|entrance| (entrance.transport, entrance.address));
-                self.is_list_due |= self.replica.set_entrances(entrances.collect());
+                let frontends = task.frontends.iter().map(|frontend| (frontend.transport, frontend.address));
+                self.is_list_due |= self.replica.set_frontends(frontends.collect());
                 self.replica.set_held(&task.held, Instant::now());
                 let before = std::mem::replace(&mut self.task, task);
-                if before.entrances != self.task.entrances || !self.are_installed {
+                if before.frontends != self.task.frontends || !self.are_installed {
                     self.install_rules();
                 }
                 self.end_unusable(&before);
@@ -305,7 +305,7 @@ impl Forwarder {
     fn maintain_rules(&mut self) {
         let was_changed = self.has_foreign_change();
         // Before the first task, the name of the table and its content are unknown.
-        if self.task.entrances.is_empty() {
+        if self.task.frontends.is_empty() {
             return;
         }
         let is_due = Instant::now() >= self.check_at;
@@ -330,7 +330,7 @@ impl Forwarder {
     }
 
     fn install_rules(&mut self) {
-        let installed = write(&self.requests, self.table().install(&self.task.entrances));
+        let installed = write(&self.requests, self.table().install(&self.task.frontends));
         self.install_spare();
         self.are_installed = installed.is_ok();
         self.is_flowtable_due = self.are_installed;
@@ -346,13 +346,13 @@ impl Forwarder {
     /// The rules work without the spare table, which an old kernel refuses.
     fn install_spare(&mut self) {
         let Some(owner) = &self.spare_owner else { return };
-        let installed = write(owner, self.table().spare().install(&self.task.entrances));
+        let installed = write(owner, self.table().spare().install(&self.task.frontends));
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 
     fn check_settings(&mut self) {
-        let entrances = self.task.entrances.iter().map(|entrance| &entrance.address);
-        self.missing = missing_setting(&self.task.interfaces, entrances);
+        let frontends = self.task.frontends.iter().map(|frontend| &frontend.address);
+        self.missing = missing_setting(&self.task.interfaces, frontends);
         self.check_at = Instant::now() + CHECK_INTERVAL;
     }
 
@@ -360,12 +360,12 @@ impl Forwarder {
     /// while a TCP client repeats its first packet, and for as long as a UDP client sends.
     fn end_unusable(&mut self, before: &Task) {
         type Backends = BTreeSet<(Transport, SocketAddr, SocketAddr)>;
-        fn select<'a>(task: &'a Task, of: impl Fn(&'a Entrance) -> Vec<&'a SocketAddr>) -> Backends {
-            let entrances = task.entrances.iter();
-            let of_one = |entrance: &'a Entrance| {
-                of(entrance).into_iter().map(|backend| (entrance.transport, entrance.address, *backend))
+        fn select<'a>(task: &'a Task, of: impl Fn(&'a Frontend) -> Vec<&'a SocketAddr>) -> Backends {
+            let frontends = task.frontends.iter();
+            let of_one = |frontend: &'a Frontend| {
+                of(frontend).into_iter().map(|backend| (frontend.transport, frontend.address, *backend))
             };
-            entrances.flat_map(of_one).collect()
+            frontends.flat_map(of_one).collect()
         }
         let (now, down_before) = (
             select(&self.task, |e| e.backends.iter().collect()),
@@ -376,15 +376,15 @@ impl Forwarder {
         let mut down = select(&self.task, |e| e.down.iter().collect());
         // The earlier holder of a VIP may have reached a backend that is down here.
         let is_taken = |vip| self.task.held.contains(&vip) && !before.held.contains(&vip);
-        down.retain(|place @ (transport, entrance, _)| {
-            *transport == Transport::Udp && (!down_before.contains(place) || is_taken(entrance.ip()))
+        down.retain(|place @ (transport, frontend, _)| {
+            *transport == Transport::Udp && (!down_before.contains(place) || is_taken(frontend.ip()))
         });
         if unused.is_empty() && down.is_empty() {
             return;
         }
         for entry in self.list().unwrap_or_default() {
-            let Connection { transport, entrance, backend, .. } = entry.connection;
-            let place = (transport, entrance, backend);
+            let Connection { transport, frontend, backend, .. } = entry.connection;
+            let place = (transport, frontend, backend);
             let is_attempt = entry.state == EntryState::Opening && unused.contains(&place);
             if is_attempt || down.contains(&place) {
                 self.replica.end(entry.connection.key());
@@ -411,8 +411,8 @@ impl Forwarder {
 
     /// Whether the connection is to one of the services, and this node does not hold its VIP.
     fn is_held_elsewhere(&self, connection: &Connection) -> bool {
-        !self.task.held.contains(&connection.entrance.ip())
-            && self.task.entrances.iter().any(|entrance| entrance.address == connection.entrance)
+        !self.task.held.contains(&connection.frontend.ip())
+            && self.task.frontends.iter().any(|frontend| frontend.address == connection.frontend)
     }
 
     /// Carries out what other nodes have reported.
@@ -442,9 +442,10 @@ impl Forwarder {
         let now = Instant::now();
         for (to, message) in self.replica.due_messages(now) {
             // If the daemon is slow, the message is lost and repeated.
-            let _ = encode(&message).and_then(|message| self.channel.add(&Report::Send { to, message }));
+            let _ =
+                encode(&message).and_then(|message| self.channel.add(&ForwarderReport::Send { to, message }));
         }
-        let state = State {
+        let state = ForwarderState {
             missing: self.missing.clone(),
             dropping_chains: self.dropping_chains.clone(),
             transfers: self.replica.transfers(now),
@@ -459,7 +460,7 @@ impl Forwarder {
                 || last.transfers.confirmed != state.transfers.confirmed;
             is_urgent || (*last != state && now.duration_since(*sent_at) >= COUNT_INTERVAL)
         });
-        if is_due && self.channel.add(&Report::State(state.clone())).is_ok() {
+        if is_due && self.channel.add(&ForwarderReport::State(state.clone())).is_ok() {
             self.last_state = Some((state, now));
         }
         let _ = self.channel.flush();

@@ -15,7 +15,7 @@ pub struct Task {
     /// The number of the daemon in its network namespace.
     pub instance: u8,
     /// Where clients connect.
-    pub entrances: Vec<Entrance>,
+    pub frontends: Vec<Frontend>,
     /// The interfaces of the VIPs.
     pub interfaces: BTreeSet<String>,
     /// The own addresses of the nodes that get copies of the connections.
@@ -26,7 +26,7 @@ pub struct Task {
 
 /// An address of a VIP with the port of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entrance {
+pub struct Frontend {
     /// TCP or UDP.
     pub transport: Transport,
     /// Where clients connect.
@@ -54,7 +54,7 @@ pub(super) enum Order {
 
 /// A message from the forwarder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Report {
+pub enum ForwarderReport {
     /// Send this message to the forwarder of another node.
     Send {
         /// The node's own address.
@@ -63,12 +63,12 @@ pub enum Report {
         message: Vec<u8>,
     },
     /// The state: after each change, and every second while connections come and go.
-    State(State),
+    State(ForwarderState),
 }
 
 /// The state of a forwarder.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
+pub struct ForwarderState {
     /// Why the kernel does not forward; `None` if it does.
     pub missing: Option<Missing>,
     /// The chains of the host's firewall that dropped forwarded packets by default when the forwarder started.
@@ -81,7 +81,7 @@ pub struct State {
     pub copies: u64,
     /// How many changes of connections a peer has not confirmed yet. If this node died now, these connections would end.
     pub unconfirmed: u64,
-    /// The connections of each entrance to each backend.
+    /// The connections of each frontend to each backend.
     pub counts: Vec<Count>,
 }
 
@@ -101,10 +101,10 @@ impl Missing {
     }
 }
 
-/// The connections from one entrance to one backend.
+/// The connections from one frontend to one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    pub entrance: SocketAddr,
+    pub frontend: SocketAddr,
     pub backend: SocketAddr,
     /// Connections that are open and that this node forwards.
     pub open: u64,
@@ -120,7 +120,7 @@ pub struct Connection {
     /// The client's address and port.
     pub client: SocketAddr,
     /// The VIP with the service's port.
-    pub entrance: SocketAddr,
+    pub frontend: SocketAddr,
     /// The backend's address and port.
     pub backend: SocketAddr,
     /// The backend sees the VIP as its client, with this port.
@@ -130,11 +130,11 @@ pub struct Connection {
 impl Connection {
     /// What distinguishes it from all others.
     pub fn key(&self) -> Key {
-        (self.transport, self.client, self.entrance)
+        (self.transport, self.client, self.frontend)
     }
 }
 
-/// The transport, the client and the entrance of a connection.
+/// The transport, the client and the frontend of a connection.
 pub type Key = (Transport, SocketAddr, SocketAddr);
 
 /// A change of a node's connections.

@@ -23,7 +23,7 @@ pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
     /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
-    Loosen(Key),
+    AcceptAnySequence(Key),
     /// The same, and keep the entry for a long time.
     Renew(Key),
     /// Remove the entry.
@@ -35,7 +35,7 @@ impl KernelChange {
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Add(connection) => connection.key(),
-            Self::Loosen(key) | Self::Renew(key) | Self::Remove(key) => *key,
+            Self::AcceptAnySequence(key) | Self::Renew(key) | Self::Remove(key) => *key,
         }
     }
 }
@@ -44,11 +44,11 @@ impl KernelChange {
 #[derive(Default)]
 pub struct Replica {
     open: HashMap<Key, Connection>,
-    /// For each entrance and backend how many connections are open, and how many began on this node.
+    /// For each frontend and backend how many connections are open, and how many began on this node.
     counts: BTreeMap<(SocketAddr, SocketAddr), (u64, u64)>,
     peers: BTreeMap<IpAddr, Peer>,
     /// Where clients connect to the services that the kernel forwards.
-    entrances: BTreeSet<(Transport, SocketAddr)>,
+    frontends: BTreeSet<(Transport, SocketAddr)>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
     /// When this node transfers its connections again, because it has taken a VIP.
@@ -90,21 +90,21 @@ impl Replica {
     }
 
     /// Sets where clients connect. Returns whether that has changed: the kernel may have connections that are not known yet.
-    /// Connections through a removed entrance stay in the holder's kernel until they end, but the other nodes forget them.
-    pub fn set_entrances(&mut self, entrances: BTreeSet<(Transport, SocketAddr)>) -> bool {
-        if entrances == self.entrances {
+    /// Connections through a removed frontend stay in the holder's kernel until they end, but the other nodes forget them.
+    pub fn set_frontends(&mut self, frontends: BTreeSet<(Transport, SocketAddr)>) -> bool {
+        if frontends == self.frontends {
             return false;
         }
         // Copies stay until the holder ends them, because its configuration may still have the service.
         let is_removed = |key: &&Key| {
             let place = (key.0, key.2);
-            self.held.contains(&key.2.ip()) && self.entrances.contains(&place) && !entrances.contains(&place)
+            self.held.contains(&key.2.ip()) && self.frontends.contains(&place) && !frontends.contains(&place)
         };
         let removed: Vec<Key> = self.open.keys().filter(is_removed).copied().collect();
         for key in removed {
             self.close_everywhere(key);
         }
-        self.entrances = entrances;
+        self.frontends = frontends;
         true
     }
 
@@ -120,7 +120,7 @@ impl Replica {
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
-        let renewed = self.open.keys().filter(|(_, _, entrance)| taken.contains(&entrance.ip()));
+        let renewed = self.open.keys().filter(|(_, _, frontend)| taken.contains(&frontend.ip()));
         self.kernel_changes.extend(renewed.map(|key| KernelChange::Renew(*key)));
     }
 
@@ -132,12 +132,12 @@ impl Replica {
             EntryState::Opening => {}
             EntryState::Open if self.open.get(&key) == Some(connection) => {}
             // Other software on this host translates addresses, too.
-            EntryState::Open if !self.entrances.contains(&(connection.transport, connection.entrance)) => {}
+            EntryState::Open if !self.frontends.contains(&(connection.transport, connection.frontend)) => {}
             EntryState::Open => {
                 self.insert(*connection);
                 self.count(connection).1 += 1;
                 if connection.transport == Transport::Tcp {
-                    self.kernel_changes.push(KernelChange::Loosen(key));
+                    self.kernel_changes.push(KernelChange::AcceptAnySequence(key));
                 }
                 self.send_to_peers(&Change::Open(*connection));
             }
@@ -298,7 +298,7 @@ impl Replica {
 
     /// The number of open connections through VIPs that this node does not hold.
     pub(super) fn copies(&self) -> u64 {
-        let counts = self.counts.iter().filter(|((entrance, _), _)| !self.held.contains(&entrance.ip()));
+        let counts = self.counts.iter().filter(|((frontend, _), _)| !self.held.contains(&frontend.ip()));
         counts.map(|(_, (open, _))| open).sum()
     }
 
@@ -309,16 +309,16 @@ impl Replica {
     }
 
     pub(super) fn counts(&self) -> Vec<Count> {
-        let count = |((entrance, backend), (open, begun)): (&(SocketAddr, SocketAddr), &(u64, u64))| Count {
-            entrance: *entrance,
+        let count = |((frontend, backend), (open, begun)): (&(SocketAddr, SocketAddr), &(u64, u64))| Count {
+            frontend: *frontend,
             backend: *backend,
-            open: if self.held.contains(&entrance.ip()) { *open } else { 0 },
+            open: if self.held.contains(&frontend.ip()) { *open } else { 0 },
             begun: *begun,
         };
         self.counts.iter().map(count).collect()
     }
 
-    /// Returns the connection that had the same client and entrance.
+    /// Returns the connection that had the same client and frontend.
     fn insert(&mut self, connection: Connection) -> Option<Connection> {
         let before = self.open.insert(connection.key(), connection);
         if let Some(before) = &before {
@@ -353,7 +353,7 @@ impl Replica {
     }
 
     fn count(&mut self, connection: &Connection) -> &mut (u64, u64) {
-        self.counts.entry((connection.entrance, connection.backend)).or_default()
+        self.counts.entry((connection.frontend, connection.backend)).or_default()
     }
 
     fn send_to_peers(&mut self, change: &Change) {
@@ -390,7 +390,7 @@ mod tests {
         Connection {
             transport: Transport::Tcp,
             client: address(1, port),
-            entrance: SocketAddr::new(VIP, 80),
+            frontend: SocketAddr::new(VIP, 80),
             backend: address(backend, 80),
             source_port: port,
         }
@@ -416,7 +416,7 @@ mod tests {
 
         fn start(&mut self, host: u8) {
             let mut node = Replica::default();
-            node.set_entrances([(Transport::Tcp, SocketAddr::new(VIP, 80))].into());
+            node.set_frontends([(Transport::Tcp, SocketAddr::new(VIP, 80))].into());
             self.nodes.insert(address(host, 0).ip(), node);
             let all: BTreeSet<IpAddr> = self.nodes.keys().copied().collect();
             for (ip, node) in &mut self.nodes {
@@ -510,21 +510,21 @@ mod tests {
         cluster.node(21).handle_entry(&open(two));
         let changes = cluster.kernel_changes(22);
         assert_eq!(changes, [KernelChange::Add(two), KernelChange::Remove(one.key())]);
-        assert_eq!(cluster.kernel_changes(21), [KernelChange::Loosen(two.key())]);
+        assert_eq!(cluster.kernel_changes(21), [KernelChange::AcceptAnySequence(two.key())]);
     }
 
     #[test]
     fn connections_that_other_software_translates_are_ignored_also_after_a_reload() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (own, other) = (connection(1, 11), Connection { entrance: address(69, 81), ..connection(2, 11) });
+        let (own, other) = (connection(1, 11), Connection { frontend: address(69, 81), ..connection(2, 11) });
         cluster.node(21).handle_entry(&open(own));
         cluster.node(21).handle_entry(&open(other));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(own)]);
         // From now on the kernel forwards only the other one.
-        let entrances = || [(other.transport, other.entrance)].into();
-        assert!(cluster.node(22).set_entrances(entrances()) && !cluster.node(22).set_entrances(entrances()));
+        let frontends = || [(other.transport, other.frontend)].into();
+        assert!(cluster.node(22).set_frontends(frontends()) && !cluster.node(22).set_frontends(frontends()));
         assert_eq!(cluster.kernel_changes(22), []);
-        cluster.node(21).set_entrances(entrances());
+        cluster.node(21).set_frontends(frontends());
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(own.key())]);
     }
 
@@ -566,7 +566,7 @@ mod tests {
         for state in [EntryState::Ended, EntryState::Removed] {
             cluster.node(21).handle_entry(&Entry { connection: guessed, state });
         }
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::Loosen(real.key())]);
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(real.key())]);
     }
 
     #[test]

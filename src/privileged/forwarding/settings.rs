@@ -28,10 +28,10 @@ pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
 /// The first setting that keeps the kernel from forwarding. `interfaces` are those of the VIPs.
 pub(super) fn missing_setting<'a>(
     interfaces: &BTreeSet<String>,
-    entrances: impl IntoIterator<Item = &'a SocketAddr>,
+    frontends: impl IntoIterator<Item = &'a SocketAddr>,
 ) -> Option<Missing> {
     let (ipv4, ipv6): (Vec<&SocketAddr>, Vec<&SocketAddr>) =
-        entrances.into_iter().partition(|address| address.is_ipv4());
+        frontends.into_iter().partition(|address| address.is_ipv4());
     let ipv4 = interfaces.iter().filter(|_| !ipv4.is_empty()).map(|name| ("ipv4", name.as_str()));
     // For IPv6, this one setting decides for all interfaces.
     let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));

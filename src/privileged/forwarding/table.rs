@@ -1,7 +1,7 @@
 //! The `nf_tables` table that sends new connections to the backends.
 //!
 //! ```text
-//!   tcp_entrances4, udp_entrances6, …   the VIPs with the ports of the services
+//!   tcp_frontends4, udp_frontends6, …   the VIPs with the ports of the services
 //!   tcp_backends4, udp_backends6, …     the backends with their ports
 //! ```
 //!
@@ -27,7 +27,7 @@ use crate::netlink::rule::{Header, Meta, Rule, Tracked, Translate, Verdict};
 use crate::netlink::{Attributes, octets};
 use chinthe_config::Transport;
 
-use super::protocol::Entrance;
+use super::protocol::Frontend;
 
 /// The table sees IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
@@ -153,8 +153,8 @@ impl Traffic {
         format!("{}_{what}{}", self.transport.as_str(), self.version.name)
     }
 
-    fn entrances(self) -> String {
-        self.name("entrances")
+    fn frontends(self) -> String {
+        self.name("frontends")
     }
 
     fn backends(self) -> String {
@@ -184,7 +184,7 @@ impl Table {
     }
 
     /// Replaces the rules. Connections that exist are not affected.
-    pub(super) fn install(&self, entrances: &[Entrance]) -> Batch {
+    pub(super) fn install(&self, frontends: &[Frontend]) -> Batch {
         let mut batch = Batch::rewrite(FAMILY, &self.0);
         let chains = [
             ("track", "filter", Place(ARRIVAL, -150)),
@@ -206,7 +206,7 @@ impl Table {
                 add_timeouts(&mut batch, Traffic { version, transport: Transport::Tcp });
             }
             for transport in [Transport::Tcp, Transport::Udp] {
-                let rules = add_traffic(&mut batch, Traffic { version, transport }, entrances);
+                let rules = add_traffic(&mut batch, Traffic { version, transport }, frontends);
                 for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
                     batch.add_rule(chain, rule);
                 }
@@ -216,8 +216,8 @@ impl Table {
             let redirect = version.packet(icmp).bytes_are(Header::Transport, 0, &[redirect]);
             batch.add_rule("redirects", &redirect.verdict(Verdict::Drop));
         }
-        for entrance in entrances {
-            add_entrance(&mut batch, entrance);
+        for frontend in frontends {
+            add_frontend(&mut batch, frontend);
         }
         batch
     }
@@ -251,14 +251,14 @@ impl Table {
 }
 
 /// Adds the sets, and returns the rules that are the same for all services, each with its chain.
-fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) -> Vec<(&'static str, Rule)> {
+fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
-    let entrances = || entrances.iter().filter(|entrance| entrance.transport == traffic.transport);
-    let places: BTreeSet<SocketAddr> = entrances().map(|entrance| entrance.address).collect();
+    let frontends = || frontends.iter().filter(|frontend| frontend.transport == traffic.transport);
+    let places: BTreeSet<SocketAddr> = frontends().map(|frontend| frontend.address).collect();
     let backends: BTreeSet<SocketAddr> =
-        entrances().flat_map(|entrance| &entrance.all_backends).copied().collect();
+        frontends().flat_map(|frontend| &frontend.all_backends).copied().collect();
     let key = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    for (name, addresses) in [(traffic.entrances(), &places), (traffic.backends(), &backends)] {
+    for (name, addresses) in [(traffic.frontends(), &places), (traffic.backends(), &backends)] {
         batch.add_set(&name, 0, key, None);
         let elements = addresses.iter().filter(|address| version.has(address));
         let elements: Vec<Attributes> = elements.map(|address| element(&bytes(*address))).collect();
@@ -272,22 +272,22 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, entrances: &[Entrance]) -> V
     if places.iter().any(|place| version.has(place)) { all } else { Vec::new() }
 }
 
-/// Sends new connections to the backends of an entrance in turn. Without one, the kernel refuses them.
-fn add_entrance(batch: &mut Batch, entrance: &Entrance) {
-    let Some(version) = VERSIONS.into_iter().find(|version| version.has(&entrance.address)) else {
+/// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.
+fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
+    let Some(version) = VERSIONS.into_iter().find(|version| version.has(&frontend.address)) else {
         return;
     };
     let turns: Vec<Attributes> = (0u32..)
-        .zip(entrance.backends.iter().filter(|backend| version.has(backend)))
+        .zip(frontend.backends.iter().filter(|backend| version.has(backend)))
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
     if turns.is_empty() {
         return;
     }
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    let address = bytes(entrance.address);
+    let address = bytes(frontend.address);
     let (ip, port) = address.split_at(version.address_length as usize);
-    let to = version.packet(entrance.transport.number());
+    let to = version.packet(frontend.transport.number());
     let to =
         to.bytes_are(Header::Network, version.target_offset, ip).bytes_are(Header::Transport, 2, &port[..2]);
     // For a client on this machine, the VIP can be on another node.
@@ -327,7 +327,7 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
 /// The rules for TCP, which has a beginning and an end.
 fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let with = |flag: &[u8]| traffic.packet().load(Header::Transport, 13, 1, 0).has_any(flag);
-    let from_client = |flag: &[u8]| traffic.to(with(flag)).in_set(&traffic.entrances());
+    let from_client = |flag: &[u8]| traffic.to(with(flag)).in_set(&traffic.frontends());
     let backend_status =
         |flag: &[u8]| traffic.from(with(flag)).in_set(&traffic.backends()).load_tracked(Tracked::Status, 0);
     // Not the health checks, which come from this node's own address.
@@ -335,7 +335,7 @@ fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let refusal = backend_status(&RST).has_none(&ASSURED.to_ne_bytes());
     let continues = unknown(traffic).load(Header::Transport, 13, 1, 0).has_none(&SYN);
     vec![
-        ("track", traffic.to(continues).in_set(&traffic.entrances()).mark_as_unknown()),
+        ("track", traffic.to(continues).in_set(&traffic.frontends()).mark_as_unknown()),
         ("timeouts", begins(traffic).use_timeouts(&traffic.timeouts())),
         ("track", from_client(&FIN).mark(CLIENT_ENDED)),
         ("track", from_client(&RST).mark(ENDED)),
@@ -351,7 +351,7 @@ fn translated(traffic: Traffic) -> Rule {
     let original = traffic.packet().load_tracked(traffic.version.target, 0);
     let original = original.load_tracked(Tracked::TargetPort, traffic.version.address_length / 4);
     original
-        .in_set(&traffic.entrances())
+        .in_set(&traffic.frontends())
         .load_tracked(Tracked::Status, 0)
         .has_any(&TARGET_TRANSLATED.to_ne_bytes())
 }
@@ -365,7 +365,7 @@ fn unknown(traffic: Traffic) -> Rule {
 fn begins(traffic: Traffic) -> Rule {
     traffic
         .to(traffic.packet().load_tracked(Tracked::State, 0).has_any(&NEW.to_ne_bytes()))
-        .in_set(&traffic.entrances())
+        .in_set(&traffic.frontends())
 }
 
 /// Address and port as in a packet, each padded to four bytes.

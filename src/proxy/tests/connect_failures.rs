@@ -8,7 +8,7 @@ use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing, reset, targets,
     wait_until,
 };
-use crate::{ConnectFailure, Pool, Rejection, Report};
+use crate::{ConnectFailure, Pool, ProxyReport, Rejection};
 use chinthe_config::Timeouts;
 use chinthe_core::BackendId;
 
@@ -16,15 +16,15 @@ fn with_connect_timeout(connect: Duration) -> Setup {
     Setup { timeouts: Timeouts { connect, ..LONG_TIMEOUTS }, ..Setup::default() }
 }
 
-fn failed(backend: u64, address: SocketAddr, reason: ConnectFailure) -> Report {
-    Report::ConnectFailed { backend: BackendId(backend), address, reason }
+fn failed(backend: u64, address: SocketAddr, reason: ConnectFailure) -> ProxyReport {
+    ProxyReport::ConnectFailed { backend: BackendId(backend), address, reason }
 }
 
-fn overdue(backend: u64, address: SocketAddr) -> Report {
-    Report::ConnectOverdue { backend: BackendId(backend), address }
+fn overdue(backend: u64, address: SocketAddr) -> ProxyReport {
+    ProxyReport::ConnectOverdue { backend: BackendId(backend), address }
 }
 
-const NO_BACKEND: Report = Report::NoBackend { service: SERVICE };
+const NO_BACKEND: ProxyReport = ProxyReport::NoBackend { service: SERVICE };
 
 #[test]
 fn a_client_does_not_notice_that_a_backend_refuses() {
@@ -71,7 +71,7 @@ fn when_all_backends_refuse_each_is_tried_once_before_the_pause() {
     assert_eq!(service.greeting(), "");
     let mut tried: Vec<_> = (0..3)
         .map(|_| match service.report() {
-            Report::ConnectFailed { backend, .. } => backend.0,
+            ProxyReport::ConnectFailed { backend, .. } => backend.0,
             other => panic!("{other:?}"),
         })
         .collect();

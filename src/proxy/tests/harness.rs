@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use socket2::SockRef;
 
 use crate::{
-    BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, Report, ServiceCounters,
+    BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, ProxyReport, ServiceCounters,
     ServicePlan, SourceLimits, Target, listen,
 };
 use chinthe_config::{self as config, Network, Timeouts};
@@ -33,7 +33,7 @@ pub(super) const SERVICE: ServiceId = ServiceId(7);
 pub(super) struct Service {
     pub(super) proxy: Proxy,
     pub(super) address: SocketAddr,
-    pub(super) reports: Receiver<Report>,
+    pub(super) reports: Receiver<ProxyReport>,
     pub(super) log: Receiver<Box<ConnectionRecord>>,
 }
 
@@ -166,7 +166,7 @@ impl Service {
         self.counters().backends.values().map(|backend| backend.connections).collect()
     }
 
-    pub(super) fn report(&self) -> Report {
+    pub(super) fn report(&self) -> ProxyReport {
         self.reports.recv_timeout(LONG).unwrap()
     }
 

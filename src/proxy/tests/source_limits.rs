@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use socket2::{Domain, Socket, Type};
 
 use super::harness::{Backend, LONG, SERVICE, Service, Setup, exchange_byte, targets, wait_until};
-use crate::{Pool, Rejection, Report, Source, Target};
+use crate::{Pool, ProxyReport, Rejection, Source, Target};
 use chinthe_config::{Network, ProxyHeader};
 use chinthe_wire::proxy_header;
 
@@ -48,7 +48,7 @@ fn one_client_has_exactly_its_limit_of_connections_over_all_workers() {
     wait_until(|| refused(&service) == 40);
     assert_eq!(service.service_counters().active, 10);
     assert_eq!(clients.iter_mut().filter_map(|client| is_served(client).then_some(())).count(), 10);
-    assert_eq!(service.report(), Report::SourceLimit { service: SERVICE, source: source(FIRST) });
+    assert_eq!(service.report(), ProxyReport::SourceLimit { service: SERVICE, source: source(FIRST) });
     exchange_byte(&mut connect(SECOND, &service));
     drop(clients);
     service.wait_until_idle();
@@ -75,7 +75,7 @@ fn a_full_service_reports_the_client_that_has_most_of_its_connections() {
     let service = Setup { service_max_connections: Some(5), ..Setup::default() }.start(&[(echo.address, 1)]);
     let _others: Vec<TcpStream> = (0..2).map(|_| connect(SECOND, &service)).collect();
     let _many: Vec<TcpStream> = (0..10).map(|_| connect(FIRST, &service)).collect();
-    assert_eq!(service.report(), Report::Full { service: SERVICE, main_source: Some(source(FIRST)) });
+    assert_eq!(service.report(), ProxyReport::Full { service: SERVICE, main_source: Some(source(FIRST)) });
 }
 
 #[test]

@@ -9,7 +9,7 @@ use strum::VariantArray;
 use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets, wait_until,
 };
-use crate::{Pool, Rejection, Report, Target};
+use crate::{Pool, ProxyReport, Rejection, Target};
 use chinthe_config::Timeouts;
 
 /// A service whose backends have not been checked yet.
@@ -98,7 +98,7 @@ fn a_service_without_a_backend_for_the_queue_timeout_closes_its_clients_at_once(
     assert_eq!(service.greeting(), "");
     assert!(second.elapsed() < queue, "{:?}", second.elapsed());
     for _ in 0..2 {
-        assert_eq!(service.report(), Report::NoBackend { service: SERVICE });
+        assert_eq!(service.report(), ProxyReport::NoBackend { service: SERVICE });
     }
     assert_eq!(service.service_counters().rejected[Rejection::NoBackend as usize], 2);
     // An unchecked backend may be usable, so the next client waits again.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::net::SocketFlags;
 
-use super::{Connection, Outcome, Report, ServiceIndex, Source, Worker};
+use super::{Connection, Outcome, ProxyReport, ServiceIndex, Source, Worker};
 
 /// Clients accepted from one listener before the connections get their turn.
 const ACCEPTS_PER_TURN: usize = 64;
@@ -68,7 +68,7 @@ impl Worker {
         if listener.full_reports.is_due(self.context.now) {
             let index = listener.service;
             let (service, main_source) = (self.context.service_id(index), self.main_source(index));
-            self.context.report(Report::Full { service, main_source });
+            self.context.report(ProxyReport::Full { service, main_source });
         }
     }
 

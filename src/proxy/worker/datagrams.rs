@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
-use super::{End, EventSource, Listener, Pace, Report, ServiceIndex, Timers, Worker, WorkerContext};
+use super::{End, EventSource, Listener, Pace, ProxyReport, ServiceIndex, Timers, Worker, WorkerContext};
 use chinthe_core::Time;
 
 /// No datagram is longer.
@@ -50,7 +50,7 @@ impl Worker {
                     return;
                 }
             };
-            let client = Client { address, entrance: (target, port).into(), listener: listener.number };
+            let client = Client { address, frontend: (target, port).into(), listener: listener.number };
             let known = sessions.by_client.get(&client).copied();
             if let Some(slot) = known.or_else(|| sessions.begin(listener.service, client, limit, context))
                 && let Some(session) = &mut sessions.slots[slot]
@@ -132,7 +132,7 @@ impl Sessions {
         self.full.retain(|(other, _)| *other != service);
         self.full.push((service, context.now + FULL_TIME));
         if self.reports.is_due(context.now) {
-            context.report(Report::Full { service: context.service_id(service), main_source: None });
+            context.report(ProxyReport::Full { service: context.service_id(service), main_source: None });
         }
     }
 
@@ -140,7 +140,7 @@ impl Sessions {
         context.counters(service).count_rejection(rejection);
         context.shared.shortages.add((rejection == Rejection::Resources).into());
         if rejection == Rejection::NoBackend && self.reports.is_due(context.now) {
-            context.report(Report::NoBackend { service: context.service_id(service) });
+            context.report(ProxyReport::NoBackend { service: context.service_id(service) });
         }
     }
 

@@ -13,6 +13,7 @@ use super::events::NewEvent;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
 use crate::status::{Status, Vip};
+use crate::telemetry::MetricsFormat;
 
 /// The daemon as this server uses it. The methods run on the server's thread and must not block. If the daemon is too
 /// busy for a change, it drops the sender of the result.
@@ -109,15 +110,6 @@ impl ReloadRefused {
         let line = self.report.lines().next().unwrap_or_default();
         line.strip_prefix("error: ").unwrap_or(line)
     }
-}
-
-/// The text format of `/metrics`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MetricsFormat {
-    /// Prometheus text format 0.0.4.
-    Text,
-    /// `OpenMetrics` 1.0.0.
-    OpenMetrics,
 }
 
 /// Path, status code, number of requests.

@@ -37,8 +37,8 @@ pub use client::{
     reload, set_override, upgrade,
 };
 pub use daemon::{
-    Daemon, ForecastResult, MetricsFormat, OverrideRefused, OverrideResult, ReloadRefused, ReloadResult,
-    Reloaded, RequestCounts, Sources,
+    Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadRefused, ReloadResult, Reloaded,
+    RequestCounts, Sources,
 };
 pub use events::{Event, EventList, NewEvent};
 pub use host_names::HostNames;

@@ -7,9 +7,9 @@ use hyper::header::{self, HeaderMap};
 use serde::Serialize;
 
 use super::context::Context;
-use super::daemon::MetricsFormat;
 use super::http::{Reply, TEXT, json, parameters, problem, reply};
 use crate::status::VipState;
+use crate::telemetry::MetricsFormat;
 
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -15,10 +15,9 @@ use prometheus::proto::MetricFamily;
 use super::trace_id::FailoverTrace;
 
 /// The format in which metrics are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Exposition {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetricsFormat {
     /// Prometheus' text format 0.0.4.
-    #[default]
     Text,
     /// `OpenMetrics` 1.0.0, with exemplars.
     OpenMetrics,
@@ -56,9 +55,9 @@ impl Exemplars {
 }
 
 /// Writes the families, each of which must have a series.
-pub(super) fn encode(families: &[MetricFamily], format: Exposition, exemplars: &Exemplars) -> String {
+pub(super) fn encode(families: &[MetricFamily], format: MetricsFormat, exemplars: &Exemplars) -> String {
     let plain = TextEncoder::new().encode_to_string(families).expect("each family has a name and a series");
-    let open_metrics = format == Exposition::OpenMetrics;
+    let open_metrics = format == MetricsFormat::OpenMetrics;
     let mut text = String::with_capacity(plain.len() + plain.len() / 8);
     let mut below = f64::NEG_INFINITY;
     for line in plain.lines() {
@@ -111,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    fn encoded(format: Exposition) -> String {
+    fn encoded(format: MetricsFormat) -> String {
         let registry = Registry::new();
         let counter = IntCounterVec::new(Opts::new("a_total", "One."), &["role"]).expect("valid");
         counter.with_label_values(&["q\"b\\s\nn,le=\"5\""]).inc_by(7);
@@ -149,12 +148,12 @@ c_seconds_count{y=\"z\"} 4
     #[test]
     fn text_has_bounds_with_a_decimal_point_and_no_exemplars() {
         let head = "# HELP a_total One.\n# TYPE a_total counter\n";
-        assert_eq!(encoded(Exposition::Text), format!("{head}{COUNTER}{BODY}"));
+        assert_eq!(encoded(MetricsFormat::Text), format!("{head}{COUNTER}{BODY}"));
     }
 
     #[test]
     fn open_metrics_has_counters_without_total_the_latest_exemplar_and_an_end() {
-        let text = encoded(Exposition::OpenMetrics);
+        let text = encoded(MetricsFormat::OpenMetrics);
         let trace = FailoverTrace::of("myweb", "vi_1", 4);
         let exemplar = format!(" # {{trace_id=\"{}\",span_id=\"{}\"}} 0.5 ", trace.trace, trace.root);
         let (start, rest) = text.split_once(&exemplar).expect("there is an exemplar");

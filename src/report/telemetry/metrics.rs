@@ -10,7 +10,7 @@ use prometheus::{IntCounterVec, Opts, Registry};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::counters::{Counters, Names};
-use super::exposition::{Exemplars, Exposition, encode};
+use super::exposition::{Exemplars, MetricsFormat, encode};
 use super::families::{Families, Value as _};
 use super::trace_id::FailoverTrace;
 use super::{haproxy, keepalived, status_metrics};
@@ -147,7 +147,7 @@ impl Metrics {
     }
 
     /// All metrics as text, by name.
-    pub fn render(&self, format: Exposition, status: &Status) -> String {
+    pub fn render(&self, format: MetricsFormat, status: &Status) -> String {
         self.count_downtime();
         let mut families = Families::new(self.registry.gather());
         // The collector counts whole seconds only.

@@ -34,7 +34,7 @@ pub mod syslog;
 pub mod trace_id;
 
 pub use event::{Event, VOCABULARY, milliseconds};
-pub use exposition::Exposition;
+pub use exposition::MetricsFormat;
 pub use metrics::{Metrics, REVISION, VERSION};
 pub use record::Record;
 pub use spans::{Takeover, Tracing, TracingError};

@@ -19,10 +19,11 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::admin::{
-    Daemon, ForecastResult, HostNames, MetricsFormat, Operator, OverrideList, OverrideRequest,
-    OverrideResult, ReloadResult, RequestCounts, Target, bind_socket, bind_tcp, fetch_status,
+    Daemon, ForecastResult, HostNames, Operator, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
+    RequestCounts, Target, bind_socket, bind_tcp, fetch_status,
 };
 use crate::status::{self, Status};
+use crate::telemetry::MetricsFormat;
 
 /// Enough for any reply on a busy machine. Only a failing test waits this long.
 const TIMEOUT: Duration = Duration::from_secs(20);

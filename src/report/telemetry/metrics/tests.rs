@@ -177,7 +177,7 @@ fn member(name: &str, state: MemberState) -> Member {
 }
 
 fn scrape(metrics: &Metrics, status: &Status) -> Scrape {
-    Scrape::parse(&metrics.render(Exposition::Text, status))
+    Scrape::parse(&metrics.render(MetricsFormat::Text, status))
 }
 
 fn trace() -> FailoverTrace {
@@ -534,14 +534,14 @@ fn a_takeover_is_an_exemplar_with_its_trace() {
     metrics.failover_phase("vi_2", "announce", ms(1), trace());
     metrics.failover_phase("vi_2", "total", ms(178), trace());
     let id = trace().trace.to_string();
-    let text = metrics.render(Exposition::OpenMetrics, &status());
+    let text = metrics.render(MetricsFormat::OpenMetrics, &status());
     let exemplars: Vec<&str> = text.lines().filter(|line| line.contains(&id)).collect();
     assert_eq!(exemplars.len(), 5, "{exemplars:?}");
     let total =
         r#"chinthe_failover_duration_seconds_bucket{vip="vi_2",phase="total",le="0.2"} 1 # {trace_id=""#;
     assert!(exemplars.iter().any(|line| line.starts_with(total)), "{exemplars:?}");
     assert!(text.ends_with("# EOF\n"));
-    assert!(!metrics.render(Exposition::Text, &status()).contains(&id));
+    assert!(!metrics.render(MetricsFormat::Text, &status()).contains(&id));
 }
 
 #[test]
@@ -550,7 +550,7 @@ fn a_connect_after_a_takeover_is_an_exemplar_with_the_takeovers_trace() {
     metrics.connected_after_failover("myweb", Duration::from_micros(300), trace());
     let mut status = status();
     status.services[0].traffic.connect_durations = durations([1, 0, 0, 0], Duration::from_micros(300));
-    let text = metrics.render(Exposition::OpenMetrics, &status);
+    let text = metrics.render(MetricsFormat::OpenMetrics, &status);
     let wanted = format!(
         "chinthe_service_connect_duration_seconds_bucket{{service=\"myweb\",le=\"0.0005\"}} 1 \
          # {{trace_id=\"{}\",span_id=\"{}\"}} 0.0003 ",
@@ -638,7 +638,7 @@ fn the_metrics_of_a_large_cluster_are_smaller_than_a_megabyte() {
         .collect();
     let metrics = Metrics::new(&config(&text), "5f2c");
     let began = Instant::now();
-    let text = metrics.render(Exposition::OpenMetrics, &large);
+    let text = metrics.render(MetricsFormat::OpenMetrics, &large);
     eprintln!(
         "{} series, {} bytes in {:?}",
         text.lines().filter(|line| !line.starts_with('#')).count(),
@@ -649,7 +649,7 @@ fn the_metrics_of_a_large_cluster_are_smaller_than_a_megabyte() {
     for vip in &mut large.vips {
         vip.state = VipState::Backup;
     }
-    assert!(metrics.render(Exposition::OpenMetrics, &large).len() < text.len() / 2);
+    assert!(metrics.render(MetricsFormat::OpenMetrics, &large).len() < text.len() / 2);
 }
 
 #[test]
@@ -689,7 +689,7 @@ fn counters_continue_after_a_reload_if_their_names_are_still_configured() {
 fn a_scrape_with_the_status_before_a_reload_does_not_restore_removed_series() {
     let before = metrics_with("haproxy_compat = true\nkeepalived_compat = true");
     let after = before.with_config(&config(&CONFIG.replace("web1", "web3").replace("vi_1", "vi_3")), "07");
-    before.render(Exposition::Text, &status());
+    before.render(MetricsFormat::Text, &status());
     let scrape = scrape(&after, &Status::default());
     let removed = ["web1", "vi_1"];
     assert!(scrape.series.keys().all(|series| !removed.iter().any(|name| series.contains(name))));
