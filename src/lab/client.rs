@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,12 +14,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::LabError;
 use super::namespace::Namespace;
+use super::{LabError, background};
 
 /// The number of recorded exchanges: four minutes with the default plan.
 const MOST_REMEMBERED: usize = 60_000;
-/// The largest number of simultaneous exchanges. Further ones are skipped and counted.
+/// The largest number of simultaneous exchanges. Further ones are skipped.
 const MOST_RUNNING: usize = 1024;
 /// The largest number of different answers: more than a lab has web servers.
 const MOST_ANSWERS: usize = 256;
@@ -106,6 +105,17 @@ impl Tally {
     pub fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
+
+    fn add(&mut self, exchange: &Exchange) {
+        match &exchange.outcome {
+            Ok(name) if self.answers.len() < MOST_ANSWERS || self.answers.contains_key(&**name) => {
+                *self.answers.entry(name.to_string()).or_default() += 1;
+            }
+            // A lab has fewer web servers, so this isn't one of their answers.
+            Ok(_) => *self.failures.entry(ExchangeFailure::Other).or_default() += 1,
+            Err(failure) => *self.failures.entry(*failure).or_default() += 1,
+        }
+    }
 }
 
 /// A running client, which finishes when it is dropped.
@@ -118,28 +128,13 @@ pub struct Client {
 
 impl Client {
     /// Starts a client in a network namespace.
-    pub(super) fn start(space: &Arc<Namespace>, plan: ClientPlan) -> Result<Self, LabError> {
+    pub(super) fn start(space: &Namespace, plan: ClientPlan) -> Result<Self, LabError> {
         let record = Arc::new(Mutex::new(Record::default()));
         let (stop, stopped) = oneshot::channel();
-        let (begun, beginning) = sync_channel(1);
-        let (space, kept) = (Arc::clone(space), Arc::clone(&record));
-        let run = move || {
-            let runtime = space
-                .enter_network()
-                .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
-            match runtime {
-                Ok(runtime) => {
-                    let _ = begun.send(Ok(()));
-                    runtime.block_on(probe(plan, stopped, &kept));
-                }
-                Err(e) => {
-                    let _ = begun.send(Err(e));
-                }
-            }
-        };
-        let failed = |source| LabError::System { doing: "start a client".into(), source };
-        let thread = thread::Builder::new().name("lab-client".into()).spawn(run).map_err(failed)?;
-        beginning.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into())).map_err(failed)?;
+        let requests = send_requests(plan, stopped, Arc::clone(&record));
+        let thread = space
+            .within(|| background::spawn("lab-client", requests))
+            .map_err(|source| LabError::System { doing: "start a client".into(), source })?;
         Ok(Self { record, stop: Some(stop), thread: Some(thread) })
     }
 
@@ -200,11 +195,6 @@ impl Client {
         self.record().recent.iter().filter(|exchange| exchange.started >= since).cloned().collect()
     }
 
-    /// The number of skipped requests.
-    pub fn skipped(&self) -> u64 {
-        self.record().skipped
-    }
-
     fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -221,7 +211,6 @@ struct Record {
     recent: VecDeque<Exchange>,
     total: Tally,
     first_answer: Option<Instant>,
-    skipped: u64,
 }
 
 impl Record {
@@ -249,20 +238,7 @@ impl Record {
     }
 }
 
-impl Tally {
-    fn add(&mut self, exchange: &Exchange) {
-        match &exchange.outcome {
-            Ok(name) if self.answers.len() < MOST_ANSWERS || self.answers.contains_key(&**name) => {
-                *self.answers.entry(name.to_string()).or_default() += 1;
-            }
-            // A lab has fewer web servers, so this isn't one of their answers.
-            Ok(_) => *self.failures.entry(ExchangeFailure::Other).or_default() += 1,
-            Err(failure) => *self.failures.entry(*failure).or_default() += 1,
-        }
-    }
-}
-
-async fn probe(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: &Mutex<Record>) {
+async fn send_requests(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: Arc<Mutex<Record>>) {
     let mut ticks = interval(plan.interval);
     // On a busy machine, requests are left out instead of sent in a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -275,8 +251,6 @@ async fn probe(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: &Mu
             _ = ticks.tick() => {
                 if running.len() < MOST_RUNNING {
                     running.spawn(exchange(plan));
-                } else {
-                    locked().skipped += 1;
                 }
             }
         }
@@ -291,29 +265,32 @@ async fn probe(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: &Mu
 
 async fn exchange(plan: ClientPlan) -> Exchange {
     let started = Instant::now();
-    let outcome = timeout(plan.timeout, ask(plan.target)).await.unwrap_or(Err(ExchangeFailure::TimedOut));
+    let outcome =
+        timeout(plan.timeout, fetch_name(plan.target)).await.unwrap_or(Err(ExchangeFailure::TimedOut));
     Exchange { started, ended: Instant::now(), outcome }
 }
 
-async fn ask(target: SocketAddr) -> Result<Arc<str>, ExchangeFailure> {
-    let mut stream = TcpStream::connect(target).await.map_err(|e| failure(&e))?;
+async fn fetch_name(target: SocketAddr) -> Result<Arc<str>, ExchangeFailure> {
+    let mut stream = TcpStream::connect(target).await?;
     let request = format!("GET / HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.map_err(|e| failure(&e))?;
+    stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
-    stream.take(LONGEST_ANSWER).read_to_string(&mut answer).await.map_err(|e| failure(&e))?;
+    stream.take(LONGEST_ANSWER).read_to_string(&mut answer).await?;
     let body = answer.split_once("\r\n\r\n").filter(|(head, _)| head.starts_with("HTTP/1.1 200 "));
     let name = body.and_then(|(_, body)| body.lines().next()).ok_or(ExchangeFailure::Empty)?;
     Ok(name.into())
 }
 
-fn failure(error: &io::Error) -> ExchangeFailure {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => ExchangeFailure::Refused,
-        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => ExchangeFailure::Unreachable,
-        io::ErrorKind::TimedOut => ExchangeFailure::TimedOut,
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => ExchangeFailure::Reset,
-        io::ErrorKind::UnexpectedEof => ExchangeFailure::Empty,
-        _ => ExchangeFailure::Other,
+impl From<io::Error> for ExchangeFailure {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => Self::Refused,
+            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => Self::Unreachable,
+            io::ErrorKind::TimedOut => Self::TimedOut,
+            io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => Self::Reset,
+            io::ErrorKind::UnexpectedEof => Self::Empty,
+            _ => Self::Other,
+        }
     }
 }
 

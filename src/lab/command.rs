@@ -21,13 +21,13 @@ use super::runner::{Runner, RunnerError};
 use super::sandbox::{Sandbox, enter};
 use super::script::{self, Line};
 use super::settings;
-use super::wait::holds_within;
+use super::wait::found_within;
 
 /// The default port on 127.0.0.1.
 const USUAL_PORT: u16 = 8080;
 
 /// The time limit for the start of the cluster.
-const PATIENCE: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The longest single wait for a change of the holder.
 const WATCH: Duration = Duration::from_secs(3600);
@@ -293,11 +293,11 @@ fn print_overview(lab: &Lab, target: SocketAddr, url: Option<&str>, page: Socket
 /// Runs commands from standard input and reports each change of the VIP's holder.
 fn run_commands(runner: &mut Runner) -> Result<(), LabError> {
     let monitor = runner.monitor();
-    if holds_within(PATIENCE, || monitor.holder().is_some()) {
-        println!("{} holds the VIP.", monitor.holder().unwrap_or_default());
+    if let Some(holder) = found_within(START_TIMEOUT, || monitor.holder()) {
+        println!("{holder} holds the VIP.");
     } else {
         // The lab continues, so that the cause can be examined.
-        println!("No node holds the VIP after {PATIENCE:?}. The logs:");
+        println!("No node holds the VIP after {START_TIMEOUT:?}. The logs:");
         let _ = show_logs(&mut io::stdout());
     }
     let quiet = Arc::new(AtomicBool::new(false));
@@ -334,18 +334,13 @@ fn watch(monitor: Arc<ArpMonitor>, quiet: Arc<AtomicBool>) -> Result<JoinHandle<
     let mut last = monitor.holder();
     let watch = move || {
         loop {
-            let mut now = None;
             // During a takeover there may be no holder for a moment; only the next one is reported.
-            let moved = holds_within(WATCH, || {
-                now = monitor.holder();
-                now.is_some() && now != last
-            });
-            if moved {
-                last = now;
-                if !quiet.load(Ordering::Relaxed) {
-                    println!("{} holds the VIP.", last.as_deref().unwrap_or_default());
-                }
+            let next = || monitor.holder().filter(|holder| Some(holder) != last.as_ref());
+            let Some(holder) = found_within(WATCH, next) else { continue };
+            if !quiet.load(Ordering::Relaxed) {
+                println!("{holder} holds the VIP.");
             }
+            last = Some(holder);
         }
     };
     thread::Builder::new()

@@ -3,6 +3,7 @@
 //! Each step prints what it does, waits until the effect is observed, and prints the observation.
 
 use std::fs;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -14,7 +15,6 @@ use super::cluster::Lab;
 use super::node::Node;
 use super::runner::RunnerError;
 use super::settings::{DEMO_CHECK_FILE, DEMO_WEIGHT, TARGET};
-use super::wait::pause;
 
 /// The smallest number of nodes: the VIP moves twice.
 pub(super) const NODES: usize = 3;
@@ -24,8 +24,8 @@ pub(super) const BACKENDS: usize = 2;
 /// The time for reading the result of a step, and for reading the title of the next one.
 const READ_RESULT: Duration = Duration::from_millis(1600);
 const READ_TITLE: Duration = Duration::from_millis(700);
-/// The time limit for each observation. It only matters on a very busy machine.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// This limit only matters on a very busy machine.
+const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause between two requests for a status, so that these requests don't slow the nodes down.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// The time limit for a request. Like real clients, the demo's client waits while TCP repeats a lost packet.
@@ -55,7 +55,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), RunnerError> {
     demo.power_off(&client)?;
     demo.print_metrics()?;
 
-    pause(READ_RESULT);
+    sleep(READ_RESULT);
     let gap = client.gap(began).as_millis();
     client.finish();
     if let doubles @ 1.. = demo.monitor.double_answers() {
@@ -81,7 +81,7 @@ struct Demo<'a> {
 impl Demo<'_> {
     fn find_nodes(&self) -> Result<(), LabError> {
         println!("\n1. The nodes start. Their configuration has only the address of ha1.");
-        pause(READ_TITLE);
+        sleep(READ_TITLE);
         let nodes = self.lab.nodes().len();
         self.await_all("find each other", |status| {
             let members = status["members"].as_array().into_iter().flatten();
@@ -186,12 +186,14 @@ impl Demo<'_> {
     fn await_takeover(&self, node: &str, client: &Client, began: Instant) -> Result<u128, LabError> {
         self.await_holder(node)?;
         let since = Instant::now();
-        self.lab.wait_for(&format!("an answer through {node}"), PATIENCE, || client.answered_since(since))?;
+        self.lab.wait_for(&format!("an answer through {node}"), OBSERVATION_TIMEOUT, || {
+            client.answered_since(since)
+        })?;
         Ok(client.gap(began).as_millis())
     }
 
     fn await_holder(&self, node: &str) -> Result<(), LabError> {
-        self.lab.wait_for(&format!("{node} to hold the VIP"), PATIENCE, || {
+        self.lab.wait_for(&format!("{node} to hold the VIP"), OBSERVATION_TIMEOUT, || {
             self.monitor.holder().as_deref() == Some(node)
         })
     }
@@ -206,10 +208,10 @@ impl Demo<'_> {
     }
 
     fn await_condition(&self, what: &str, mut condition: impl FnMut() -> bool) -> Result<(), LabError> {
-        self.lab.wait_for(what, PATIENCE, || {
+        self.lab.wait_for(what, OBSERVATION_TIMEOUT, || {
             let is_met = condition();
             if !is_met {
-                pause(POLL_INTERVAL);
+                sleep(POLL_INTERVAL);
             }
             is_met
         })
@@ -225,9 +227,9 @@ impl Demo<'_> {
 }
 
 fn begin_step(number: u8, title: &str) {
-    pause(READ_RESULT);
+    sleep(READ_RESULT);
     println!("\n{number}. {title}");
-    pause(READ_TITLE);
+    sleep(READ_TITLE);
 }
 
 fn print_result(text: &str) {

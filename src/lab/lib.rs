@@ -20,6 +20,7 @@
 
 mod arp;
 mod arp_monitor;
+mod background;
 mod client;
 mod cluster;
 mod command;

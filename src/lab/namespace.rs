@@ -54,7 +54,7 @@ impl Namespace {
     }
 
     /// Moves the calling thread into this network namespace.
-    pub(super) fn enter_network(&self) -> io::Result<()> {
+    fn enter_network(&self) -> io::Result<()> {
         Ok(move_into_link_name_space(self.network.as_fd(), Some(LinkNameSpaceType::Network))?)
     }
 

@@ -15,7 +15,7 @@ use super::http;
 use super::logs::Log;
 use super::machine::Machine;
 use super::processes;
-use super::wait::holds_within;
+use super::wait::{found_within, holds_within};
 use chinthe_config::{self as config, Forward};
 
 /// The daemon's Unix socket in the machine's run folder.
@@ -25,7 +25,7 @@ const SOCKET: &str = "admin.sock";
 const PROCESS_NAME: &str = "chinthe";
 
 /// The time limit for a daemon that waits for open connections before it stops.
-const DRAINED: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A function that prepares a node's host. It runs at the start of the lab, and before each start of the daemon.
 pub type PrepareHost = fn(&Node) -> Result<(), LabError>;
@@ -102,7 +102,7 @@ impl Node {
     /// Starts the daemon with a command that `arrange` completes.
     pub fn start_with(&self, arrange: impl FnOnce(&mut Command)) -> Result<(), LabError> {
         if self.stopping.replace(false) {
-            self.wait_exit(DRAINED)?;
+            self.wait_exit(STOP_TIMEOUT)?;
         }
         if self.launcher().is_ok() {
             return Err(LabError::Running { node: self.name().into() });
@@ -172,11 +172,8 @@ impl Node {
     /// The launcher's youngest child process with this role. It can take a moment until it is started.
     fn child(&self, role: &str) -> Result<Pid, LabError> {
         let launcher = self.launcher()?;
-        let mut found = None;
-        holds_within(Duration::from_secs(1), || {
-            let children = processes::children(launcher);
-            found = children.into_iter().rfind(|child| processes::has_argument(*child, role));
-            found.is_some()
+        let found = found_within(Duration::from_secs(1), || {
+            processes::children(launcher).into_iter().rfind(|child| processes::has_argument(*child, role))
         });
         found.ok_or_else(|| LabError::NotRunning { what: format!("the {role} of {}", self.name()) })
     }
@@ -257,11 +254,7 @@ impl Node {
     pub fn wait_exit(&self, timeout: Duration) -> Result<ExitStatus, LabError> {
         let mut process = self.process.borrow_mut();
         let child = process.as_mut().ok_or_else(|| self.not_running())?;
-        let mut status = None;
-        holds_within(timeout, || {
-            status = child.try_wait().ok().flatten();
-            status.is_some()
-        });
+        let status = found_within(timeout, || child.try_wait().ok().flatten());
         status.ok_or_else(|| LabError::TimedOut { what: format!("{} to end", self.name()), after: timeout })
     }
 

@@ -13,10 +13,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::background;
+
 /// The largest number of forwarded connections; further ones wait.
 const MOST_CONNECTIONS: usize = 256;
 /// The time limit for a connect to the VIP: longer than any takeover.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a thread that forwards connections from `listener` to `target`, and calls `end` on `SIGTERM`, `SIGINT` or `SIGHUP`.
 ///
@@ -51,9 +53,7 @@ pub(super) fn start_page(
     listener: TcpListener,
     sockets: impl Fn() -> Vec<PathBuf> + Send + 'static,
 ) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let worker = move || runtime.block_on(forward(listener, || connect_to_first(sockets())));
-    thread::Builder::new().name("lab-page".into()).spawn(worker).map(drop)
+    background::spawn("lab-page", forward(listener, move || connect_to_first(sockets()))).map(drop)
 }
 
 async fn connect_to_first(sockets: Vec<PathBuf>) -> io::Result<UnixStream> {
@@ -75,18 +75,18 @@ where
         Ok(listener) => listener,
         Err(e) => return eprintln!("error: can't forward connections into the lab: {e}"),
     };
-    let places = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MOST_CONNECTIONS));
     loop {
-        let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
         match listener.accept().await {
             Ok((mut near, _)) => {
                 let connecting = connect();
                 tokio::spawn(async move {
-                    if let Ok(Ok(mut far)) = timeout(PATIENCE, connecting).await {
+                    if let Ok(Ok(mut far)) = timeout(CONNECT_TIMEOUT, connecting).await {
                         // An error on one side closes both.
                         let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
             // Out of file descriptors, or the client is gone: try again when a connection may have ended.

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::LabError;
@@ -11,7 +12,7 @@ use super::cluster::Lab;
 use super::node::Node;
 use super::script::{self, Act, Action, Expectation, Line, Name};
 use super::sessions::{Sessions, Survivors};
-use super::wait::{holds_within, pause};
+use super::wait::{found_within, holds_within};
 
 /// The time limit for the client's first answer before an action.
 const FIRST_ANSWER: Duration = Duration::from_secs(1);
@@ -164,7 +165,7 @@ impl Runner {
     fn perform(&mut self, action: &Action) -> Result<(), LabError> {
         match action {
             Action::Say(text) => self.print(text),
-            Action::Wait(time) => pause(*time),
+            Action::Wait(time) => sleep(*time),
             Action::Do(act, name) => {
                 let machine = self.resolve(name)?;
                 self.mark(&machine);
@@ -230,11 +231,8 @@ impl Runner {
         wanted: impl Fn(&str) -> bool,
     ) -> Result<Duration, LabError> {
         let end = Instant::now() + timeout;
-        let mut new = None;
-        self.lab.wait_for(what, timeout, || {
-            new = self.monitor.holder().filter(|holder| wanted(holder));
-            new.is_some()
-        })?;
+        let holder = found_within(timeout, || self.monitor.holder().filter(|holder| wanted(holder)))
+            .ok_or_else(|| LabError::TimedOut { what: what.into(), after: timeout })?;
         // Requests that start from now on reach the new holder.
         let since = Instant::now();
         let left = end.saturating_duration_since(since);
@@ -242,7 +240,6 @@ impl Runner {
             self.client().is_some_and(|client| client.answered_since(since))
         })?;
         let gap = self.client().map(|client| client.gap(self.done_at)).unwrap_or_default();
-        let holder = new.unwrap_or_default();
         if self.victim.is_some() {
             let gap = gap.as_millis();
             self.print(&format!(
@@ -259,11 +256,7 @@ impl Runner {
             Name::Given(name) => Ok(name.clone()),
             Name::Holder => {
                 // During a takeover no node holds the VIP for a moment.
-                let mut holder = None;
-                holds_within(Duration::from_secs(1), || {
-                    holder = self.monitor.holder();
-                    holder.is_some()
-                });
+                let holder = found_within(Duration::from_secs(1), || self.monitor.holder());
                 holder.ok_or(LabError::NoSuchRole("no node holds the VIP"))
             }
             Name::Victim => self.victim.clone().ok_or(LabError::NoSuchRole("there is no victim yet")),

@@ -7,15 +7,16 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::LocalSet;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::background;
 use super::settings::{TARGET, TARGET_IPV6};
 
 /// The port of the servers, on each web server's machine.
@@ -30,14 +31,14 @@ const FEW: u32 = 500;
 /// The numbers that a download gets at once.
 const BLOCK: u32 = 64;
 /// A connection on which an expected answer does not arrive within this time is lost.
-const PATIENCE: Duration = Duration::from_secs(15);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The size of a download's buffers in bytes. Large ones would hide a short stall.
 const BUFFER: usize = 4096;
 
 /// What a client does with its connection. It sends this byte first, and then the time between two numbers in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-enum Kind {
+enum Traffic {
     /// Sends numbers, which come back.
     Echo,
     /// Nothing until the end. Then as `Echo`.
@@ -50,12 +51,12 @@ enum Kind {
     Upload,
 }
 
-const KINDS: [Kind; 5] = [Kind::Echo, Kind::Idle, Kind::Download, Kind::Push, Kind::Upload];
+const KINDS: [Traffic; 5] = [Traffic::Echo, Traffic::Idle, Traffic::Download, Traffic::Push, Traffic::Upload];
 
 /// Open connections of all kinds.
 #[derive(Debug)]
 pub struct Sessions {
-    thread: Option<JoinHandle<Vec<io::Result<Duration>>>>,
+    thread: JoinHandle<Vec<io::Result<Duration>>>,
     shared: Arc<Shared>,
 }
 
@@ -92,19 +93,15 @@ impl Sessions {
             .take(count)
             .map(BlockingStream::connect)
             .collect::<io::Result<Vec<_>>>()?;
-        let idle = |index| KINDS[index % KINDS.len()] == Kind::Idle;
+        let idle = |index| KINDS[index % KINDS.len()] == Traffic::Idle;
         let progress = (0..count).map(|index| AtomicU64::new(if idle(index) { u64::MAX } else { 0 }));
         let shared = Arc::new(Shared {
             is_over: AtomicBool::new(false),
             began: Instant::now(),
             progress: progress.collect(),
         });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let clients = Arc::clone(&shared);
-        let thread = thread::Builder::new()
-            .name("sessions".into())
-            .spawn(move || LocalSet::new().block_on(&runtime, use_all(streams, clients)))?;
-        Ok(Self { thread: Some(thread), shared })
+        let thread = background::spawn("sessions", use_all(streams, Arc::clone(&shared)))?;
+        Ok(Self { thread, shared })
     }
 
     /// Whether all connections that are in use have made progress since then.
@@ -114,9 +111,9 @@ impl Sessions {
     }
 
     /// Ends the connections.
-    pub fn finish(mut self) -> Survivors {
+    pub fn finish(self) -> Survivors {
         self.shared.is_over.store(true, Ordering::Relaxed);
-        let outcomes = self.thread.take().map(JoinHandle::join).and_then(Result::ok).unwrap_or_default();
+        let outcomes = self.thread.join().unwrap_or_default();
         let (mut survived, mut longest_stall) = (0, Duration::ZERO);
         for outcome in &outcomes {
             match outcome {
@@ -129,14 +126,8 @@ impl Sessions {
 }
 
 async fn use_all(streams: Vec<BlockingStream>, shared: Arc<Shared>) -> Vec<io::Result<Duration>> {
-    let use_one =
-        |(index, stream)| tokio::task::spawn_local(use_connection(stream, index, Arc::clone(&shared)));
-    let clients: Vec<_> = streams.into_iter().enumerate().map(use_one).collect();
-    let mut outcomes = Vec::new();
-    for client in clients {
-        outcomes.push(client.await.unwrap_or_else(|panic| Err(io::Error::other(panic))));
-    }
-    outcomes
+    let use_one = |(index, stream)| use_connection(stream, index, Arc::clone(&shared));
+    streams.into_iter().enumerate().map(use_one).collect::<JoinSet<_>>().join_all().await
 }
 
 /// Uses a connection until the end. Returns the longest time for which the client waited for the server.
@@ -154,27 +145,27 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
         let is_last = shared.is_over.load(Ordering::Relaxed);
         let asked_at = Instant::now();
         match kind {
-            Kind::Idle if !is_last => {}
-            Kind::Echo | Kind::Idle => {
+            Traffic::Idle if !is_last => {}
+            Traffic::Echo | Traffic::Idle => {
                 stream.write_u32(number).await?;
                 check(answer(&mut stream).await?, number)?;
             }
-            Kind::Download | Kind::Push => check(answer(&mut stream).await?, number)?,
-            Kind::Upload if is_last => {
+            Traffic::Download | Traffic::Push => check(answer(&mut stream).await?, number)?,
+            Traffic::Upload if is_last => {
                 stream.write_u32(u32::MAX).await?;
                 check(answer(&mut stream).await?, number)?;
             }
-            Kind::Upload => stream.write_u32(number).await?,
+            Traffic::Upload => stream.write_u32(number).await?,
         }
         longest = longest.max(asked_at.elapsed());
         if is_last {
             break;
         }
-        if kind != Kind::Idle {
+        if kind != Traffic::Idle {
             shared.progress[index].store(shared.began.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
         // A receiver that pauses would read from its buffer long after the connection is lost.
-        if !matches!(kind, Kind::Download | Kind::Push) {
+        if !matches!(kind, Traffic::Download | Traffic::Push) {
             sleep(pause).await;
         }
     }
@@ -182,7 +173,7 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
 }
 
 async fn answer(stream: &mut BufReader<TcpStream>) -> io::Result<u32> {
-    timeout(PATIENCE, stream.read_u32()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    timeout(ANSWER_TIMEOUT, stream.read_u32()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 fn check(number: u32, expected: u32) -> io::Result<()> {
@@ -212,8 +203,8 @@ pub(super) async fn serve() -> io::Result<()> {
 async fn serve_one(mut stream: TcpStream) -> io::Result<()> {
     let kind = stream.read_u8().await?;
     let pause = Duration::from_millis(stream.read_u32().await?.into());
-    if kind == Kind::Download as u8 || kind == Kind::Push as u8 {
-        let count = if kind == Kind::Push as u8 { 1 } else { BLOCK };
+    if kind == Traffic::Download as u8 || kind == Traffic::Push as u8 {
+        let count = if kind == Traffic::Push as u8 { 1 } else { BLOCK };
         for first in (0..).step_by(count as usize) {
             let numbers: Vec<u8> = (first..first + count).flat_map(u32::to_be_bytes).collect();
             stream.write_all(&numbers).await?;
@@ -221,7 +212,7 @@ async fn serve_one(mut stream: TcpStream) -> io::Result<()> {
         }
     }
     for number in 0.. {
-        match (stream.read_u32().await?, kind == Kind::Upload as u8) {
+        match (stream.read_u32().await?, kind == Traffic::Upload as u8) {
             (u32::MAX, true) => return stream.write_u32(number).await,
             (received, true) => check(received, number)?,
             (received, false) => stream.write_u32(received).await?,

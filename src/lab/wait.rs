@@ -1,6 +1,6 @@
 //! Waiting for conditions that have to be polled, such as the state of another process.
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// The time between two checks of a condition.
@@ -8,26 +8,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Waits until `condition` is true, for at most `timeout`. Returns whether it became true.
 pub fn holds_within(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + timeout;
-    loop {
-        if condition() {
-            return true;
-        }
-        let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return false;
-        }
-        pause(left.min(POLL_INTERVAL));
-    }
+    found_within(timeout, || condition().then_some(())).is_some()
 }
 
-/// Waits for a fixed time. For scripts only; everything else waits for a condition.
-pub(super) fn pause(time: Duration) {
-    let never = Condvar::new();
-    let lock = Mutex::new(());
-    let held = lock.lock().unwrap_or_else(PoisonError::into_inner);
-    // There is no notification, so this ends with the timeout.
-    drop(never.wait_timeout_while(held, time, |()| true));
+/// Waits until `find` returns a value, for at most `timeout`.
+pub(super) fn found_within<T>(timeout: Duration, mut find: impl FnMut() -> Option<T>) -> Option<T> {
+    let end = Instant::now() + timeout;
+    loop {
+        let found = find();
+        let left = end.saturating_duration_since(Instant::now());
+        if found.is_some() || left.is_zero() {
+            return found;
+        }
+        sleep(left.min(POLL_INTERVAL));
+    }
 }
 
 #[cfg(test)]

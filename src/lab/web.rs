@@ -4,8 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::{self, JoinHandle};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
@@ -15,21 +15,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::LabError;
 use super::namespace::Namespace;
-use super::sessions;
+use super::{LabError, background, sessions};
 
-/// The port of the web servers.
 const PORT: u16 = 80;
 
 /// The length of the accept queue, long enough for a burst of clients.
 const BACKLOG: i32 = 1024;
 /// The largest number of simultaneous connections; further ones wait in the accept queue.
 const MOST_CONNECTIONS: usize = 1024;
-/// The time limit for an exchange.
-const PATIENCE: Duration = Duration::from_secs(10);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed `accept`.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(10);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// The longest request head in bytes; a longer one ends the connection.
 const LONGEST_HEAD: usize = 8 * 1024;
 
@@ -55,18 +52,12 @@ enum Order {
 
 impl Web {
     /// Starts a web server. It accepts connections when this returns.
-    pub(super) fn start_in(space: &Arc<Namespace>, name: &str) -> Result<Self, LabError> {
+    pub(super) fn start_in(space: &Namespace, name: &str) -> Result<Self, LabError> {
         let counts = Arc::new(Counts::default());
-        let (orders, taken) = mpsc::channel(1);
-        let server = Server { name: name.into(), counts: Arc::clone(&counts), orders: taken };
-        let space = Arc::clone(space);
-        let thread = thread::Builder::new()
-            .name(name.into())
-            .spawn(move || match space.enter_network() {
-                Ok(()) => server.run(),
-                // The channel closes, so the caller gets an error.
-                Err(e) => tracing::error!(error = %e, "a web server can't enter its machine's network"),
-            })
+        let (orders, received) = mpsc::channel(1);
+        let server = Server { name: name.into(), counts: Arc::clone(&counts), orders: received };
+        let thread = space
+            .within(|| background::spawn(name, server.serve()))
             .map_err(|source| LabError::System { doing: format!("start a thread for {name}"), source })?;
         let web = Self { name: name.into(), counts, orders: Some(orders), thread: Some(thread) };
         web.start()?;
@@ -99,7 +90,7 @@ impl Web {
     }
 
     fn order(&self, order: fn(SyncSender<io::Result<()>>) -> Order) -> Result<(), LabError> {
-        let (done, outcome): (_, Receiver<io::Result<()>>) = sync_channel(1);
+        let (done, outcome) = sync_channel(1);
         let sent = self.orders.as_ref().is_some_and(|orders| orders.blocking_send(order(done)).is_ok());
         let outcome = if sent { outcome.recv().ok() } else { None };
         outcome.unwrap_or_else(|| Err(io::ErrorKind::BrokenPipe.into())).map_err(|source| LabError::System {
@@ -127,13 +118,6 @@ struct Server {
 }
 
 impl Server {
-    fn run(self) {
-        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(self.serve()),
-            Err(e) => tracing::error!(error = %e, "a web server can't start its runtime"),
-        }
-    }
-
     async fn serve(mut self) {
         let length = self.name.len() + 1;
         let answer = format!(
@@ -166,7 +150,7 @@ impl Server {
                     self.counts.accepted.fetch_add(1, Ordering::Relaxed);
                     let (answer, counts) = (Arc::clone(&answer), Arc::clone(&self.counts));
                     connections.spawn(async move {
-                        if let Ok(Ok(())) = timeout(PATIENCE, exchange(stream, &answer)).await {
+                        if let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(stream, &answer)).await {
                             counts.answered.fetch_add(1, Ordering::Relaxed);
                         }
                     });
@@ -184,7 +168,7 @@ async fn accept(listener: Option<&TcpListener>) -> Option<TcpStream> {
         match listener.accept().await {
             Ok((stream, _)) => return Some(stream),
             // The client is gone, or there is no free file descriptor.
-            Err(_) => sleep(ACCEPT_AGAIN).await,
+            Err(_) => sleep(ACCEPT_PAUSE).await,
         }
     }
 }
