@@ -119,12 +119,5 @@ fn run_daemon(arguments: RunArguments) -> Result<ExitCode, Failure> {
 
 fn run_lab(arguments: LabArguments) -> ExitCode {
     let LabArguments { nodes, backends, config, port, script } = arguments;
-    lab::run(&lab::Options {
-        nodes: nodes.into(),
-        backends: backends.into(),
-        configs: config,
-        port,
-        script,
-        ..lab::Options::default()
-    })
+    lab::run(&lab::Options { nodes: nodes.into(), backends: backends.into(), configs: config, port, script })
 }

@@ -63,7 +63,6 @@ pub struct DoubleAnswer {
 /// A running ARP monitor, which stops when it is dropped.
 #[derive(Debug)]
 pub struct ArpMonitor {
-    names: BTreeMap<Mac, String>,
     record: Arc<Mutex<Record>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -78,42 +77,36 @@ impl ArpMonitor {
     ) -> Result<Self, LabError> {
         let failed = |source| LabError::System { doing: "start the arp_monitor".into(), source };
         let socket = machine.namespace().within(|| packet_socket(protocol(vip))).map_err(failed)?;
-        let record = Arc::new(Mutex::new(Record::default()));
+        let record = Arc::new(Mutex::new(Record { names, ..Record::default() }));
         let stop = Arc::new(AtomicBool::new(false));
         let mut monitor = Monitor { socket, vip, mac: machine.mac(), tag: 0 };
         let (kept, stopped) = (Arc::clone(&record), Arc::clone(&stop));
         let run = move || {
             let mut next = Instant::now();
             while !stopped.load(Ordering::Relaxed) {
-                next = monitor.turn(next, &kept);
+                next = monitor.send_or_receive(next, &kept);
             }
         };
         let thread = thread::Builder::new().name("lab-arp_monitor".into()).spawn(run).map_err(failed)?;
-        Ok(Self { names, record, stop, thread: Some(thread) })
+        Ok(Self { record, stop, thread: Some(thread) })
     }
 
     /// The machine that answered last, if that was within the last 200 ms.
     pub fn holder(&self) -> Option<String> {
         let record = self.record();
         let span = record.spans.back().filter(|span| span.last.elapsed() < SILENCE)?;
-        Some(self.name(span.mac))
+        Some(span.answerer.clone())
     }
 
     /// The machines that answered at `since` or later.
     pub fn answerers(&self, since: Instant) -> BTreeSet<String> {
         let record = self.record();
-        record.spans.iter().filter(|span| span.last >= since).map(|span| self.name(span.mac)).collect()
+        record.spans.iter().filter(|span| span.last >= since).map(|span| span.answerer.clone()).collect()
     }
 
-    /// Who answered from when to when: one span after the other.
+    /// The spans in the order of their time.
     pub fn spans(&self) -> Vec<Span> {
-        let span = |s: &RawSpan| Span {
-            answerer: self.name(s.mac),
-            first: s.first,
-            last: s.last,
-            answers: s.answers,
-        };
-        self.record().spans.iter().map(span).collect()
+        self.record().spans.clone().into()
     }
 
     /// The number of requests that two or more machines answered. Should always be 0.
@@ -123,26 +116,18 @@ impl ArpMonitor {
 
     /// The latest of these double answers.
     pub fn doubles(&self) -> Vec<DoubleAnswer> {
-        let names = |macs: &[Mac]| macs.iter().map(|&mac| self.name(mac)).collect();
-        let record = self.record();
-        record.doubles.iter().map(|(at, macs)| DoubleAnswer { at: *at, answerers: names(macs) }).collect()
+        self.record().doubles.clone().into()
     }
 
     /// The time of the last answer of `machine`.
     pub fn last_answer(&self, machine: &str) -> Option<Instant> {
         let record = self.record();
-        record.spans.iter().rev().find(|span| self.name(span.mac) == machine).map(|span| span.last)
+        record.spans.iter().rev().find(|span| span.answerer == machine).map(|span| span.last)
     }
 
     /// The number of announcements of the VIP by `machine`.
     pub fn announcements(&self, machine: &str) -> u64 {
-        let record = self.record();
-        record
-            .announcements
-            .iter()
-            .filter(|&(&mac, _)| self.name(mac) == machine)
-            .map(|(_, count)| count)
-            .sum()
+        self.record().announcements.get(machine).copied().unwrap_or(0)
     }
 
     /// The number of requests.
@@ -155,10 +140,6 @@ impl ArpMonitor {
         let failed = |source| LabError::System { doing: format!("claim {address}"), source };
         let mut socket = machine.namespace().within(|| packet_socket(ARP)).map_err(failed)?;
         socket.write_all(&arp::request(machine.mac(), address, address)).map_err(failed)
-    }
-
-    fn name(&self, mac: Mac) -> String {
-        self.names.get(&mac).cloned().unwrap_or_else(|| mac.map(|byte| format!("{byte:02x}")).join(":"))
     }
 
     fn record(&self) -> MutexGuard<'_, Record> {
@@ -178,24 +159,21 @@ impl Drop for ArpMonitor {
 
 #[derive(Debug, Default)]
 struct Record {
+    names: BTreeMap<Mac, String>,
     requests: u64,
     /// The machines that answered the latest request of each tag.
-    rounds: BTreeMap<u8, Vec<Mac>>,
-    spans: VecDeque<RawSpan>,
+    rounds: BTreeMap<u8, Vec<String>>,
+    spans: VecDeque<Span>,
     double_answers: u64,
-    doubles: VecDeque<(Instant, Vec<Mac>)>,
-    announcements: BTreeMap<Mac, u64>,
-}
-
-#[derive(Debug)]
-struct RawSpan {
-    mac: Mac,
-    first: Instant,
-    last: Instant,
-    answers: u64,
+    doubles: VecDeque<DoubleAnswer>,
+    announcements: BTreeMap<String, u64>,
 }
 
 impl Record {
+    fn name(&self, mac: Mac) -> String {
+        self.names.get(&mac).cloned().unwrap_or_else(|| mac.map(|byte| format!("{byte:02x}")).join(":"))
+    }
+
     fn sent(&mut self, tag: u8) {
         self.requests += 1;
         self.rounds.insert(tag, Vec::new());
@@ -204,31 +182,32 @@ impl Record {
     fn received(&mut self, message: Message, now: Instant) {
         match message {
             Message::Announcement { by } => {
+                let by = self.name(by);
                 if self.announcements.len() < MOST_ANSWERERS || self.announcements.contains_key(&by) {
                     *self.announcements.entry(by).or_default() += 1;
                 }
             }
-            Message::Answer { by, tag } => self.answered(tag, by, now),
+            Message::Answer { by, tag } => self.answered(tag, self.name(by), now),
         }
     }
 
-    fn answered(&mut self, tag: u8, mac: Mac, now: Instant) {
+    fn answered(&mut self, tag: u8, answerer: String, now: Instant) {
         let Some(round) = self.rounds.get_mut(&tag).filter(|round| round.len() < MOST_ANSWERERS) else {
             return;
         };
-        if !round.contains(&mac) {
-            round.push(mac);
+        if !round.contains(&answerer) {
+            round.push(answerer.clone());
             if round.len() > 1 {
                 self.double_answers += u64::from(round.len() == 2);
-                remember(&mut self.doubles, (now, round.clone()));
+                remember(&mut self.doubles, DoubleAnswer { at: now, answerers: round.clone() });
             }
         }
-        match self.spans.back_mut().filter(|span| span.mac == mac) {
+        match self.spans.back_mut().filter(|span| span.answerer == answerer) {
             Some(span) => {
                 span.last = now;
                 span.answers += 1;
             }
-            None => remember(&mut self.spans, RawSpan { mac, first: now, last: now, answers: 1 }),
+            None => remember(&mut self.spans, Span { answerer, first: now, last: now, answers: 1 }),
         }
     }
 }
@@ -250,7 +229,7 @@ struct Monitor {
 
 impl Monitor {
     /// Sends the next request if it is due, else reads answers until then. Returns when the next request is due.
-    fn turn(&mut self, next: Instant, record: &Mutex<Record>) -> Instant {
+    fn send_or_receive(&mut self, next: Instant, record: &Mutex<Record>) -> Instant {
         let lock = || record.lock().unwrap_or_else(PoisonError::into_inner);
         let left = next.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -278,10 +257,14 @@ impl Monitor {
 /// A frame about the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
-    /// An announcement.
-    Announcement { by: Mac },
+    Announcement {
+        by: Mac,
+    },
     /// An answer to the request with this tag.
-    Answer { by: Mac, tag: u8 },
+    Answer {
+        by: Mac,
+        tag: u8,
+    },
 }
 
 impl Message {
@@ -402,6 +385,6 @@ mod tests {
             Frame { operation: REQUEST, sender_mac: ONE, sender: VIP, target_mac: [0; 6], target: VIP };
         record.received(Message::of(&frame, MONITOR).unwrap(), Instant::now());
         assert!(record.spans.is_empty());
-        assert_eq!(record.announcements[&ONE], 1);
+        assert_eq!(record.announcements[&record.name(ONE)], 1);
     }
 }

@@ -170,15 +170,12 @@ impl Builder {
     }
 
     fn config_text(&self, node: usize) -> String {
+        let (nodes, backends) = (node_names(self.nodes), backends(self.backends));
         match &self.config {
-            ConfigSource::Default => settings::post(&node_names(self.nodes), &backends(self.backends)),
-            ConfigSource::Kernel => {
-                settings::with_sessions(&node_names(self.nodes), &backends(self.backends), "kernel")
-            }
-            ConfigSource::Proxied => {
-                settings::with_sessions(&node_names(self.nodes), &backends(self.backends), "proxy")
-            }
-            ConfigSource::Demo => settings::demo(&node_names(self.nodes), &backends(self.backends)),
+            ConfigSource::Default => settings::default_cluster(&nodes, &backends),
+            ConfigSource::Kernel => settings::with_sessions(&nodes, &backends, "kernel"),
+            ConfigSource::Proxied => settings::with_sessions(&nodes, &backends, "proxy"),
+            ConfigSource::Demo => settings::demo(&nodes, &backends),
             ConfigSource::Text(text) => text.clone(),
             ConfigSource::Texts(texts) => texts.get(node).or(texts.last()).cloned().unwrap_or_default(),
         }
@@ -282,14 +279,9 @@ impl Lab {
         logs_folder(self.sandbox.folder())
     }
 
-    /// The lab's sandbox.
-    pub fn sandbox(&mut self) -> &mut Sandbox {
-        &mut self.sandbox
-    }
-
     /// For each machine its name and the command that enters it from the host. Empty if the host's process id is unknown.
-    pub fn how_to_enter(&self) -> Vec<(String, String)> {
-        let Some(pid) = self.sandbox.host_pid() else { return Vec::new() };
+    pub(super) fn how_to_enter(&self) -> Vec<(String, String)> {
+        let Some(pid) = self.sandbox.host_pid else { return Vec::new() };
         let user = self.sandbox.user_namespace();
         self.machines().map(|machine| (machine.name().into(), machine.how_to_enter(pid, user))).collect()
     }

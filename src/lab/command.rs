@@ -41,28 +41,10 @@ pub struct Options {
     pub backends: usize,
     /// Configuration files: none for the default cluster, one for all nodes, or one per node.
     pub configs: Vec<PathBuf>,
-    /// The VIP and port for the client and the forwarded port; `None` for the first one in the configuration.
-    pub target: Option<SocketAddr>,
     /// The forwarded port on 127.0.0.1; `None` for 8080.
     pub port: Option<u16>,
     /// `demo`, `survive` or the path of a script; `None` for interactive commands on standard input.
     pub script: Option<String>,
-    /// The daemon's program; `None` for the running program.
-    pub program: Option<PathBuf>,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            nodes: 2,
-            backends: 2,
-            configs: Vec::new(),
-            target: None,
-            port: None,
-            script: None,
-            program: None,
-        }
-    }
 }
 
 /// Why the lab can't start.
@@ -95,8 +77,7 @@ pub fn run(options: &Options) -> ExitCode {
         }
         Err(e) => return fail(&e),
     };
-    let Prepared { config, target, script, listener, page } = prepared;
-    enter(listener, |sandbox| match run_inside(sandbox, options, config, target, script.as_deref(), page) {
+    enter(|sandbox| match run_inside(sandbox, options, prepared) {
         Ok(()) => 0,
         Err(e) => {
             // The logs help to find the cause. An error while printing them is ignored.
@@ -126,10 +107,9 @@ fn prepare(options: &Options) -> Result<Prepared, StartError> {
         "--config needs a chinthe file; `chinthe import` converts those of keepalived and haproxy";
     let no_script = "--script needs `demo`, `survive` or a file with actions; `help` in a lab lists them";
     let texts = options.configs.iter().map(|path| read(path, no_config)).collect::<Result<Vec<_>, _>>()?;
-    let target = match (options.target, options.configs.first().zip(texts.first())) {
-        (Some(target), _) => target,
-        (None, Some((path, text))) => first_target(path, text)?,
-        (None, None) => settings::TARGET.into(),
+    let target = match options.configs.first().zip(texts.first()) {
+        Some((path, text)) => first_target(path, text)?,
+        None => settings::TARGET.into(),
     };
     let config = match options.script.as_deref() {
         _ if !texts.is_empty() => ConfigSource::Texts(texts),
@@ -196,17 +176,9 @@ enum SandboxError {
     Forward(io::Error),
 }
 
-/// Runs the lab inside the sandbox.
-fn run_inside(
-    mut sandbox: Sandbox,
-    options: &Options,
-    config: ConfigSource,
-    target: SocketAddr,
-    script: Option<&[Line]>,
-    page: TcpListener,
-) -> Result<(), SandboxError> {
+fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result<(), SandboxError> {
+    let Prepared { config, target, script, listener, page } = prepared;
     let began = Instant::now();
-    let listener = sandbox.take_listener();
     let url = listener
         .as_ref()
         .and_then(|listener| listener.local_addr().ok())
@@ -219,31 +191,27 @@ fn run_inside(
     let is_demo = config == ConfigSource::Demo;
     let (least_nodes, least_backends) = if is_demo { (demo::NODES, demo::BACKENDS) } else { (0, 0) };
     let (nodes, backends) = (options.nodes.max(least_nodes), options.backends.max(least_backends));
-    let mut builder = Lab::builder(sandbox).nodes(nodes).backends(backends).config(config);
-    if let Some(program) = &options.program {
-        builder = builder.program(program);
-    }
-    let lab = builder.start()?;
+    let lab = Lab::builder(sandbox).nodes(nodes).backends(backends).config(config).start()?;
     if is_demo {
         return Ok(demo::run(&lab, backends)?);
     }
     let mut runner = Runner::new(lab, target, began)?;
     if let Some(script) = script {
-        let summary = runner.play(script)?;
+        let summary = runner.play(&script)?;
         println!("{}: {summary}", options.script.as_deref().unwrap_or("script"));
         Ok(())
     } else {
         let page = serve_page(&runner, page).map_err(SandboxError::Forward)?;
-        print_overview(runner.lab(), target, url.as_deref(), page);
+        print_overview(&runner.lab, target, url.as_deref(), page);
         Ok(run_commands(&mut runner)?)
     }
 }
 
 /// Shows the status page of the VIP's holder, else of another node that runs. Returns its address on the host.
 fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> {
-    let (address, monitor) = (listener.local_addr()?, runner.monitor());
+    let (address, monitor) = (listener.local_addr()?, Arc::clone(&runner.monitor));
     let nodes: Vec<_> =
-        runner.lab().nodes().iter().map(|node| (node.name().to_owned(), node.admin_socket())).collect();
+        runner.lab.nodes().iter().map(|node| (node.name().to_owned(), node.admin_socket())).collect();
     port_forward::start_page(listener, move || {
         let holder = monitor.holder();
         let first = nodes.iter().filter(|(name, _)| holder.as_ref() == Some(name));
@@ -255,7 +223,7 @@ fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> 
 /// Runs `chinthe status` on the named node, by default on the VIP's holder, else on a node that runs.
 fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
     let node = match name.filter(|name| *name != "holder") {
-        Some(name) => runner.lab().node(name)?,
+        Some(name) => runner.lab.node(name)?,
         None => runner.node_for_commands()?,
     };
     let status = node.command().args(["status", "--config"]).arg(node.config()).status();
@@ -292,7 +260,7 @@ fn print_overview(lab: &Lab, target: SocketAddr, url: Option<&str>, page: Socket
 
 /// Runs commands from standard input and reports each change of the VIP's holder.
 fn run_commands(runner: &mut Runner) -> Result<(), LabError> {
-    let monitor = runner.monitor();
+    let monitor = Arc::clone(&runner.monitor);
     if let Some(holder) = found_within(START_TIMEOUT, || monitor.holder()) {
         println!("{holder} holds the VIP.");
     } else {

@@ -57,7 +57,6 @@ pub use net::Mac;
 pub use node::{Node, PrepareHost};
 pub use preflight::Step;
 pub use sandbox::{EnterError, Sandbox, enter};
-pub use script::ScriptError;
 pub use sessions::{SESSIONS_PORT, Sessions, Survivors};
 pub use settings::{TARGET, TARGET_IPV6};
 pub use wait::holds_within;

@@ -16,7 +16,7 @@ const TAIL: usize = 150;
 /// The log of a daemon, also after restarts.
 #[derive(Debug, Clone)]
 pub(super) struct Log {
-    path: PathBuf,
+    pub(super) path: PathBuf,
 }
 
 impl Log {
@@ -25,13 +25,8 @@ impl Log {
         Self { path: logs.join(format!("{name}.log")) }
     }
 
-    /// The path.
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Starts writing everything from `pipe` to the log, until the pipe is closed.
-    pub(super) fn keep(&self, mut pipe: PipeReader) -> Result<(), LabError> {
+    pub(super) fn copy_from(&self, mut pipe: PipeReader) -> Result<(), LabError> {
         let failed = |source| LabError::System { doing: format!("keep {}", self.path.display()), source };
         let mut file = self.open().map_err(failed)?;
         let log = self.clone();

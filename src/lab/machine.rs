@@ -92,14 +92,14 @@ impl Switch {
 }
 
 impl Machine {
-    /// Creates a machine and connects it. It gets a folder in `rooms`, which it sees as `/run/chinthe`.
+    /// Creates a machine and connects it. It gets a folder in `folder`, which it sees as `/run/chinthe`.
     pub(super) fn create(
         name: &str,
         address: Ipv4Addr,
-        rooms: &Path,
+        folder: &Path,
         switch: &Rc<Switch>,
     ) -> Result<Self, LabError> {
-        let run = rooms.join(name);
+        let run = folder.join(name);
         let inside = Inside::boot(name, address, &run, switch)?;
         Ok(Self { name: name.into(), address, switch: Rc::clone(switch), run, inside: RefCell::new(inside) })
     }
@@ -172,22 +172,22 @@ impl Machine {
 
     /// Makes the kernel reject packets to `peer` with "host unreachable".
     pub fn reject_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.refuse(peer.address)
+        self.inside.borrow().links.add_unreachable_route(peer.address)
     }
 
     /// Undoes [`reject_packets_to`](Self::reject_packets_to).
     pub fn accept_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.accept(peer.address)
+        self.inside.borrow().links.remove_unreachable_route(peer.address)
     }
 
     /// Silently drops unicast packets to `peer`. Broadcast and multicast still arrive.
     pub fn drop_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.misdirect(INTERFACE, peer.address)
+        self.inside.borrow().links.add_wrong_neighbour(INTERFACE, peer.address)
     }
 
     /// Undoes [`drop_packets_to`](Self::drop_packets_to).
     pub fn restore_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.redirect(INTERFACE, peer.address)
+        self.inside.borrow().links.remove_neighbour(INTERFACE, peer.address)
     }
 
     /// Isolates the machine or ends this. Isolated machines reach all others, but not each other.
@@ -282,7 +282,7 @@ impl Machine {
     /// The command that enters the machine from the host, given the lab's process id there.
     pub(super) fn how_to_enter(&self, host_pid: u32, user_namespace: bool) -> String {
         let inside = self.inside.borrow();
-        let (network, mounts) = (inside.space.network().as_raw_fd(), inside.space.mounts().as_raw_fd());
+        let (network, mounts) = (inside.space.network.as_raw_fd(), inside.space.mounts.as_raw_fd());
         let user = if user_namespace { "-U --preserve-credentials " } else { "" };
         let held = format!("/proc/{host_pid}/fd");
         format!("nsenter -t {host_pid} {user}-p --net={held}/{network} --mount={held}/{mounts} -- bash")

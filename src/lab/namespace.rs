@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::thread;
 
@@ -15,8 +15,8 @@ pub(super) const RUN: &str = "/run/chinthe";
 /// A network and a mount namespace.
 #[derive(Debug)]
 pub struct Namespace {
-    network: OwnedFd,
-    mounts: OwnedFd,
+    pub(super) network: OwnedFd,
+    pub(super) mounts: OwnedFd,
 }
 
 impl Namespace {
@@ -30,7 +30,7 @@ impl Namespace {
     /// New namespaces, in which the folder `run` is mounted at [`RUN`].
     pub(super) fn create(run: &Path) -> io::Result<Self> {
         in_own_thread(|| {
-            unshare()?;
+            unshare(UnshareFlags::NEWNET | UnshareFlags::NEWNS)?;
             mount_bind(run, RUN)?;
             // So that /sys/class/net shows this machine's links. Some containers forbid it; the lab doesn't read /sys.
             if let Err(e) = mount("sysfs", "/sys", "sysfs", MountFlags::NOSUID | MountFlags::NOEXEC, None) {
@@ -63,16 +63,6 @@ impl Namespace {
         self.enter_network()?;
         Ok(move_into_link_name_space(self.mounts.as_fd(), Some(LinkNameSpaceType::Mount))?)
     }
-
-    /// The descriptor of the network namespace.
-    pub(super) fn network(&self) -> BorrowedFd<'_> {
-        self.network.as_fd()
-    }
-
-    /// The descriptor of the mount namespace.
-    pub(super) fn mounts(&self) -> BorrowedFd<'_> {
-        self.mounts.as_fd()
-    }
 }
 
 /// Settings of a machine's network: no wait for duplicate address detection, and low ports without privileges.
@@ -80,10 +70,9 @@ const SETTINGS: [(&str, &str); 2] =
     [("net/ipv6/conf/default/accept_dad", "0"), ("net/ipv4/ip_unprivileged_port_start", "0")];
 
 #[allow(unsafe_code)]
-fn unshare() -> io::Result<()> {
-    // SAFETY: only UnshareFlags::FILES endangers file descriptors that others hold, and it isn't among them.
-    unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }
-        .map_err(io::Error::from)
+pub(super) fn unshare(spaces: UnshareFlags) -> io::Result<()> {
+    // SAFETY: only UnshareFlags::FILES endangers file descriptors that others hold, and no caller passes it.
+    unsafe { rustix::thread::unshare_unsafe(spaces) }.map_err(io::Error::from)
 }
 
 /// Runs `work` on a new thread, because the calling thread could not return to its namespace.

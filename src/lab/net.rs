@@ -60,7 +60,7 @@ impl Links {
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()
             .name(cable.interface)
             .address(cable.mac.to_vec())
-            .setns_by_fd(space.network().as_raw_fd())
+            .setns_by_fd(space.network.as_raw_fd())
             .build();
         let veth = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(cable.port)
@@ -77,7 +77,6 @@ impl Links {
         self.wait(format!("remove {name}"), self.handle.link().del(index).execute())
     }
 
-    /// Switches an interface on.
     pub(super) fn up(&self, name: &str) -> Result<(), LabError> {
         let link = LinkUnspec::new_with_name(name).up().build();
         self.wait(format!("set {name} up"), self.handle.link().set(link).execute())
@@ -89,19 +88,16 @@ impl Links {
         self.wait(format!("set {name} down"), self.handle.link().set(link).execute())
     }
 
-    /// Renames an interface.
     pub(super) fn rename(&self, name: &str, to: &str) -> Result<(), LabError> {
         let link = LinkMessageBuilder::<LinkUnspec>::new().index(self.index(name)?).name(to).build();
         self.wait(format!("rename {name} to {to}"), self.handle.link().set(link).execute())
     }
 
-    /// Changes the link-layer address of an interface.
     pub(super) fn set_mac(&self, name: &str, mac: Mac) -> Result<(), LabError> {
         let link = LinkUnspec::new_with_name(name).address(mac.to_vec()).build();
         self.wait(format!("set the link-layer address of {name}"), self.handle.link().set(link).execute())
     }
 
-    /// Whether an interface has a carrier.
     pub(super) fn carrier(&self, name: &str) -> Result<bool, LabError> {
         let link = self.link(name)?;
         Ok(link.attributes.iter().any(|attribute| matches!(attribute, LinkAttribute::Carrier(1))))
@@ -119,7 +115,6 @@ impl Links {
         self.wait(format!("move {port} to {bridge}"), self.handle.link().set(link).execute())
     }
 
-    /// Adds an address to an interface.
     pub(super) fn add_address(&self, name: &str, address: IpAddr, prefix: u8) -> Result<(), LabError> {
         let index = self.index(name)?;
         let mut request = self.handle.address().add(index, address, prefix);
@@ -130,7 +125,6 @@ impl Links {
         self.wait(format!("add {address} to {name}"), request.execute())
     }
 
-    /// Removes an address from an interface.
     pub(super) fn remove_address(&self, name: &str, address: IpAddr) -> Result<(), LabError> {
         let index = self.index(name)?;
         let addresses = self.handle.address();
@@ -145,18 +139,17 @@ impl Links {
     }
 
     /// Rejects packets to `address` with "host unreachable".
-    pub(super) fn refuse(&self, address: Ipv4Addr) -> Result<(), LabError> {
+    pub(super) fn add_unreachable_route(&self, address: Ipv4Addr) -> Result<(), LabError> {
         let request = self.handle.route().add(unreachable(address)).replace();
         self.wait(format!("refuse {address}"), request.execute())
     }
 
-    /// Undoes [`refuse`](Self::refuse).
-    pub(super) fn accept(&self, address: Ipv4Addr) -> Result<(), LabError> {
+    pub(super) fn remove_unreachable_route(&self, address: Ipv4Addr) -> Result<(), LabError> {
         self.wait(format!("accept {address}"), self.handle.route().del(unreachable(address)).execute())
     }
 
     /// Sends packets to `address` to an unused link-layer address, so that they are lost.
-    pub(super) fn misdirect(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
+    pub(super) fn add_wrong_neighbour(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
         let index = self.index(name)?;
         let request = self
             .handle
@@ -168,8 +161,7 @@ impl Links {
         self.wait(format!("misdirect {address}"), request.execute())
     }
 
-    /// Undoes [`misdirect`](Self::misdirect).
-    pub(super) fn redirect(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
+    pub(super) fn remove_neighbour(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
         let mut entry = NeighbourMessage::default();
         entry.header.family = AddressFamily::Inet;
         entry.header.ifindex = self.index(name)?;

@@ -33,13 +33,10 @@ pub type PrepareHost = fn(&Node) -> Result<(), LabError>;
 /// The settings for starting a daemon.
 #[derive(Debug, Clone)]
 pub(super) struct Launch {
-    /// The daemon's program.
     pub(super) program: PathBuf,
-    /// The configuration file.
     pub(super) config: PathBuf,
     /// The file with the cluster's secret; overrides the configuration.
     pub(super) secret: PathBuf,
-    /// Additional environment variables.
     pub(super) environment: Vec<(String, String)>,
     pub(super) prepare_host: PrepareHost,
 }
@@ -122,7 +119,7 @@ impl Node {
         let child = command.spawn().map_err(failed)?;
         // The command has the pipe's writing end. Without it, the log ends when daemon and guard end.
         drop(command);
-        self.log.keep(reader)?;
+        self.log.copy_from(reader)?;
         *self.process.borrow_mut() = Some(child);
         Ok(())
     }
@@ -327,12 +324,12 @@ impl Node {
 
     /// The path of the daemon's log.
     pub fn log(&self) -> &Path {
-        self.log.path()
+        &self.log.path
     }
 
     /// The text of the daemon's log. The oldest part may be missing.
     pub fn log_text(&self) -> String {
-        fs::read(self.log.path()).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default()
+        fs::read(&self.log.path).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default()
     }
 
     fn signal(&self, process: Pid, signal: Signal) -> Result<(), LabError> {

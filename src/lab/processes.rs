@@ -25,7 +25,7 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
 pub(super) fn in_network(space: &Namespace) -> Vec<Pid> {
     // All links to a namespace have the same target.
     let name = |link: PathBuf| fs::read_link(link).ok();
-    let network = name(format!("/proc/self/fd/{}", space.network().as_raw_fd()).into());
+    let network = name(format!("/proc/self/fd/{}", space.network.as_raw_fd()).into());
     let mut all = all();
     all.retain(|process| name(format!("/proc/{}/ns/net", process.listed_as).into()) == network);
     all.iter().filter_map(|process| Pid::from_raw(process.id)).collect()

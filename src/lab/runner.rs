@@ -10,7 +10,7 @@ use super::arp_monitor::ArpMonitor;
 use super::client::{Client, ClientPlan};
 use super::cluster::Lab;
 use super::node::Node;
-use super::script::{self, Act, Action, Expectation, Line, Name};
+use super::script::{Act, Action, Expectation, Line};
 use super::sessions::{Sessions, Survivors};
 use super::wait::{found_within, holds_within};
 
@@ -21,8 +21,8 @@ const TAKEOVER: Duration = Duration::from_secs(5);
 
 /// A lab with its measuring tools and the effect of the last action.
 pub(super) struct Runner {
-    lab: Lab,
-    monitor: Arc<ArpMonitor>,
+    pub(super) lab: Lab,
+    pub(super) monitor: Arc<ArpMonitor>,
     /// `None` between two interactive commands, so that its requests don't disturb manual ones.
     client: Option<Client>,
     vip: SocketAddr,
@@ -86,27 +86,10 @@ impl Runner {
             Action::Do(act, _) if act.is_fault() && self.victim == self.holder_before => {
                 self.perform(&Action::Expect(Expectation::Takeover, TAKEOVER))
             }
-            Action::Do(..)
-            | Action::Say(_)
-            | Action::Wait(_)
-            | Action::Command(..)
-            | Action::Connect(_)
-            | Action::Cut { .. }
-            | Action::Heal { .. }
-            | Action::Expect(..) => Ok(()),
+            _ => Ok(()),
         });
         self.client = None;
         outcome
-    }
-
-    /// The ARP monitor.
-    pub(super) fn monitor(&self) -> Arc<ArpMonitor> {
-        Arc::clone(&self.monitor)
-    }
-
-    /// The lab.
-    pub(super) fn lab(&self) -> &Lab {
-        &self.lab
     }
 
     /// The VIP's holder, else a node that runs.
@@ -117,8 +100,7 @@ impl Runner {
 
     /// Runs a command of chinthe, and prints its output and the effect on the client.
     fn run_command(&mut self, verb: &str, arguments: &[String]) -> Result<(), LabError> {
-        let mut words =
-            arguments.iter().map(|word| self.resolve(&script::name(word))).collect::<Result<Vec<_>, _>>()?;
+        let mut words = arguments.iter().map(|word| self.resolve(word)).collect::<Result<Vec<_>, _>>()?;
         let first = words.first().cloned().unwrap_or_default();
         let is_node = self.lab.node(&first).is_ok();
         if verb == "move" && (is_node || first == "--home") {
@@ -128,7 +110,7 @@ impl Runner {
         } else if self.lab.web(&first).is_ok() {
             words[0] = format!("*/{first}");
         }
-        self.mark(&first);
+        self.record_action_on(&first);
         let node = self.node_for_commands()?;
         self.print(&format!("on {}: chinthe {verb} {}", node.name(), words.join(" ")));
         let output = node.command().arg(verb).args(&words).arg("--config").arg(node.config()).output();
@@ -168,19 +150,19 @@ impl Runner {
             Action::Wait(time) => sleep(*time),
             Action::Do(act, name) => {
                 let machine = self.resolve(name)?;
-                self.mark(&machine);
-                perform(&self.lab, *act, &machine)?;
+                self.record_action_on(&machine);
+                apply(&self.lab, *act, &machine)?;
                 self.print(&format!("{} {machine}", act.describe()));
             }
             Action::Cut { from, to } => {
                 let (from, to) = (self.resolve(from)?, self.resolve(to)?);
-                self.mark(&from);
+                self.record_action_on(&from);
                 self.lab.cut(&from, &to)?;
                 self.print(&format!("cut: what {from} sends to {to} is lost"));
             }
             Action::Heal { from, to } => {
                 let (from, to) = (self.resolve(from)?, self.resolve(to)?);
-                self.mark(&from);
+                self.record_action_on(&from);
                 self.lab.heal(&from, &to)?;
                 self.print(&format!("healed: {from} reaches {to} again"));
             }
@@ -214,8 +196,10 @@ impl Runner {
                 let since = Instant::now();
                 let what = web.as_deref().map_or("an answer".into(), |web| format!("an answer from {web}"));
                 self.lab.wait_for(&what, *timeout, || match &web {
-                    Some(web) => self.client().is_some_and(|p| p.tally(since).answers.contains_key(web)),
-                    None => self.client().is_some_and(|client| client.answered_since(since)),
+                    Some(web) => {
+                        self.client.as_ref().is_some_and(|p| p.tally(since).answers.contains_key(web))
+                    }
+                    None => self.client.as_ref().is_some_and(|client| client.answered_since(since)),
                 })?;
                 self.print(&format!("the client has {what} by way of {}", self.vip));
             }
@@ -237,9 +221,9 @@ impl Runner {
         let since = Instant::now();
         let left = end.saturating_duration_since(since);
         self.lab.wait_for("the client to be served again", left, || {
-            self.client().is_some_and(|client| client.answered_since(since))
+            self.client.as_ref().is_some_and(|client| client.answered_since(since))
         })?;
-        let gap = self.client().map(|client| client.gap(self.done_at)).unwrap_or_default();
+        let gap = self.client.as_ref().map(|client| client.gap(self.done_at)).unwrap_or_default();
         if self.victim.is_some() {
             let gap = gap.as_millis();
             self.print(&format!(
@@ -251,23 +235,20 @@ impl Runner {
         Ok(gap)
     }
 
-    fn resolve(&self, name: &Name) -> Result<String, LabError> {
+    /// The machine that a word of a script means when its line runs.
+    fn resolve(&self, name: &str) -> Result<String, LabError> {
         match name {
-            Name::Given(name) => Ok(name.clone()),
-            Name::Holder => {
+            "holder" => {
                 // During a takeover no node holds the VIP for a moment.
                 let holder = found_within(Duration::from_secs(1), || self.monitor.holder());
                 holder.ok_or(LabError::NoSuchRole("no node holds the VIP"))
             }
-            Name::Victim => self.victim.clone().ok_or(LabError::NoSuchRole("there is no victim yet")),
+            "victim" => self.victim.clone().ok_or(LabError::NoSuchRole("there is no victim yet")),
+            _ => Ok(name.to_owned()),
         }
     }
 
-    fn client(&self) -> Option<&Client> {
-        self.client.as_ref()
-    }
-
-    fn mark(&mut self, machine: &str) {
+    fn record_action_on(&mut self, machine: &str) {
         self.holder_before = self.monitor.holder();
         self.victim = Some(machine.into());
         self.done_at = Instant::now();
@@ -280,7 +261,7 @@ impl Runner {
     /// Counts requests from the first answer on, because there was no VIP before.
     fn summary(&self, survivors: Option<Survivors>) -> String {
         let tally = |client: &Client| Some(client.tally(client.first_answer()?));
-        let requests = self.client().and_then(tally).unwrap_or_default();
+        let requests = self.client.as_ref().and_then(tally).unwrap_or_default();
         let survivors = survivors.map(|Survivors { survived, all, longest_stall }| {
             let stall = longest_stall.as_millis();
             format!("{survived} of {all} open connections continued, with a pause of {stall} ms at most; ")
@@ -298,8 +279,7 @@ impl Runner {
     }
 }
 
-/// Applies an action to a machine.
-pub(super) fn perform(lab: &Lab, act: Act, machine: &str) -> Result<(), LabError> {
+fn apply(lab: &Lab, act: Act, machine: &str) -> Result<(), LabError> {
     match act {
         Act::Kill => lab.node(machine)?.kill9_daemon(),
         Act::KillAll => lab.node(machine)?.kill9_both(),

@@ -11,7 +11,6 @@
 
 use std::fs;
 use std::io;
-use std::net::TcpListener;
 use std::os::fd::{AsFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -19,9 +18,10 @@ use std::process::ExitCode;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
+use rustix::process::{Pid, Signal, WaitStatus};
 use rustix::thread::UnshareFlags;
 
+use super::namespace::unshare;
 use super::node::PrepareHost;
 use super::preflight::{self, Step};
 use super::signals::Signals;
@@ -38,8 +38,8 @@ const PANICKED: u8 = 101;
 /// A sandbox, for one [`Lab`](super::Lab).
 #[derive(Debug)]
 pub struct Sandbox {
-    listener: Option<TcpListener>,
-    host_pid: Option<u32>,
+    /// The lab's process id on the host, for `nsenter -t`, if known.
+    pub(super) host_pid: Option<u32>,
     user_namespace: bool,
     pub(super) prepare_host: PrepareHost,
 }
@@ -75,13 +75,10 @@ pub enum EnterError {
 /// Creates a sandbox, runs `inside` in it and returns its exit status.
 ///
 /// Call this while the process has one thread. The calling process becomes the outer process and should end afterwards, also on
-/// an error. `listener` is a listener in the host's network for use inside.
+/// an error. Sockets that `inside` owns stay in the host's network.
 ///
 /// The status is 128 + signal for a killed lab, as in a shell, and 101 after a panic.
-pub fn enter(
-    listener: Option<TcpListener>,
-    inside: impl FnOnce(Sandbox) -> u8,
-) -> Result<ExitCode, EnterError> {
+pub fn enter(inside: impl FnOnce(Sandbox) -> u8) -> Result<ExitCode, EnterError> {
     if fs::read_dir("/proc/self/task").is_ok_and(|tasks| tasks.count() > 1) {
         return Err(EnterError::Threads);
     }
@@ -97,7 +94,7 @@ pub fn enter(
             .map_err(|e| EnterError::System { doing: "open /proc", source: e.into() })?;
 
     if let Some(first) = fork().map_err(system("fork"))? {
-        drop((listener, outer_pipe));
+        drop((inside, outer_pipe));
         let status = signals.wait_for(first);
         drop(lifeline);
         Ok(ExitCode::from(status_code(status)))
@@ -106,7 +103,7 @@ pub fn enter(
         let status = run_as_pid_1(&signals, &outer_pipe.into(), || {
             let host_pid = rustix::fs::readlinkat(&host_proc, "self", Vec::new());
             let host_pid = host_pid.ok().and_then(|link| link.to_str().ok()?.parse().ok());
-            inside(Sandbox { listener, host_pid, user_namespace, prepare_host: |_| Ok(()) })
+            inside(Sandbox { host_pid, user_namespace, prepare_host: |_| Ok(()) })
         });
         std::process::exit(status.into());
     }
@@ -116,16 +113,6 @@ impl Sandbox {
     /// Sets the function that prepares a node's host, for example with a firewall. Without one, hosts have the kernel's defaults.
     pub fn prepare_hosts_with(&mut self, prepare: PrepareHost) {
         self.prepare_host = prepare;
-    }
-
-    /// Takes the listener that [`enter`] was given.
-    pub fn take_listener(&mut self) -> Option<TcpListener> {
-        self.listener.take()
-    }
-
-    /// The lab's process id on the host, for `nsenter -t`, if known.
-    pub fn host_pid(&self) -> Option<u32> {
-        self.host_pid
     }
 
     /// Whether the sandbox has its own user namespace: not if root created it.
@@ -164,12 +151,6 @@ fn create_namespaces() -> Result<bool, EnterError> {
     let gids = format!("0 {} 1", gid.as_raw());
     fs::write("/proc/self/gid_map", gids).map_err(|e| preflight::explain(Step::MapUser, e))?;
     Ok(true)
-}
-
-#[allow(unsafe_code)]
-fn unshare(spaces: UnshareFlags) -> io::Result<()> {
-    // SAFETY: only UnshareFlags::FILES endangers file descriptors that others hold, and it isn't among them.
-    unsafe { rustix::thread::unshare_unsafe(spaces) }.map_err(io::Error::from)
 }
 
 /// Mounts a file system in memory over `/run`, which also hides the host's daemons.
@@ -221,24 +202,6 @@ fn is_closed(reader: &OwnedFd) -> bool {
     let mut polled = [PollFd::from_borrowed_fd(reader.as_fd(), PollFlags::IN)];
     let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
     !matches!(poll(&mut polled, Some(&at_once)), Ok(0))
-}
-
-impl Signals {
-    /// Waits until `child` ends. Forwards signals to it and reaps all other processes.
-    fn wait_for(&self, child: Pid) -> WaitStatus {
-        loop {
-            // One SIGCHLD can stand for several children.
-            while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
-                if pid == child {
-                    return status;
-                }
-            }
-            if self.wait() == Some(Signal::TERM) {
-                // An error means that it has already ended.
-                let _ = rustix::process::kill_process(child, Signal::TERM);
-            }
-        }
-    }
 }
 
 fn status_code(status: WaitStatus) -> u8 {

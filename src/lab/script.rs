@@ -1,9 +1,10 @@
 //! The language of lab scripts and interactive commands: one action per line.
 
-use std::fmt;
 use std::time::Duration;
 
 use strum::EnumString;
+
+use chinthe_config::parse_duration;
 
 /// The script of `--script demo` with `--config`. Unlike the demo, it works with any configuration.
 pub(super) const FAILOVERS: &str = "\
@@ -64,23 +65,23 @@ of chinthe's own commands, such as `--for 1m`. Not in scripts:
   quit, exit      end the lab and leave nothing behind, as Ctrl-C does
 ";
 
-/// The action of a line.
+/// The action of a line. The name of a machine can also be `holder` or `victim`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     Say(String),
     Wait(Duration),
-    Do(Act, Name),
+    Do(Act, String),
     /// Run this command of chinthe with these arguments. The first one can be a machine.
     Command(String, Vec<String>),
     /// Open this many connections that stay open.
     Connect(usize),
     Cut {
-        from: Name,
-        to: Name,
+        from: String,
+        to: String,
     },
     Heal {
-        from: Name,
-        to: Name,
+        from: String,
+        to: String,
     },
     Expect(Expectation, Duration),
 }
@@ -104,26 +105,15 @@ pub(super) enum Act {
     Start,
 }
 
-/// A machine in a script.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Name {
-    /// The machine with this name.
-    Given(String),
-    /// The node that holds the VIP when the line runs.
-    Holder,
-    /// The machine of the last action.
-    Victim,
-}
-
 /// An expected condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Expectation {
     /// This node holds the VIP and serves the client.
-    Holder(Name),
+    Holder(String),
     /// Another node than before the last action holds the VIP and serves the client.
     Takeover,
     /// The client gets an answer, from this web server if there is a name.
-    Answer(Option<Name>),
+    Answer(Option<String>),
     /// The connections that are open make progress.
     Progress,
 }
@@ -135,14 +125,11 @@ pub(super) struct Line {
     pub(super) action: Action,
 }
 
-/// An invalid line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {number}: {problem}")]
-pub struct ScriptError {
-    /// The line's number, from 1.
-    pub number: usize,
-    /// What is wrong.
-    pub problem: String,
+pub(super) struct ScriptError {
+    number: usize,
+    problem: String,
 }
 
 /// Parses a script. The error has all invalid lines.
@@ -175,13 +162,13 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
         }
         ("connect", [count]) => Action::Connect(connections(count)?),
         ("connect", _) => return Err("`connect` needs a number".into()),
-        ("cut", [from, to]) => Action::Cut { from: name(from), to: name(to) },
-        ("heal", [from, to]) => Action::Heal { from: name(from), to: name(to) },
+        ("cut", [from, to]) => Action::Cut { from: (*from).into(), to: (*to).into() },
+        ("heal", [from, to]) => Action::Heal { from: (*from).into(), to: (*to).into() },
         ("expect", [what @ .., "within", time]) => Action::Expect(expectation(what)?, duration(time)?),
         ("expect", _) => return Err("`expect` needs `within` and a time at its end".into()),
         (verb, [machine]) => {
             let act = verb.parse().map_err(|_| format!("there is no action `{verb}`"))?;
-            Action::Do(act, name(machine))
+            Action::Do(act, (*machine).into())
         }
         (verb, _) if verb.parse::<Act>().is_ok() => {
             return Err(format!("`{verb}` needs the name of one machine"));
@@ -222,31 +209,13 @@ impl Act {
     }
 }
 
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Given(name) => f.write_str(name),
-            Self::Holder => f.write_str("the holder"),
-            Self::Victim => f.write_str("the victim"),
-        }
-    }
-}
-
-pub(super) fn name(word: &str) -> Name {
-    match word {
-        "holder" => Name::Holder,
-        "victim" => Name::Victim,
-        _ => Name::Given(word.into()),
-    }
-}
-
 fn expectation(words: &[&str]) -> Result<Expectation, String> {
     match words {
-        ["holder", node] => Ok(Expectation::Holder(name(node))),
+        ["holder", node] => Ok(Expectation::Holder((*node).into())),
         ["takeover"] => Ok(Expectation::Takeover),
         ["progress"] => Ok(Expectation::Progress),
         ["answer"] => Ok(Expectation::Answer(None)),
-        ["answer", "from", web] => Ok(Expectation::Answer(Some(name(web)))),
+        ["answer", "from", web] => Ok(Expectation::Answer(Some((*web).into()))),
         _ => Err("`expect` knows `holder NODE`, `takeover`, `progress` and `answer [from WEB]`".into()),
     }
 }
@@ -262,20 +231,9 @@ fn connections(word: &str) -> Result<usize, String> {
 /// The longest time in a script.
 const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 
-/// A whole number with its unit, `ms`, `s` or `m`; at most an hour.
 fn duration(word: &str) -> Result<Duration, String> {
-    let problem = || format!("`{word}` is not a time: write `100ms`, `2s` or `1m`, at most an hour");
-    let digits = word.find(|c: char| !c.is_ascii_digit()).ok_or_else(problem)?;
-    let (number, unit) = word.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| problem())?;
-    let milliseconds = match unit {
-        "ms" => Some(number),
-        "s" => number.checked_mul(1000),
-        "m" => number.checked_mul(60_000),
-        _ => None,
-    };
-    let time = Duration::from_millis(milliseconds.ok_or_else(problem)?);
-    if time > LONGEST_WAIT { Err(problem()) } else { Ok(time) }
+    parse_duration(word, Duration::ZERO, LONGEST_WAIT)
+        .map_err(|_| format!("`{word}` is not a time: write `100ms`, `2s` or `1m`, at most an hour"))
 }
 
 #[cfg(test)]
@@ -284,13 +242,13 @@ mod tests {
 
     #[test]
     fn every_action_can_be_parsed() {
-        let given = |name: &str| Name::Given(name.into());
+        let given = |name: &str| name.to_owned();
         let second = Duration::from_secs(1);
         let table = [
             ("say  it is 8080#1 ", Action::Say("it is 8080#1".into())),
             ("wait 100ms", Action::Wait(Duration::from_millis(100))),
-            ("kill holder", Action::Do(Act::Kill, Name::Holder)),
-            ("start victim", Action::Do(Act::Start, Name::Victim)),
+            ("kill holder", Action::Do(Act::Kill, given("holder"))),
+            ("start victim", Action::Do(Act::Start, given("victim"))),
             ("poweroff ha1 # why", Action::Do(Act::PowerOff, given("ha1"))),
             ("cut ha1 web1", Action::Cut { from: given("ha1"), to: given("web1") }),
             ("heal ha1 web1", Action::Heal { from: given("ha1"), to: given("web1") }),

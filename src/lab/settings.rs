@@ -20,7 +20,7 @@ const FIRST_PRIORITY: u8 = 101;
 const SECRET_FILE: &str = "/etc/chinthe/secret";
 
 /// The text of the configuration for these nodes and backends, each with name and address.
-pub(super) fn post(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]) -> String {
+pub(super) fn default_cluster(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]) -> String {
     let seeds: Vec<String> = nodes.iter().take(2).map(|(_, address)| format!("\"{address}\"")).collect();
     let priorities: Vec<String> = nodes
         .iter()
@@ -50,7 +50,7 @@ pub(super) const DEMO_WEIGHT: i8 = -10;
 
 /// The same cluster with only the address of its first node, a `[[check]]`, and frequent health checks.
 pub(super) fn demo(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]) -> String {
-    let text = post(nodes, backends);
+    let text = default_cluster(nodes, backends);
     let vip_and_service = text.find("\n[[vip]]").map_or("", |start| &text[start..]);
     // On a busy machine the VIP can move more often than the demo intends, and has to return at once.
     let track = format!("{{ check = \"demo\", weight = {DEMO_WEIGHT} }}]\npreempt_damping = false");
@@ -72,7 +72,7 @@ pub(super) fn with_sessions(
     let address = format!("address = \"{}/{PREFIX}\"", TARGET.ip());
     let addresses = format!("addresses = [\"{}/{PREFIX}\", \"{TARGET_IPV6}/{PREFIX_IPV6}\"]", TARGET.ip());
     let listen = format!("listen = [\"0.0.0.0:{}\"]", TARGET.port());
-    let mut text = post(nodes, backends)
+    let mut text = default_cluster(nodes, backends)
         .replace(&address, &addresses)
         .replace(&listen, &format!("{listen}\nforward = \"{forward}\""));
     let mut add = |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a String takes everything");
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn the_default_has_two_nodes_and_two_backends() {
-        let text = post(
+        let text = default_cluster(
             &[("ha1".into(), address(21)), ("ha2".into(), address(22))],
             &[("web1".into(), address(11)), ("web2".into(), address(12))],
         );

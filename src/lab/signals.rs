@@ -3,7 +3,7 @@
 use std::io;
 use std::mem::MaybeUninit;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
 
 /// The signals that end a lab.
 const END: [libc::c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP];
@@ -41,9 +41,25 @@ impl Signals {
         unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const self.before, std::ptr::null_mut()) };
     }
 
+    /// Waits until `child` ends. Forwards signals to it and reaps all other processes.
+    pub(super) fn wait_for(&self, child: Pid) -> WaitStatus {
+        loop {
+            // One SIGCHLD can stand for several children.
+            while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
+                if pid == child {
+                    return status;
+                }
+            }
+            if self.wait() == Some(Signal::TERM) {
+                // An error means that it has already ended.
+                let _ = rustix::process::kill_process(child, Signal::TERM);
+            }
+        }
+    }
+
     /// Waits for the next signal: `TERM` if the lab should end, `None` if a child process changed its state.
     #[allow(unsafe_code)]
-    pub(super) fn wait(&self) -> Option<Signal> {
+    fn wait(&self) -> Option<Signal> {
         let mut signal = 0;
         // SAFETY: both pointers are to live values of the right type.
         let failed = unsafe { libc::sigwait(&raw const self.awaited, &raw mut signal) } != 0;

@@ -163,7 +163,7 @@ fn run_one(tests: &[Test], name: &str) -> ExitCode {
                 let _ = show_logs(&mut io::stderr());
                 1
             };
-            enter(None, inside).unwrap_or_else(|e| {
+            enter(inside).unwrap_or_else(|e| {
                 eprintln!("{e}");
                 ExitCode::FAILURE
             })

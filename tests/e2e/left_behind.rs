@@ -163,7 +163,7 @@ fn ctrl_c_ends_a_lab_with_success() -> Outcome {
 fn no_lab_is_entered_with_threads() -> Outcome {
     let (end, ended) = std::sync::mpsc::channel::<()>();
     let second = std::thread::spawn(move || ended.recv());
-    let outcome = enter(None, |_| 0);
+    let outcome = enter(|_| 0);
     drop(end);
     assert!(second.join().is_ok());
     match outcome {

@@ -94,7 +94,7 @@ impl Course<'_> {
 
 /// Checks whether a sandbox can be entered.
 pub(crate) fn probe() -> ExitCode {
-    enter(None, |_| 0).unwrap_or_else(|e| {
+    enter(|_| 0).unwrap_or_else(|e| {
         eprintln!("{e}");
         ExitCode::FAILURE
     })
@@ -120,7 +120,7 @@ pub(crate) fn one(words: [&str; 6]) -> ExitCode {
         let _ = show_logs(&mut io::stderr());
         1
     };
-    enter(None, inside).unwrap_or_else(|e| {
+    enter(inside).unwrap_or_else(|e| {
         eprintln!("{e}");
         ExitCode::FAILURE
     })

@@ -44,7 +44,7 @@ pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
     let inside = |sandbox| {
         u8::from(compare(sandbox, rounds, window).inspect_err(|error| eprintln!("{error:#}")).is_err())
     };
-    match enter(None, inside) {
+    match enter(inside) {
         Ok(status) => ensure!(status == ExitCode::SUCCESS, "the comparison has failed"),
         Err(error) => {
             eprintln!("{error}");
