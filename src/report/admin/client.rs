@@ -19,12 +19,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use super::adopt_api::{AdoptRequest, AdoptResult};
-use super::daemon::Reloaded;
+use super::daemon::{AdoptRequest, AdoptResult, Reloaded};
 use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
-use super::{reload_api, tls};
+use super::{operator_api, tls};
 use crate::status::{Status, Vip};
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
@@ -184,7 +183,7 @@ pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
     Ok((json, status))
 }
 
-/// Asks who would hold a VIP after changes such as `ha1 down`. Blocks for up to 5 s.
+/// Asks which node would hold a VIP after changes such as `ha1 down`. Blocks for up to 5 s.
 pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, ClientError> {
     let path = format!("/api/v1/forecast?vip={}&if={}", encode(vip), encode(changes));
     parse(target, &request(target, Request::get(path), String::new())?)
@@ -229,7 +228,7 @@ pub fn upgrade(target: &Target, token: Option<&str>, if_new: bool) -> Result<Rel
 fn request_change(target: &Target, token: Option<&str>, path: &str) -> Result<Reloaded, ClientError> {
     let post = Request::post(path);
     match request_within(
-        reload_api::ANSWER_TIMEOUT + REQUEST_TIMEOUT,
+        operator_api::RELOAD_TIMEOUT + REQUEST_TIMEOUT,
         target,
         with_token(post, token),
         String::new(),
@@ -303,14 +302,17 @@ fn request_within(
     body: String,
 ) -> Result<String, ClientError> {
     let exchange = async {
-        let reply = send(target, request, body).await?;
-        let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
-        let bytes = body.map_err(|error| not_a_node(target, &error))?.to_bytes();
+        let bytes = read_body(target, send(target, request, body).await?).await?;
         String::from_utf8(bytes.into()).map_err(|error| not_a_node(target, &error))
     };
     run(async {
         timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(target.clone())))
     })
+}
+
+async fn read_body(target: &Target, reply: Response<Incoming>) -> Result<Bytes, ClientError> {
+    let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
+    Ok(body.map_err(|error| not_a_node(target, &error))?.to_bytes())
 }
 
 trait Connection: AsyncRead + AsyncWrite + Unpin {}
@@ -347,9 +349,7 @@ async fn send(
     if status == StatusCode::OK {
         return Ok(reply);
     }
-    let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
-    let body = body.map_err(|error| not_a_node(target, &error))?.to_bytes();
-    let detail = problem_detail(&body).unwrap_or_default();
+    let detail = problem_detail(&read_body(target, reply).await?).unwrap_or_default();
     Err(ClientError::Refused { target: target.clone(), status, detail })
 }
 

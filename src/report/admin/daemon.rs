@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use super::access::{Operator, Token};
-use super::adopt_api::{AdoptRequest, AdoptResult};
 use super::events::NewEvent;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
@@ -37,7 +36,7 @@ pub trait Daemon {
     fn pause(&self) -> watch::Receiver<bool> {
         watch::channel(false).1
     }
-    /// Who would hold a VIP after changes such as `ha1 down`. The result is dropped if another forecast is running.
+    /// Which node would hold a VIP after changes such as `ha1 down`. The result is dropped if another forecast is running.
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult>;
     /// Takes a VIP from keepalived, or gives it back.
     fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult>;
@@ -65,6 +64,18 @@ pub type ForecastResult = Result<Vip, String>;
 
 /// The result of a reload.
 pub type ReloadResult = Result<Reloaded, ReloadRefused>;
+
+/// What `chinthe adopt` asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdoptRequest {
+    /// The name of the VIP.
+    pub vip: String,
+    /// The VIP goes back to keepalived.
+    pub undo: bool,
+}
+
+/// A sentence for the operator, or the lines `error: …` and `hint: …`.
+pub type AdoptResult = Result<String, String>;
 
 /// Why a valid request for an override was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

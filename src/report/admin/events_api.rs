@@ -8,7 +8,7 @@ use hyper::{Request, StatusCode, header};
 
 use super::context::{Client, Context};
 use super::events::EventList;
-use super::http::{Reply, json, parameters, problem, streamed};
+use super::http::{Reply, is_media_type, json, parameter, problem, streamed};
 
 const EVENT_STREAM: &str = "text/event-stream";
 /// The id of the last event that a browser received before it connects again.
@@ -20,9 +20,7 @@ const KEEPALIVES: u32 = 3;
 /// Whether the client asks for the stream.
 pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
     let accepted = request.headers().get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|value| value.split(',')).any(|range| {
-        range.split(';').next().is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case(EVENT_STREAM))
-    })
+    accepted.flat_map(|value| value.split(',')).any(|range| is_media_type(range, EVENT_STREAM))
 }
 
 /// All stored events, or with `after=ID` the later ones.
@@ -35,7 +33,7 @@ pub(super) fn list(query: &str, context: &Context) -> Reply {
     })
 }
 
-/// The same events, followed by all new ones.
+/// The events of [`list`], followed by all new ones.
 pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context) -> Reply {
     let after = match request.headers().get(LAST_EVENT_ID) {
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),
@@ -52,7 +50,7 @@ pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context
 }
 
 fn after_parameter(query: &str) -> Result<u64, ParseIntError> {
-    parameters(query).find(|(name, _)| name == "after").map_or(Ok(0), |(_, id)| id.parse())
+    parameter(query, "after").map_or(Ok(0), |id| id.parse())
 }
 
 fn invalid_id() -> Reply {

@@ -8,6 +8,7 @@ use hyper::body::{Body, Bytes};
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
@@ -41,20 +42,13 @@ pub(super) fn json(document: &impl Serialize) -> Reply {
     reply(StatusCode::OK, JSON, body)
 }
 
-/// An error as a problem document. Its `type` is `about:blank`, so its `title` is the status's phrase (RFC 9457,
+/// An error as a problem document. With the `type` `about:blank`, the `title` is the status's phrase (RFC 9457,
 /// section 4.2.1).
 pub(super) fn problem(status: StatusCode, detail: &str) -> Reply {
-    #[derive(Serialize)]
-    struct Problem<'a> {
-        r#type: &'static str,
-        title: &'static str,
-        status: u16,
-        detail: &'a str,
-    }
     let title = status.canonical_reason().unwrap_or_default();
-    let problem = Problem { r#type: "about:blank", title, status: status.as_u16(), detail };
-    let body = serde_json::to_vec(&problem).expect("text and a number can be written as JSON");
-    reply(status, "application/problem+json", body)
+    let problem =
+        json!({ "type": "about:blank", "title": title, "status": status.as_u16(), "detail": detail });
+    reply(status, "application/problem+json", problem.to_string())
 }
 
 /// Closes the connection after this reply. Needed when the request's body was not read to its end.
@@ -74,59 +68,35 @@ pub(super) fn problem_detail(body: &[u8]) -> Option<String> {
     Some(printable.take(MAX_DETAIL).collect())
 }
 
-/// The decoded names and values of a query. A name without `=` has an empty value.
-pub(super) fn parameters(query: &str) -> impl Iterator<Item = (String, String)> {
-    query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (decode(name), decode(value))
-    })
+/// The decoded value of the first parameter with this name. A name without `=` has an empty value.
+pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
+    form_urlencoded::parse(query.as_bytes()).find(|(found, _)| found == name).map(|(_, value)| value.into())
 }
 
-/// Decodes `application/x-www-form-urlencoded` text. An invalid escape stays as it is.
-fn decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        bytes.push(match (first, tail) {
-            (b'+', _) => b' ',
-            (b'%', [high, low, after @ ..]) => match (hex(*high), hex(*low)) {
-                (Some(high), Some(low)) => {
-                    rest = after;
-                    high << 4 | low
-                }
-                _ => b'%',
-            },
-            (other, _) => *other,
-        });
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-/// Encodes text for a query. [`parameters`] decodes it.
+/// Encodes text for a query. [`parameter`] decodes it.
 pub(super) fn encode(text: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).map(|value| value as u8)
+/// Whether a header such as `Accept` or `Content-Type` is this media type, with any parameters.
+pub(super) fn is_media_type(value: &str, media_type: &str) -> bool {
+    value.split(';').next().is_some_and(|found| found.trim().eq_ignore_ascii_case(media_type))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn decode(text: &str) -> String {
+        parameter(&format!("name={text}"), "name").expect("the query has the name")
+    }
+
     #[test]
     fn query_parameters_are_decoded() {
-        let all = |query| parameters(query).collect::<Vec<_>>();
-        let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert_eq!(all("vip=vi%5F1&verbose"), [pair("vip", "vi_1"), pair("verbose", "")]);
-        assert_eq!(all("a=b+c%20d=e"), [pair("a", "b c d=e")]);
-        assert_eq!(all("&&"), []);
+        assert_eq!(parameter("vip=vi%5F1&verbose", "vip").as_deref(), Some("vi_1"));
+        assert_eq!(parameter("vip=vi%5F1&verbose", "verbose").as_deref(), Some(""));
+        assert_eq!(parameter("a=b+c%20d=e", "a").as_deref(), Some("b c d=e"));
+        assert_eq!(parameter("&&", ""), None);
     }
 
     #[test]

@@ -9,36 +9,32 @@
 //! changes need a token.
 
 mod access;
-mod adopt_api;
 mod bind;
 mod client;
 mod context;
 mod daemon;
 mod events;
 mod events_api;
-mod forecast_api;
 mod host_names;
 mod http;
 mod monitoring_api;
+mod operator_api;
 mod overrides;
-mod overrides_api;
 mod page;
-mod reload_api;
 mod routes;
 mod server;
 mod tls;
 
 pub use access::read_opened_token;
 pub use access::{Operator, Token, TokenError, read_token, read_token_text};
-pub use adopt_api::{AdoptRequest, AdoptResult};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp};
 pub use client::{
     ClientError, InvalidUrl, Target, adopt, fetch_events, fetch_forecast, fetch_status, follow_events,
     reload, set_override, upgrade,
 };
 pub use daemon::{
-    Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadRefused, ReloadResult, Reloaded,
-    RequestCounts, Sources,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadRefused,
+    ReloadResult, Reloaded, RequestCounts, Sources,
 };
 pub use events::{Event, EventList, NewEvent};
 pub use host_names::HostNames;
@@ -52,5 +48,5 @@ pub use tls::{Certificate, CertificateError};
 /// The fuzzing target: reads the bytes as the body and as the query of a request, and as a problem document.
 pub fn fuzz(bytes: &[u8]) {
     let _ = (OverrideRequest::parse(bytes), http::problem_detail(bytes));
-    let _ = http::parameters(&String::from_utf8_lossy(bytes)).count();
+    let _ = http::parameter(&String::from_utf8_lossy(bytes), "vip");
 }

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 
 use hyper::StatusCode;
 use hyper::header::{self, HeaderMap};
-use serde::Serialize;
+use serde_json::json;
 
 use super::context::Context;
-use super::http::{Reply, TEXT, json, parameters, problem, reply};
+use super::http::{Reply, TEXT, json, parameter, problem, reply};
 use crate::status::VipState;
 use crate::telemetry::MetricsFormat;
 
@@ -29,7 +29,7 @@ pub(super) fn readyz(query: &str, context: &Context) -> Reply {
     conditions.extend(status.conditions);
     let unmet: Vec<&str> = conditions.iter().filter(|(_, met)| !met).map(|(name, _)| name.as_str()).collect();
     let code = if unmet.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    if parameters(query).any(|(name, _)| name == "verbose") {
+    if parameter(query, "verbose").is_some() {
         let mut text = String::new();
         for (name, met) in &conditions {
             let (sign, word) = if *met { ('+', "ok") } else { ('-', "not ok") };
@@ -47,7 +47,7 @@ pub(super) fn readyz(query: &str, context: &Context) -> Reply {
 
 /// For load balancers and scripts: status 200 on the holder of the VIP only.
 pub(super) fn active(query: &str, context: &Context) -> Reply {
-    let Some((_, name)) = parameters(query).find(|(name, _)| name == "vip") else {
+    let Some(name) = parameter(query, "vip") else {
         return problem(StatusCode::BAD_REQUEST, "the VIP is missing: use `/active?vip=NAME`");
     };
     let status = context.daemon.status();
@@ -64,36 +64,15 @@ pub(super) fn active(query: &str, context: &Context) -> Reply {
     }
 }
 
-pub(super) fn status(context: &Context) -> Reply {
-    json(&context.daemon.status())
-}
-
 /// The document for Prometheus' `http_sd_configs`: every node of the cluster.
 ///
 /// Prometheus asks several nodes, and merges equal targets only if all their labels are equal. So the labels must not
 /// depend on the node that answers.
 pub(super) fn scrape_targets(context: &Context) -> Reply {
-    #[derive(Serialize)]
-    struct Group {
-        targets: [String; 1],
-        labels: Labels,
-    }
-    #[derive(Serialize)]
-    struct Labels {
-        cluster: String,
-        node: String,
-    }
     let cluster = context.daemon.status().cluster;
-    let groups: Vec<Group> = context
-        .daemon
-        .scrape_targets()
-        .into_iter()
-        .map(|(node, address)| Group {
-            targets: [address],
-            labels: Labels { cluster: cluster.clone(), node },
-        })
-        .collect();
-    json(&groups)
+    let group =
+        |(node, address)| json!({ "targets": [address], "labels": { "cluster": cluster, "node": node } });
+    json(&context.daemon.scrape_targets().into_iter().map(group).collect::<Vec<_>>())
 }
 
 pub(super) fn metrics(headers: &HeaderMap, context: &Context) -> Reply {

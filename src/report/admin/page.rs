@@ -10,6 +10,7 @@ mod tables;
 use std::rc::Rc;
 
 use hyper::StatusCode;
+use hyper::body::Bytes;
 use hyper::header::{HeaderName, HeaderValue};
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
@@ -55,18 +56,18 @@ pub(super) fn page(context: &Context, may_write: bool) -> Reply {
 }
 
 pub(super) fn style() -> Reply {
-    secured("text/css; charset=utf-8", include_str!("page/page.css").to_owned())
+    secured("text/css; charset=utf-8", include_str!("page/page.css"))
 }
 
 pub(super) fn script() -> Reply {
-    secured("text/javascript; charset=utf-8", include_str!("page/page.js").to_owned())
+    secured("text/javascript; charset=utf-8", include_str!("page/page.js"))
 }
 
 pub(super) fn icon() -> Reply {
-    secured("image/svg+xml", include_str!("page/page.svg").to_owned())
+    secured("image/svg+xml", include_str!("page/page.svg"))
 }
 
-fn secured(content_type: &'static str, body: String) -> Reply {
+fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
     let mut reply = reply(StatusCode::OK, content_type, body);
     for (name, value) in SECURITY_HEADERS {
         reply.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));

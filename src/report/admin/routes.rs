@@ -1,22 +1,23 @@
 //! Which endpoint answers which path and method.
 
-use std::error::Error;
-
-use hyper::body::Body;
+use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, StatusCode};
+use tracing::Instrument;
+use tracing::field::Empty;
 
-use super::access::Transport;
+use super::access::{Transport, authorize};
 use super::context::{Client, Context};
-use super::http::{Reply, closing, problem};
-use super::{adopt_api, events_api, forecast_api, monitoring_api, overrides_api, page, reload_api};
+use super::http::{Reply, closing, json, parameter, problem};
+use super::{events_api, monitoring_api, operator_api, page};
 use chinthe_config::Access;
 
 const ADOPT: &str = "/api/v1/adopt";
 const EVENTS: &str = "/api/v1/events";
-const OVERRIDES: &str = "/api/v1/administration";
+/// Lists the operator overrides in force, and sets one by `POST`.
+const ADMINISTRATION: &str = "/api/v1/administration";
 const RELOAD: &str = "/api/v1/reload";
-pub(super) const UPGRADE: &str = "/api/v1/upgrade";
+const UPGRADE: &str = "/api/v1/upgrade";
 const FORECAST: &str = "/api/v1/forecast";
 
 /// All paths, for the request counts.
@@ -33,7 +34,7 @@ pub(super) const PATHS: [&str; 16] = [
     "/api/v1/prometheus/targets",
     ADOPT,
     EVENTS,
-    OVERRIDES,
+    ADMINISTRATION,
     RELOAD,
     UPGRADE,
     FORECAST,
@@ -43,11 +44,7 @@ pub(super) const PATHS: [&str; 16] = [
 const MONITORING: [&str; 5] = ["/livez", "/readyz", "/active", "/metrics", "/api/v1/prometheus/targets"];
 
 /// Answers one request, and counts it.
-pub(super) async fn answer<B>(request: Request<B>, client: &Client, context: &Context) -> Reply
-where
-    B: Body,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
+pub(super) async fn answer(request: Request<Incoming>, client: &Client, context: &Context) -> Reply {
     let path = PATHS.into_iter().find(|path| *path == request.uri().path());
     let is_monitoring = path.is_some_and(|path| MONITORING.contains(&path));
     let needed = match *request.method() {
@@ -75,35 +72,55 @@ where
     reply
 }
 
-async fn answer_path<B>(
-    path: Option<&'static str>,
-    request: Request<B>,
+async fn answer_path(
+    path: Option<&str>,
+    request: Request<Incoming>,
     client: &Client,
     context: &Context,
-) -> Reply
-where
-    B: Body,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
+) -> Reply {
+    let Some(path) = path else { return not_found() };
     match (request.method(), path) {
-        (&Method::POST, Some(ADOPT)) => adopt_api::adopt(request, client.transport, context).await,
-        (_, Some(ADOPT)) => method_not_allowed(ADOPT),
-        (&Method::POST, Some(OVERRIDES)) => overrides_api::set(request, client.transport, context).await,
-        (&Method::POST, Some(RELOAD | UPGRADE)) => {
-            reload_api::reload(request, client.transport, context).await
+        (&Method::POST, ADMINISTRATION) => {
+            let span = tracing::info_span!(
+                "admin.change",
+                otel.kind = "server",
+                http.request.method = "POST",
+                url.path = path,
+                http.response.status_code = Empty,
+            );
+            let reply = change(path, request, client, context).instrument(span.clone()).await;
+            span.record("http.response.status_code", reply.status().as_u16());
+            reply
         }
-        (&Method::GET | &Method::HEAD, Some(FORECAST)) => {
-            forecast_api::forecast(request.uri().query().unwrap_or_default(), context).await
+        (&Method::POST, ADOPT | RELOAD | UPGRADE) => change(path, request, client, context).await,
+        (_, ADOPT | RELOAD | UPGRADE) => method_not_allowed("POST"),
+        (&Method::GET | &Method::HEAD, FORECAST) => {
+            operator_api::forecast(request.uri().query().unwrap_or_default(), &*context.daemon).await
         }
-        (&Method::GET | &Method::HEAD, Some(path)) if path != RELOAD && path != UPGRADE => {
-            read(path, &request, client, context)
-        }
-        (_, Some(path)) => method_not_allowed(path),
-        (_, None) => not_found(),
+        (&Method::GET | &Method::HEAD, _) => read(path, &request, client, context),
+        (_, ADMINISTRATION) => method_not_allowed("GET, HEAD, POST"),
+        _ => method_not_allowed("GET, HEAD"),
     }
 }
 
-fn read<B: Body>(path: &str, request: &Request<B>, client: &Client, context: &Context) -> Reply {
+/// Answers a `POST`. Each one needs an operator's rights.
+async fn change(path: &str, request: Request<Incoming>, client: &Client, context: &Context) -> Reply {
+    let operator = match authorize(&request, client.transport, context.token.as_ref()) {
+        Ok(operator) => operator,
+        Err(denied) => return closing(denied.reply()),
+    };
+    let daemon = &*context.daemon;
+    let has = |name| parameter(request.uri().query().unwrap_or_default(), name).is_some();
+    match path {
+        ADMINISTRATION => operator_api::set_override(request, operator, daemon).await,
+        ADOPT => operator_api::adopt(&request, operator, daemon).await,
+        RELOAD => operator_api::reload(&request, || daemon.reload(operator, has("cluster"))).await,
+        UPGRADE => operator_api::reload(&request, || daemon.upgrade(operator, has("if_new"))).await,
+        _ => not_found(),
+    }
+}
+
+fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Context) -> Reply {
     if !request.body().is_end_stream() {
         return closing(problem(StatusCode::BAD_REQUEST, "a request to read takes no body"));
     }
@@ -117,13 +134,13 @@ fn read<B: Body>(path: &str, request: &Request<B>, client: &Client, context: &Co
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),
         "/metrics" => monitoring_api::metrics(request.headers(), context),
-        "/api/v1/status" => monitoring_api::status(context),
+        "/api/v1/status" => json(&context.daemon.status()),
         "/api/v1/prometheus/targets" => monitoring_api::scrape_targets(context),
         EVENTS if request.method() == Method::GET && events_api::wants_stream(request) => {
             events_api::stream(request, client, context)
         }
         EVENTS => events_api::list(query, context),
-        OVERRIDES => overrides_api::list(context),
+        ADMINISTRATION => json(&context.daemon.overrides()),
         _ => not_found(),
     }
 }
@@ -132,12 +149,7 @@ fn not_found() -> Reply {
     problem(StatusCode::NOT_FOUND, "there is nothing at this path")
 }
 
-fn method_not_allowed(path: &str) -> Reply {
-    let allowed = match path {
-        ADOPT | RELOAD | UPGRADE => "POST",
-        OVERRIDES => "GET, HEAD, POST",
-        _ => "GET, HEAD",
-    };
+fn method_not_allowed(allowed: &'static str) -> Reply {
     let mut reply = problem(StatusCode::METHOD_NOT_ALLOWED, &format!("this path allows only {allowed}"));
     reply.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
     reply

@@ -1,0 +1,136 @@
+//! Endpoints that pass an operator's request to the daemon and wait for its result.
+
+use std::time::Duration;
+
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::{Body, Incoming};
+use hyper::{Request, StatusCode, header};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::access::Operator;
+use super::daemon::{AdoptRequest, Daemon, OverrideRefused, ReloadResult};
+use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem};
+use super::overrides::OverrideRequest;
+use chinthe_config::is_name;
+
+/// A valid request for an override has about 200 bytes.
+const MAX_BODY: usize = 4 << 10;
+
+/// The driver normally answers within milliseconds.
+const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longer than the node waits for keepalived.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Shorter than the time for which a client waits.
+const FORECAST_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a connection.
+pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
+
+pub(super) async fn set_override(
+    request: Request<Incoming>,
+    operator: Operator,
+    daemon: &dyn Daemon,
+) -> Reply {
+    if !is_json(&request) {
+        return closing(problem(StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be `application/json`"));
+    }
+    // The announced length of the body, before it arrives.
+    if request.body().size_hint().lower() > MAX_BODY as u64 {
+        return closing(too_large());
+    }
+    let body = match Limited::new(request.into_body(), MAX_BODY).collect().await {
+        Ok(body) => body.to_bytes(),
+        Err(error) if error.is::<LengthLimitError>() => return closing(too_large()),
+        Err(_) => return closing(problem(StatusCode::BAD_REQUEST, "the body is incomplete")),
+    };
+    let request = match OverrideRequest::parse(&body) {
+        Ok(request) => request,
+        Err(error) => return problem(StatusCode::BAD_REQUEST, &error.to_string()),
+    };
+    match result_within(OVERRIDE_TIMEOUT, daemon.set_override(request, operator)).await {
+        Some(Ok(overrides)) => json(&overrides),
+        Some(Err(OverrideRefused::UnknownTarget(detail))) => problem(StatusCode::NOT_FOUND, &detail),
+        Some(Err(refused @ OverrideRefused::TooMany)) => unavailable(&refused.to_string()),
+        None => unavailable("the node is too busy for this change: try again"),
+    }
+}
+
+/// Takes a VIP from keepalived; with `?undo` gives it back.
+pub(super) async fn adopt(request: &Request<Incoming>, operator: Operator, daemon: &dyn Daemon) -> Reply {
+    let query = request.uri().query().unwrap_or_default();
+    let Some(vip) = parameter(query, "vip").filter(|vip| is_name(vip) && request.body().is_end_stream())
+    else {
+        let detail = "this request needs the name of a VIP in `vip`, and no body";
+        return closing(problem(StatusCode::BAD_REQUEST, detail));
+    };
+    let undo = parameter(query, "undo").is_some();
+    match result_within(ADOPT_TIMEOUT, daemon.adopt(AdoptRequest { vip, undo }, operator)).await {
+        Some(Ok(sentence)) => json(&sentence),
+        Some(Err(report)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &report),
+        None => unavailable("the node did not answer in time"),
+    }
+}
+
+/// A reload or an upgrade, which `start` passes to the daemon.
+pub(super) async fn reload(
+    request: &Request<Incoming>,
+    start: impl FnOnce() -> oneshot::Receiver<ReloadResult>,
+) -> Reply {
+    if !request.body().is_end_stream() {
+        let detail = "this request takes no body: the node reads its own file";
+        return closing(problem(StatusCode::BAD_REQUEST, detail));
+    }
+    match result_within(RELOAD_TIMEOUT, start()).await {
+        Some(Ok(reloaded)) => json(&reloaded),
+        Some(Err(refused)) => problem(StatusCode::UNPROCESSABLE_ENTITY, refused.report.trim_end()),
+        None => unavailable("the node did not answer in time: its log shows whether it reloaded"),
+    }
+}
+
+/// Which node would hold a VIP after changes, for example `?vip=vi_1&if=ha1+down`.
+pub(super) async fn forecast(query: &str, daemon: &dyn Daemon) -> Reply {
+    let (Some(vip), Some(changes)) = (parameter(query, "vip"), parameter(query, "if")) else {
+        return problem(StatusCode::BAD_REQUEST, "use `/api/v1/forecast?vip=NAME&if=CHANGES`");
+    };
+    match result_within(FORECAST_TIMEOUT, daemon.forecast(vip, changes)).await {
+        Some(Ok(vip)) => json(&vip),
+        Some(Err(invalid)) => problem(StatusCode::BAD_REQUEST, &invalid),
+        None => unavailable("the node is too busy for a forecast: try again"),
+    }
+}
+
+/// `None` if the daemon is too slow, or has dropped the request because it is busy.
+async fn result_within<T>(limit: Duration, result: oneshot::Receiver<T>) -> Option<T> {
+    timeout(limit, result).await.ok()?.ok()
+}
+
+/// Also protects against forms of foreign web pages: for this type, a browser asks for permission first.
+fn is_json<B>(request: &Request<B>) -> bool {
+    let value = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    value.is_some_and(|value| is_media_type(value, JSON))
+}
+
+fn too_large() -> Reply {
+    problem(StatusCode::PAYLOAD_TOO_LARGE, &format!("the body has more than {MAX_BODY} bytes"))
+}
+
+fn unavailable(detail: &str) -> Reply {
+    problem(StatusCode::SERVICE_UNAVAILABLE, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_is_recognized_by_its_media_type() {
+        let request = |value: &str| Request::post("/").header(header::CONTENT_TYPE, value).body(());
+        for value in ["application/json", "Application/JSON; charset=utf-8"] {
+            assert!(is_json(&request(value).expect("a valid request")), "{value}");
+        }
+        for value in ["text/plain", "application/jsonp", "", "application/x-www-form-urlencoded"] {
+            assert!(!is_json(&request(value).expect("a valid request")), "{value}");
+        }
+        assert!(!is_json(&Request::post("/").body(()).expect("a valid request")));
+    }
+}
