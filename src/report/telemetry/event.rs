@@ -14,7 +14,7 @@ pub(super) const EVENTS: &str = "chinthe::event";
 
 /// The description of an event.
 #[derive(Debug)]
-pub struct Kind {
+pub struct EventDescription {
     /// `noun.verb`.
     pub name: &'static str,
     /// `WARN` and `ERROR` need an operator's attention.
@@ -28,7 +28,7 @@ pub struct Kind {
 macro_rules! events {
     ($($level:ident $name:literal $variant:ident($($field:ident: $type:ty),*) $meaning:literal;)*) => {
         /// The descriptions of all events.
-        pub static VOCABULARY: &[Kind] = &[$(Kind {
+        pub static VOCABULARY: &[EventDescription] = &[$(EventDescription {
             name: $name,
             level: Level::$level,
             fields: &[$(stringify!($field)),*],

@@ -7,7 +7,6 @@
 //!
 //! Both queues are bounded. What does not fit is dropped and counted, so that a blocked reader never blocks the daemon.
 
-use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::str::FromStr;
@@ -157,12 +156,6 @@ impl Log {
     }
 }
 
-impl fmt::Debug for Log {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Log").field("dropped", &self.dropped).finish_non_exhaustive()
-    }
-}
-
 /// What was dropped since the start because its reader was too slow.
 #[derive(Debug, Clone)]
 pub struct Dropped {
@@ -214,7 +207,7 @@ fn subscriber(layer: LogLayer) -> (impl Subscriber + Send + Sync, reload::Handle
     (Registry::default().with(layer).with(spans), handle)
 }
 
-/// Whether it is from this program, not from a library.
+/// Whether a span or an event is from this program, not from a library.
 fn is_own(metadata: &Metadata<'_>) -> bool {
     metadata.target().starts_with("chinthe")
 }
@@ -242,7 +235,7 @@ fn background_writer(to: impl io::Write + Send + 'static) -> (NonBlocking, Worke
 }
 
 /// The value of an environment variable, unless it is empty.
-fn variable(name: &str) -> Option<String> {
+pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

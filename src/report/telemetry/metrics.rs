@@ -21,7 +21,7 @@ use chinthe_core::{Transition, Verdict, VipState};
 /// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The source revision of this program, if the variable `CHINTHE_REVISION` was set at build time.
-pub const REVISION: &str = match option_env!("CHINTHE_REVISION") {
+pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
     Some(revision) => revision,
     None => "unknown",
 };
@@ -51,6 +51,7 @@ impl Metrics {
     pub fn new(config: &Config, config_digest: &str) -> Self {
         let registry = Registry::new();
         registry.register(Box::new(ProcessCollector::for_self())).expect("nothing else is registered");
+        // Not registered: only `keepalived_compat` shows these numbers, with other labels.
         let releases = Opts::new("keepalived_release_master_total", "Not registered.");
         let metrics = Self {
             releases: IntCounterVec::new(releases, &["vip"]).expect("name and label are valid"),

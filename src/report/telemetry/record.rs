@@ -12,9 +12,9 @@ use super::event::EVENTS;
 /// One record of the log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
-    /// When it was written.
+    /// When the record was written.
     pub at: Timestamp,
-    /// Its severity.
+    /// The severity.
     pub level: Level,
     /// The event's name or the message.
     pub text: Text,
@@ -89,7 +89,8 @@ impl Record {
         for (name, value) in &self.fields {
             write!(summary, " {name}={value}").expect("a String accepts all text");
         }
-        replace_control_characters(summary)
+        // Names come from other machines and could contain a terminal's escape sequences.
+        summary.replace(char::is_control, "?")
     }
 
     /// The record as one line of text.
@@ -107,15 +108,6 @@ impl Record {
             Level::TRACE => "35",
         };
         format!("\x1b[2m{:.6}\x1b[0m \x1b[{code}m{level:>5}\x1b[0m {summary}", self.at)
-    }
-}
-
-/// Names come from other machines and could contain a terminal's escape sequences.
-fn replace_control_characters(text: String) -> String {
-    if text.chars().any(char::is_control) {
-        text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
-    } else {
-        text
     }
 }
 

@@ -37,6 +37,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use self::export::{BlockingClient, CountingExporter, SpanCounters};
 use super::event::milliseconds;
+use super::log::variable;
 use super::metrics::VERSION;
 use super::trace_id::FailoverTrace;
 use chinthe_core::Transition;
@@ -100,7 +101,6 @@ impl Tracing {
     /// Reads the environment variables. `None` if they do not turn tracing on. `cluster` and `node` are the names of this
     /// node's cluster and of this node.
     pub fn from_environment(cluster: &str, node: &str) -> Result<Option<Self>, TracingError> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let Some((name, endpoint)) = ENDPOINTS.into_iter().find_map(|name| Some((name, variable(name)?)))
         else {
             return Ok(None);
@@ -162,9 +162,9 @@ impl Tracing {
             KeyValue::new("chinthe.cause", transition.cause.as_str()),
             KeyValue::new("chinthe.priority", i64::from(transition.priority)),
         ];
-        Ids::with_root(trace, || {
-            self.span("failover", takeover, &Context::new(), (end, total), &attributes);
-        });
+        ROOT.set(Some(trace));
+        self.span("failover", takeover, &Context::new(), (end, total), &attributes);
+        ROOT.set(None);
         let mut start = end - total;
         for (name, duration) in [
             ("detect", phases.detect),
@@ -244,8 +244,8 @@ impl Tracing {
 /// The context of a child of the trace's root span, which another node may have sent.
 fn parent(trace: FailoverTrace) -> Context {
     Context::new().with_remote_span_context(SpanContext::new(
-        TraceId::from_bytes(trace.trace.0),
-        SpanId::from_bytes(trace.root.0),
+        trace.trace,
+        trace.root,
         TraceFlags::SAMPLED,
         true,
         TraceState::default(),
@@ -261,28 +261,13 @@ thread_local! {
     static ROOT: Cell<Option<FailoverTrace>> = const { Cell::new(None) };
 }
 
-impl Ids {
-    /// Calls `create`, which creates a root span, with the ids of `trace`.
-    fn with_root(trace: FailoverTrace, create: impl FnOnce()) {
-        ROOT.set(Some(trace));
-        create();
-        ROOT.set(None);
-    }
-}
-
 impl IdGenerator for Ids {
     fn new_trace_id(&self) -> TraceId {
-        ROOT.get().map_or_else(
-            || RandomIdGenerator::default().new_trace_id(),
-            |root| TraceId::from_bytes(root.trace.0),
-        )
+        ROOT.get().map_or_else(|| RandomIdGenerator::default().new_trace_id(), |root| root.trace)
     }
 
     fn new_span_id(&self) -> SpanId {
-        ROOT.get().map_or_else(
-            || RandomIdGenerator::default().new_span_id(),
-            |root| SpanId::from_bytes(root.root.0),
-        )
+        ROOT.get().map_or_else(|| RandomIdGenerator::default().new_span_id(), |root| root.root)
     }
 }
 

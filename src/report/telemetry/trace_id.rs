@@ -2,7 +2,7 @@
 //!
 //! All nodes derive the same ids from the names of cluster and VIP and from the term, so they need no message for that.
 
-use std::fmt;
+use opentelemetry::trace::{SpanId, TraceId};
 
 /// The ids of a failover's trace, in the formats of W3C Trace Context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -12,14 +12,6 @@ pub struct FailoverTrace {
     /// The id of the root span, never zero.
     pub root: SpanId,
 }
-
-/// The id of a trace, displayed as 32 hexadecimal digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct TraceId(pub [u8; 16]);
-
-/// The id of a span, displayed as 16 hexadecimal digits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct SpanId(pub [u8; 8]);
 
 /// The context of the hash, which makes it different from other hashes of the same text.
 const CONTEXT: &str = "chinthe 2026-11-22 trace of a failover";
@@ -40,7 +32,7 @@ impl FailoverTrace {
         // Zero is not a valid id.
         trace[15] |= u8::from(trace == [0; 16]);
         root[7] |= u8::from(root == [0; 8]);
-        Self { trace: TraceId(trace), root: SpanId(root) }
+        Self { trace: TraceId::from_bytes(trace), root: SpanId::from_bytes(root) }
     }
 
     /// The value of a `traceparent` header, W3C Trace Context 1 section 3.2, with the flag "sampled".
@@ -52,34 +44,11 @@ impl FailoverTrace {
     pub fn parse(traceparent: &str) -> Option<Self> {
         let fields: Vec<&str> = traceparent.split('-').collect();
         let ["00", trace, root, flags] = fields[..] else { return None };
-        let [_] = bytes(flags)?;
-        let (trace, root) = (bytes(trace)?, bytes(root)?);
-        (trace != [0; 16] && root != [0; 8]).then_some(Self { trace: TraceId(trace), root: SpanId(root) })
-    }
-}
-
-/// Reads `N` bytes with two lower-case hexadecimal digits each.
-fn bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digits = text.as_bytes();
-    if digits.len() != 2 * N || !digits.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
-        return None;
-    }
-    let mut bytes = [0; N];
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(bytes)
-}
-
-impl fmt::Display for TraceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Display for SpanId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        let (trace, root) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(root).ok()?);
+        let flags = u8::from_str_radix(flags, 16).ok()?;
+        // The parsers above also accept a sign, capitals and missing zeros, which the standard forbids.
+        let is_canonical = traceparent == format!("00-{trace}-{root}-{flags:02x}");
+        (is_canonical && trace != TraceId::INVALID && root != SpanId::INVALID).then_some(Self { trace, root })
     }
 }
 

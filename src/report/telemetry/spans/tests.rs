@@ -59,13 +59,16 @@ fn the_spans_of_all_nodes_are_one_trace_with_one_root() {
     let (roots, children): (Vec<_>, Vec<_>) =
         all.iter().partition(|span| span.parent_span_id == SpanId::INVALID);
     let [root] = &roots[..] else { panic!("{roots:#?}") };
-    assert_eq!((root.name.as_ref(), root.span_context.span_id().to_bytes()), ("failover", trace.root.0));
+    assert_eq!(
+        (root.name.as_ref(), root.span_context.span_id().to_bytes()),
+        ("failover", trace.root.to_bytes())
+    );
     for span in &all {
-        assert_eq!(span.span_context.trace_id().to_bytes(), trace.trace.0, "{}", span.name);
+        assert_eq!(span.span_context.trace_id().to_bytes(), trace.trace.to_bytes(), "{}", span.name);
     }
     for span in &children {
-        assert_eq!(span.parent_span_id.to_bytes(), trace.root.0, "{}", span.name);
-        assert_ne!(span.span_context.span_id().to_bytes(), trace.root.0, "{}", span.name);
+        assert_eq!(span.parent_span_id.to_bytes(), trace.root.to_bytes(), "{}", span.name);
+        assert_ne!(span.span_context.span_id().to_bytes(), trace.root.to_bytes(), "{}", span.name);
     }
     let mut names: Vec<&str> = children.iter().map(|span| span.name.as_ref()).collect();
     names.sort_unstable();
