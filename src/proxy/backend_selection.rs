@@ -11,6 +11,7 @@ use super::service_table::{ServiceIndex, ServiceTable};
 use super::{balance, now};
 use chinthe_config::{Balance, ProxyHeader};
 use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_wire::to_ipv6;
 
 /// The backends that may receive new connections, per service. A service without an entry has none.
 pub type Pools = BTreeMap<ServiceId, Pool>;
@@ -286,12 +287,8 @@ impl BalancedPool {
 /// How well a client and a target fit (rendezvous hashing). The client gets the target with the highest score. If that one is lost,
 /// only its own clients change. The result is the same on every node.
 fn score(client: IpAddr, target: &Target) -> f64 {
-    let bytes = |ip: IpAddr| match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
-        IpAddr::V6(ip) => ip.to_bits(),
-    };
     let parts = [client, target.address.ip()]
-        .map(bytes)
+        .map(|ip| to_ipv6(ip).to_bits())
         .into_iter()
         .flat_map(|bits| [(bits >> 64) as u64, bits as u64]);
     let hash = parts.chain([target.address.port().into()]).fold(0, |hash, part| mix(hash ^ part));

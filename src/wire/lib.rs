@@ -2,7 +2,7 @@
 //!
 //! There are no sockets and no clocks here, and no input makes a function panic.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 pub mod arp;
 mod ids;
@@ -42,6 +42,22 @@ pub fn random<const N: usize>() -> [u8; N] {
     let length = getrandom(&mut bytes, GetRandomFlags::empty()).expect("Linux has getrandom(2) since 3.17");
     debug_assert_eq!(length, N);
     bytes
+}
+
+/// An address as in a packet.
+pub fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
+/// An address of either version as an IPv6 address (RFC 4291 section 2.5.5.2).
+pub fn to_ipv6(address: IpAddr) -> Ipv6Addr {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped(),
+        IpAddr::V6(address) => address,
+    }
 }
 
 /// The Internet checksum (RFC 1071) of at most 64 KiB.

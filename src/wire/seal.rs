@@ -132,10 +132,7 @@ impl Route {
     fn hash(self) -> [u8; ROUTE] {
         let mut hasher = blake3::Hasher::new();
         for ip in [self.from, self.to] {
-            hasher.update(&match ip {
-                IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-                IpAddr::V6(ip) => ip.octets(),
-            });
+            hasher.update(&super::to_ipv6(ip).octets());
         }
         array(hasher.finalize().as_bytes())
     }
@@ -189,7 +186,7 @@ struct Sender {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum DatagramKind {
     Data = 0,
     /// The body is a cookie, followed by the incarnation that has to repeat it.
     Challenge = 1,
@@ -239,6 +236,29 @@ impl Envelope {
         }
     }
 
+    /// The state that a new daemon needs to continue with the same peers.
+    pub fn save(&self) -> SavedEnvelope {
+        let senders =
+            self.senders.iter().filter_map(|(id, known)| Some((id.0, known.incarnation?.0, known.highest)));
+        SavedEnvelope {
+            incarnation: array(&self.sealer.header[INCARNATION]),
+            counter: self.sealer.counter,
+            senders: senders.collect(),
+        }
+    }
+
+    /// Continues as the same incarnation. The saved envelope must not seal anything more: it would use a nonce twice.
+    pub fn restore(&mut self, saved: &SavedEnvelope, now: Time) {
+        self.sealer = self.keyring.sealer(self.channel, self.sealer.sender(), Incarnation(saved.incarnation));
+        self.sealer.counter = saved.counter;
+        for (id, incarnation, highest) in &saved.senders {
+            if let Ok(known) = self.sender(MemberId(*id), now) {
+                known.accept(Incarnation(*incarnation));
+                (known.highest, known.received) = (*highest, u128::MAX);
+            }
+        }
+    }
+
     /// Checks and decrypts a datagram that has arrived on `route`.
     pub fn open(&mut self, datagram: &[u8], route: Route, now: Time) -> Result<Opened, Reject> {
         let header: &[u8; HEADER] = datagram.first_chunk().ok_or(Reject::Short)?;
@@ -260,9 +280,9 @@ impl Envelope {
             return Err(Reject::Channel);
         }
         let kind = match header[3] {
-            0 => Kind::Data,
-            1 => Kind::Challenge,
-            2 => Kind::Proof,
+            0 => DatagramKind::Data,
+            1 => DatagramKind::Challenge,
+            2 => DatagramKind::Proof,
             _other => return Err(Reject::Version),
         };
         let has_own_name = header[SENDER] == own[SENDER];
@@ -282,9 +302,9 @@ impl Envelope {
         let incarnation = Incarnation(array(&header[INCARNATION]));
         let counter = u64::from_be_bytes(array(&header[COUNTER]));
         match kind {
-            Kind::Data => self.open_data(sender, incarnation, counter, body, route, now),
-            Kind::Challenge => self.answer_challenge(&body, route),
-            Kind::Proof => self.check_proof(sender, incarnation, counter, &body, now),
+            DatagramKind::Data => self.open_data(sender, incarnation, counter, body, route, now),
+            DatagramKind::Challenge => self.answer_challenge(&body, route),
+            DatagramKind::Proof => self.check_proof(sender, incarnation, counter, &body, now),
         }
     }
 
@@ -337,13 +357,13 @@ impl Envelope {
         known.challenged = Some((incarnation, now));
         let cookie = cookie(&cookie_key, sender, incarnation, known.proofs);
         let challenge = [cookie, incarnation.0].concat();
-        Ok(Opened::Reply(self.sealer.seal_as(Kind::Challenge, &challenge, route.back())))
+        Ok(Opened::Reply(self.sealer.seal_as(DatagramKind::Challenge, &challenge, route.back())))
     }
 
     fn answer_challenge(&mut self, body: &[u8], route: Route) -> Result<Opened, Reject> {
         match body.split_first_chunk::<16>() {
             Some((cookie, incarnation)) if *incarnation == self.sealer.header[INCARNATION] => {
-                Ok(Opened::Reply(self.sealer.seal_as(Kind::Proof, cookie, route.back())))
+                Ok(Opened::Reply(self.sealer.seal_as(DatagramKind::Proof, cookie, route.back())))
             }
             Some(_) | None => Err(Reject::Replayed),
         }
@@ -369,7 +389,7 @@ impl Envelope {
         Ok(Opened::Proven(sender))
     }
 
-    /// The entry of a sender. A new sender replaces the one that was silent for longest, if all places are taken.
+    /// The entry of a sender. A new sender replaces the one that was silent for longest, if the table is full.
     fn sender(&mut self, sender: MemberId, now: Time) -> Result<&mut Sender, Reject> {
         if !self.senders.contains_key(&sender) && self.senders.len() >= MAX_SENDERS {
             let longest_silent = self.senders.iter().min_by_key(|(id, known)| (known.last_seen, **id));
@@ -397,31 +417,6 @@ pub struct SavedEnvelope {
     counter: u64,
     /// Id, incarnation and highest counter of each accepted sender.
     senders: Vec<(u64, [u8; 16], u64)>,
-}
-
-impl Envelope {
-    /// The state that a new daemon needs to continue with the same peers.
-    pub fn save(&self) -> SavedEnvelope {
-        let senders =
-            self.senders.iter().filter_map(|(id, known)| Some((id.0, known.incarnation?.0, known.highest)));
-        SavedEnvelope {
-            incarnation: array(&self.sealer.header[INCARNATION]),
-            counter: self.sealer.counter,
-            senders: senders.collect(),
-        }
-    }
-
-    /// Continues as the same incarnation. The saved envelope must not seal anything more: it would use a nonce twice.
-    pub fn restore(&mut self, saved: &SavedEnvelope, now: Time) {
-        self.sealer = self.keyring.sealer(self.channel, self.sealer.sender(), Incarnation(saved.incarnation));
-        self.sealer.counter = saved.counter;
-        for (id, incarnation, highest) in &saved.senders {
-            if let Ok(known) = self.sender(MemberId(*id), now) {
-                known.accept(Incarnation(*incarnation));
-                (known.highest, known.received) = (*highest, u128::MAX);
-            }
-        }
-    }
 }
 
 impl Sender {

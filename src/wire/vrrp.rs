@@ -3,6 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
+use super::octets;
+
 /// The number of VRRP in the IP header.
 pub const PROTOCOL: u8 = 112;
 /// The multicast group of VRRP over IPv4 (RFC 9568, section 5.1.1.2).
@@ -71,13 +73,6 @@ impl Advertisement {
         let header = usize::from(packet.first()? & 15) * 4;
         let from = IpAddr::from(*packet.get(12..)?.first_chunk::<4>()?);
         Some((from, Self::decode(packet.get(header..)?, false)?))
-    }
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
     }
 }
 

@@ -9,8 +9,9 @@ use crate::netlink::{
     Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, attributes, message,
 };
 use chinthe_config::Transport;
+use chinthe_wire::to_ipv6;
 
-use super::protocol::Connection;
+use super::protocol::{Connection, Key};
 use super::replica::KernelChange;
 use super::table::ENDED;
 
@@ -70,7 +71,7 @@ pub enum EntryState {
     Removed,
 }
 
-/// Reads a report or a part of a list. `None` if it is about something else than a forwarded connection, or has no news.
+/// Reads a report or a part of a list. `None` if it is about something else than a forwarded connection, or repeats an earlier report.
 pub(super) fn read(report: &Message<'_>) -> Option<Entry> {
     let is_removal = report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE;
     let is_entry = is_removal || report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_NEW;
@@ -156,7 +157,7 @@ pub(super) fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (index, change) in changes.iter().enumerate() {
-        let (transport, client, frontend) = change.key();
+        let Key { transport, client, frontend } = change.key();
         let key = tuple(CTA_TUPLE_ORIG, transport, client, frontend);
         let any_sequence = |key: Attributes| key.append(&state(transport, Attributes::new()));
         let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
@@ -192,7 +193,7 @@ fn tuple(kind: u16, transport: Transport, from: SocketAddr, to: SocketAddr) -> A
         (IpAddr::V4(from), IpAddr::V4(to)) => {
             Attributes::new().bytes(1, &from.octets()).bytes(2, &to.octets())
         }
-        (from, to) => Attributes::new().bytes(3, &ipv6_bytes(from)).bytes(4, &ipv6_bytes(to)),
+        (from, to) => Attributes::new().bytes(3, &to_ipv6(from).octets()).bytes(4, &to_ipv6(to).octets()),
     };
     let ports = Attributes::new()
         .bytes(1, &[transport.number()])
@@ -208,13 +209,6 @@ fn translation(to: SocketAddr) -> Attributes {
         IpAddr::V6(ip) => Attributes::new().bytes(4, &ip.octets()).bytes(5, &ip.octets()),
     };
     address.nested(3, &port)
-}
-
-fn ipv6_bytes(ip: IpAddr) -> [u8; 16] {
-    match ip {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
-        IpAddr::V6(ip) => ip.octets(),
-    }
 }
 
 /// The state of a TCP connection, which accepts any sequence number in both directions. UDP has no state.

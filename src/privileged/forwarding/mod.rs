@@ -78,7 +78,7 @@ impl Forwarder {
 
     /// Replaces the task.
     pub fn set_task(&self, task: &Task) -> io::Result<()> {
-        self.0.add(&Order::Do(task.clone()))?;
+        self.0.add(&Order::SetTask(task.clone()))?;
         self.0.flush()
     }
 

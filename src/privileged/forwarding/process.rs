@@ -18,7 +18,7 @@ use crate::launcher::channel::{Channel, Received, decode, encode};
 use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::{ignore_signals, log};
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
-use crate::netlink::{MAX_PACKET, adopt_socket, messages, open_socket, port, request};
+use crate::netlink::{MAX_PACKET, adopt_socket, discard_packets, messages, open_socket, port, request};
 use chinthe_config::Transport;
 use chinthe_wire::random;
 
@@ -69,6 +69,17 @@ fn write(socket: &OwnedFd, table: Batch) -> io::Result<()> {
     send(&table).or_else(|_| send(&table.after_removal()))
 }
 
+/// The backends that `select` returns, each with the transport and the address of its frontend.
+fn backends_of<'a, Backends: IntoIterator<Item = &'a SocketAddr>>(
+    task: &'a Task,
+    select: impl Fn(&'a Frontend) -> Backends,
+) -> BTreeSet<(Transport, SocketAddr, SocketAddr)> {
+    let of_one = |frontend: &'a Frontend| {
+        select(frontend).into_iter().map(|backend| (frontend.transport, frontend.address, *backend))
+    };
+    task.frontends.iter().flat_map(of_one).collect()
+}
+
 struct Forwarder {
     channel: Channel,
     /// For requests to the kernel.
@@ -81,7 +92,7 @@ struct Forwarder {
     rule_changes: Changes,
     task: Task,
     replica: Replica,
-    are_installed: bool,
+    has_rules: bool,
     /// The socket for the spare table, from the daemon.
     spare_owner: Option<OwnedFd>,
     /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
@@ -117,7 +128,7 @@ impl Forwarder {
             requests,
             reports,
             rule_changes: Changes::open()?,
-            are_installed: false,
+            has_rules: false,
             spare_owner: None,
             is_spare_due: false,
             is_flowtable_due: false,
@@ -142,7 +153,7 @@ impl Forwarder {
                 return self.clean_up();
             }
             if !has_daemon {
-                return self.outlive_vips();
+                return self.clean_up_after_lease();
             }
             self.read_reports()?;
             self.maintain_rules();
@@ -155,14 +166,14 @@ impl Forwarder {
 
     /// Removes the rules some time after the daemon's death. Until the VIPs have left this node, the kernel needs the rules: without
     /// them it would reset the connections. The forwarder of the next daemon replaces them.
-    fn outlive_vips(self) -> io::Result<()> {
+    fn clean_up_after_lease(self) -> io::Result<()> {
         let end = Instant::now() + MAX_LEASE;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             if self.has_foreign_change() {
                 return Ok(());
             }
-            let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
-            poll(&mut [PollFd::new(&self.rule_changes, PollFlags::IN)], Some(&timeout))?;
+            let timeout = Timespec::try_from(left).ok();
+            poll(&mut [PollFd::new(&self.rule_changes, PollFlags::IN)], timeout.as_ref())?;
         }
         self.clean_up()
     }
@@ -188,7 +199,7 @@ impl Forwarder {
             Err(error) => return Err(error.into()),
         }
         if !polled[1].revents().is_empty() {
-            std::thread::park_timeout(GATHERING_TIME);
+            std::thread::sleep(GATHERING_TIME);
         }
         Ok(())
     }
@@ -218,13 +229,13 @@ impl Forwarder {
 
     fn carry_out(&mut self, order: Order) {
         match order {
-            Order::Do(task) => {
+            Order::SetTask(task) => {
                 self.replica.set_peers(&task.peers, || u64::from_ne_bytes(random()));
                 let frontends = task.frontends.iter().map(|frontend| (frontend.transport, frontend.address));
                 self.is_list_due |= self.replica.set_frontends(frontends.collect());
                 self.replica.set_held(&task.held, Instant::now());
                 let before = std::mem::replace(&mut self.task, task);
-                if before.frontends != self.task.frontends || !self.are_installed {
+                if before.frontends != self.task.frontends || !self.has_rules {
                     self.install_rules();
                 }
                 self.end_unusable(&before);
@@ -260,21 +271,11 @@ impl Forwarder {
                 Err(Errno::AGAIN) => return Ok(()),
                 // There were too many, and some are lost.
                 Err(Errno::NOBUFS) => {
-                    self.discard_reports()?;
+                    // The list below is newer than the remaining reports.
+                    discard_packets(&self.reports)?;
                     self.change_kernel()?;
                     self.read_list()?;
                 }
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    /// Discards the reports that are older than the next list.
-    fn discard_reports(&self) -> io::Result<()> {
-        loop {
-            match recv(&self.reports, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC) {
-                Ok(_) | Err(Errno::INTR | Errno::NOBUFS) => {}
-                Err(Errno::AGAIN) => return Ok(()),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -309,7 +310,7 @@ impl Forwarder {
             return;
         }
         let is_due = Instant::now() >= self.check_at;
-        if was_changed || (is_due && !self.are_installed) {
+        if was_changed || (is_due && !self.has_rules) {
             self.install_rules();
         } else if is_due {
             self.check_settings();
@@ -332,8 +333,8 @@ impl Forwarder {
     fn install_rules(&mut self) {
         let installed = write(&self.requests, self.table().install(&self.task.frontends));
         self.install_spare();
-        self.are_installed = installed.is_ok();
-        self.is_flowtable_due = self.are_installed;
+        self.has_rules = installed.is_ok();
+        self.is_flowtable_due = self.has_rules;
         self.check_settings();
         if let Err(error) = installed {
             let hint =
@@ -359,34 +360,23 @@ impl Forwarder {
     /// Lets clients try another backend if theirs is not used any more. The kernel would send all their packets to the same one:
     /// while a TCP client repeats its first packet, and for as long as a UDP client sends.
     fn end_unusable(&mut self, before: &Task) {
-        type Backends = BTreeSet<(Transport, SocketAddr, SocketAddr)>;
-        fn select<'a>(task: &'a Task, of: impl Fn(&'a Frontend) -> Vec<&'a SocketAddr>) -> Backends {
-            let frontends = task.frontends.iter();
-            let of_one = |frontend: &'a Frontend| {
-                of(frontend).into_iter().map(|backend| (frontend.transport, frontend.address, *backend))
-            };
-            frontends.flat_map(of_one).collect()
-        }
-        let (now, down_before) = (
-            select(&self.task, |e| e.backends.iter().collect()),
-            select(before, |e| e.down.iter().collect()),
-        );
-        let mut unused = select(before, |e| e.backends.iter().collect());
-        unused.retain(|backend| !now.contains(backend));
-        let mut down = select(&self.task, |e| e.down.iter().collect());
+        let in_use = |task| backends_of(task, |frontend| &frontend.backends);
+        let unused = &in_use(before) - &in_use(&self.task);
+        let down_before = backends_of(before, |frontend| &frontend.down);
+        let mut down = backends_of(&self.task, |frontend| &frontend.down);
         // The earlier holder of a VIP may have reached a backend that is down here.
         let is_taken = |vip| self.task.held.contains(&vip) && !before.held.contains(&vip);
-        down.retain(|place @ (transport, frontend, _)| {
-            *transport == Transport::Udp && (!down_before.contains(place) || is_taken(frontend.ip()))
+        down.retain(|backend @ (transport, frontend, _)| {
+            *transport == Transport::Udp && (!down_before.contains(backend) || is_taken(frontend.ip()))
         });
         if unused.is_empty() && down.is_empty() {
             return;
         }
         for entry in self.list().unwrap_or_default() {
             let Connection { transport, frontend, backend, .. } = entry.connection;
-            let place = (transport, frontend, backend);
-            let is_attempt = entry.state == EntryState::Opening && unused.contains(&place);
-            if is_attempt || down.contains(&place) {
+            let backend = (transport, frontend, backend);
+            let is_attempt = entry.state == EntryState::Opening && unused.contains(&backend);
+            if is_attempt || down.contains(&backend) {
                 self.replica.end(entry.connection.key());
             }
         }

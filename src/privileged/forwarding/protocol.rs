@@ -42,10 +42,12 @@ pub struct Frontend {
 /// A message from the daemon.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Replaces the task.
-    Do(Task),
+    SetTask(Task),
     /// A message of another node's forwarder.
-    Deliver { from: IpAddr, message: Vec<u8> },
+    Deliver {
+        from: IpAddr,
+        message: Vec<u8>,
+    },
     /// Remove the rules and end. The VIPs have left this node.
     Stop,
     /// The socket of the [`SpareOwner`](crate::netlink::SpareOwner) is attached.
@@ -128,14 +130,19 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// What distinguishes it from all others.
+    /// What distinguishes this connection from all others.
     pub fn key(&self) -> Key {
-        (self.transport, self.client, self.frontend)
+        Key { transport: self.transport, client: self.client, frontend: self.frontend }
     }
 }
 
-/// The transport, the client and the frontend of a connection.
-pub type Key = (Transport, SocketAddr, SocketAddr);
+/// The part of a [`Connection`] that identifies it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Key {
+    pub(super) transport: Transport,
+    pub(super) client: SocketAddr,
+    pub(super) frontend: SocketAddr,
+}
 
 /// A change of a node's connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

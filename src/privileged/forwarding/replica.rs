@@ -44,8 +44,8 @@ impl KernelChange {
 #[derive(Default)]
 pub struct Replica {
     open: HashMap<Key, Connection>,
-    /// For each frontend and backend how many connections are open, and how many began on this node.
-    counts: BTreeMap<(SocketAddr, SocketAddr), (u64, u64)>,
+    /// By frontend and backend. `open` includes the copies of other nodes' connections.
+    counts: BTreeMap<(SocketAddr, SocketAddr), Count>,
     peers: BTreeMap<IpAddr, Peer>,
     /// Where clients connect to the services that the kernel forwards.
     frontends: BTreeSet<(Transport, SocketAddr)>,
@@ -97,8 +97,10 @@ impl Replica {
         }
         // Copies stay until the holder ends them, because its configuration may still have the service.
         let is_removed = |key: &&Key| {
-            let place = (key.0, key.2);
-            self.held.contains(&key.2.ip()) && self.frontends.contains(&place) && !frontends.contains(&place)
+            let frontend = (key.transport, key.frontend);
+            self.held.contains(&key.frontend.ip())
+                && self.frontends.contains(&frontend)
+                && !frontends.contains(&frontend)
         };
         let removed: Vec<Key> = self.open.keys().filter(is_removed).copied().collect();
         for key in removed {
@@ -120,7 +122,7 @@ impl Replica {
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
-        let renewed = self.open.keys().filter(|(_, _, frontend)| taken.contains(&frontend.ip()));
+        let renewed = self.open.keys().filter(|key| taken.contains(&key.frontend.ip()));
         self.kernel_changes.extend(renewed.map(|key| KernelChange::Renew(*key)));
     }
 
@@ -135,7 +137,7 @@ impl Replica {
             EntryState::Open if !self.frontends.contains(&(connection.transport, connection.frontend)) => {}
             EntryState::Open => {
                 self.insert(*connection);
-                self.count(connection).1 += 1;
+                self.count(connection).begun += 1;
                 if connection.transport == Transport::Tcp {
                     self.kernel_changes.push(KernelChange::AcceptAnySequence(key));
                 }
@@ -145,7 +147,7 @@ impl Replica {
             EntryState::Ended | EntryState::Removed if self.open.get(&key) != Some(connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // The kernel removes an entry that sees no packets for days. On the holder the connection has ended.
-            EntryState::Removed if self.held.contains(&key.2.ip()) => self.close_everywhere(key),
+            EntryState::Removed if self.held.contains(&key.frontend.ip()) => self.close_everywhere(key),
             EntryState::Removed => self.kernel_changes.push(KernelChange::Add(*connection)),
         }
     }
@@ -217,7 +219,7 @@ impl Replica {
                 if let Some(transferred) = &mut peer.transferred {
                     transferred.insert(key);
                     // The connection may have ended while the peer's forwarder did not run.
-                    if !peer.held.contains(&key.2.ip()) && self.is_known_by_holder(key.2.ip()) {
+                    if !peer.held.contains(&key.frontend.ip()) && self.is_known_by_holder(key.frontend.ip()) {
                         return;
                     }
                 }
@@ -234,7 +236,7 @@ impl Replica {
                     self.transfer_at.get_or_insert(now);
                 }
                 let is_over = |key: &&Key| {
-                    let ip = key.2.ip();
+                    let ip = key.frontend.ip();
                     peer.held.contains(&ip) && !self.held.contains(&ip) && !transferred.contains(*key)
                 };
                 let ended: Vec<Key> = self.open.keys().filter(is_over).copied().collect();
@@ -274,8 +276,8 @@ impl Replica {
 
     /// With which peers all connections are exchanged.
     pub fn transfers(&self, now: Instant) -> Transfers {
-        let select = |is_meant: &dyn Fn(&Peer) -> bool| {
-            self.peers.iter().filter(|(_, peer)| is_meant(peer)).map(|(address, _)| *address).collect()
+        let select = |is_selected: &dyn Fn(&Peer) -> bool| {
+            self.peers.iter().filter(|(_, peer)| is_selected(peer)).map(|(address, _)| *address).collect()
         };
         Transfers {
             received: select(&|peer| peer.is_complete),
@@ -298,8 +300,8 @@ impl Replica {
 
     /// The number of open connections through VIPs that this node does not hold.
     pub(super) fn copies(&self) -> u64 {
-        let counts = self.counts.iter().filter(|((frontend, _), _)| !self.held.contains(&frontend.ip()));
-        counts.map(|(_, (open, _))| open).sum()
+        let counts = self.counts.values().filter(|count| !self.held.contains(&count.frontend.ip()));
+        counts.map(|count| count.open).sum()
     }
 
     /// The number of changes that the slowest peer has not confirmed.
@@ -309,28 +311,25 @@ impl Replica {
     }
 
     pub(super) fn counts(&self) -> Vec<Count> {
-        let count = |((frontend, backend), (open, begun)): (&(SocketAddr, SocketAddr), &(u64, u64))| Count {
-            frontend: *frontend,
-            backend: *backend,
-            open: if self.held.contains(&frontend.ip()) { *open } else { 0 },
-            begun: *begun,
+        let without_copies = |count: &Count| {
+            if self.held.contains(&count.frontend.ip()) { *count } else { Count { open: 0, ..*count } }
         };
-        self.counts.iter().map(count).collect()
+        self.counts.values().map(without_copies).collect()
     }
 
     /// Returns the connection that had the same client and frontend.
     fn insert(&mut self, connection: Connection) -> Option<Connection> {
         let before = self.open.insert(connection.key(), connection);
         if let Some(before) = &before {
-            self.count(before).0 -= 1;
+            self.count(before).open -= 1;
         }
-        self.count(&connection).0 += 1;
+        self.count(&connection).open += 1;
         before
     }
 
     /// Ends a connection whose backend is unusable, if this node holds its VIP. Another holder may still reach the backend.
     pub(super) fn end(&mut self, key: Key) {
-        if self.held.contains(&key.2.ip()) {
+        if self.held.contains(&key.frontend.ip()) {
             self.kernel_changes.push(KernelChange::Remove(key));
             self.close_everywhere(key);
         }
@@ -339,7 +338,7 @@ impl Replica {
     /// A connection of this node has ended.
     fn close_everywhere(&mut self, key: Key) {
         if let Some(connection) = self.open.remove(&key) {
-            self.count(&connection).0 -= 1;
+            self.count(&connection).open -= 1;
             self.send_to_peers(&Change::Closed(key));
         }
     }
@@ -347,13 +346,13 @@ impl Replica {
     /// A connection of another node has ended.
     fn remove_copy(&mut self, key: Key) {
         if let Some(connection) = self.open.remove(&key) {
-            self.count(&connection).0 -= 1;
+            self.count(&connection).open -= 1;
             self.kernel_changes.push(KernelChange::Remove(key));
         }
     }
 
-    fn count(&mut self, connection: &Connection) -> &mut (u64, u64) {
-        self.counts.entry((connection.frontend, connection.backend)).or_default()
+    fn count(&mut self, &Connection { frontend, backend, .. }: &Connection) -> &mut Count {
+        self.counts.entry((frontend, backend)).or_insert(Count { frontend, backend, open: 0, begun: 0 })
     }
 
     fn send_to_peers(&mut self, change: &Change) {

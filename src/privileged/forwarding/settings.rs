@@ -14,7 +14,7 @@ use chinthe_config::{Config, Forward, interface_setting};
 use super::protocol::Missing;
 use super::table::Table;
 
-/// The number of the place where forwarded packets pass the firewall.
+/// The number of the hook where forwarded packets pass the firewall.
 const NF_INET_FORWARD: u32 = 2;
 const NF_DROP: u32 = 0;
 
@@ -73,9 +73,9 @@ fn dropping_chain(chain: &[u8]) -> Option<String> {
     let name = |kind| {
         Some(String::from_utf8_lossy(attributes(chain, kind).next()?).trim_end_matches('\0').to_owned())
     };
-    let place = attributes(attributes(chain, 4).next()?, 1).next().and_then(number)?;
+    let hook = attributes(attributes(chain, 4).next()?, 1).next().and_then(number)?;
     let policy = attributes(chain, 5).next().and_then(number)?;
-    let drops = (place, policy) == (NF_INET_FORWARD, NF_DROP);
+    let drops = (hook, policy) == (NF_INET_FORWARD, NF_DROP);
     // Only chains of the firewall decide about packets.
     (drops && name(7)? == "filter").then(|| Some(format!("`{} {}`", name(1)?, name(3)?)))?
 }

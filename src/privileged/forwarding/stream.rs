@@ -86,6 +86,7 @@ impl Outgoing {
     pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
         let before = self.transfer_left;
         let unconfirmed = self.sent.split_off(&number);
+        // The oldest message comes last, so `delay` is the longest wait.
         for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed).into_values().rev() {
             self.transfer_left = self.transfer_left.saturating_sub(changes.len());
             (self.delay, self.repeated_at) = (now.duration_since(sent_at), None);
@@ -145,15 +146,23 @@ pub(super) struct Incoming {
     next: u64,
     /// Messages that arrived before an earlier one.
     early: BTreeMap<u64, Vec<Change>>,
-    /// When the last message was sent to the sender, and whether something has arrived since.
+    /// When the last message was sent to the sender.
     asked_at: Option<Instant>,
-    has_news: bool,
+    /// A message has arrived since then.
+    has_received: bool,
 }
 
 impl Incoming {
     /// `stream` has to be random: this node may have used small numbers before it was restarted.
     pub(super) fn new(stream: u64) -> Self {
-        Self { stream, has_begun: false, next: 0, early: BTreeMap::new(), asked_at: None, has_news: false }
+        Self {
+            stream,
+            has_begun: false,
+            next: 0,
+            early: BTreeMap::new(),
+            asked_at: None,
+            has_received: false,
+        }
     }
 
     /// Starts another stream if the sender does not know this one.
@@ -168,7 +177,7 @@ impl Incoming {
         if stream != self.stream {
             return Vec::new();
         }
-        (self.has_begun, self.has_news) = (true, true);
+        (self.has_begun, self.has_received) = (true, true);
         if (self.next..self.next.saturating_add(WINDOW)).contains(&number) {
             self.early.insert(number, changes);
         }
@@ -182,9 +191,10 @@ impl Incoming {
 
     /// The message that confirms what has arrived, if it is time for one.
     pub(super) fn due(&mut self, now: Instant) -> Option<Message> {
-        let is_due = self.has_news || self.asked_at.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
+        let is_due =
+            self.has_received || self.asked_at.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
         is_due.then(|| {
-            (self.asked_at, self.has_news) = (Some(now), false);
+            (self.asked_at, self.has_received) = (Some(now), false);
             if self.has_begun {
                 Message::Next { stream: self.stream, number: self.next }
             } else {
@@ -201,11 +211,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::forwarding::Key;
     use chinthe_config::Transport;
 
     fn change(port: u16) -> Change {
         let client = SocketAddr::from(([192, 0, 2, 1], port));
-        Change::Closed((Transport::Tcp, client, client))
+        Change::Closed(Key { transport: Transport::Tcp, client, frontend: client })
     }
 
     /// Passes messages between the two ends until all changes have arrived. `arrives` decides for each datagram.

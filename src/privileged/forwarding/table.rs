@@ -61,11 +61,7 @@ const FLOWTABLE: &str = "busy";
 /// One packet of so many adds its connection to the flowtable. For a short connection that would cost more than it saves.
 const PACKETS_PER_OFFLOAD: u32 = 101;
 
-/// Where a chain is in the kernel's way of a packet, with its priority there.
-#[derive(Clone, Copy)]
-struct Place(u32, i32);
-
-/// Before the search for a route.
+/// The kernel's hooks in the way of a packet. This one is before the search for a route.
 const ARRIVAL: u32 = 0;
 /// Packets to this machine.
 const INPUT: u32 = 1;
@@ -186,19 +182,18 @@ impl Table {
     /// Replaces the rules. Connections that exist are not affected.
     pub(super) fn install(&self, frontends: &[Frontend]) -> Batch {
         let mut batch = Batch::rewrite(FAMILY, &self.0);
+        // Name, type, hook and priority.
         let chains = [
-            ("track", "filter", Place(ARRIVAL, -150)),
-            ("timeouts", "filter", Place(ARRIVAL, -150)),
-            ("to_backend", "nat", Place(ARRIVAL, -100)),
-            ("to_backend_from_here", "nat", Place(OUTPUT, -100)),
-            ("from_vip", "nat", Place(DEPARTURE, 100)),
-            ("unknown", "filter", Place(INPUT, 0)),
-            ("refusals", "filter", Place(FORWARD, 0)),
-            ("redirects", "filter", Place(OUTPUT, 0)),
+            ("track", "filter", ARRIVAL, -150),
+            ("timeouts", "filter", ARRIVAL, -150),
+            ("to_backend", "nat", ARRIVAL, -100),
+            ("to_backend_from_here", "nat", OUTPUT, -100),
+            ("from_vip", "nat", DEPARTURE, 100),
+            ("unknown", "filter", INPUT, 0),
+            ("refusals", "filter", FORWARD, 0),
+            ("redirects", "filter", OUTPUT, 0),
         ];
-        for (name, kind, Place(hook, priority)) in
-            chains.into_iter().filter(|(name, ..)| self.has_chain(name))
-        {
+        for (name, kind, hook, priority) in chains.into_iter().filter(|(name, ..)| self.has_chain(name)) {
             batch.add_base_chain(name, kind, &batch.hook(hook, priority));
         }
         for version in VERSIONS {
@@ -254,11 +249,11 @@ impl Table {
 fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
     let frontends = || frontends.iter().filter(|frontend| frontend.transport == traffic.transport);
-    let places: BTreeSet<SocketAddr> = frontends().map(|frontend| frontend.address).collect();
+    let listening: BTreeSet<SocketAddr> = frontends().map(|frontend| frontend.address).collect();
     let backends: BTreeSet<SocketAddr> =
         frontends().flat_map(|frontend| &frontend.all_backends).copied().collect();
     let key = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    for (name, addresses) in [(traffic.frontends(), &places), (traffic.backends(), &backends)] {
+    for (name, addresses) in [(traffic.frontends(), &listening), (traffic.backends(), &backends)] {
         batch.add_set(&name, 0, key, None);
         let elements = addresses.iter().filter(|address| version.has(address));
         let elements: Vec<Attributes> = elements.map(|address| element(&bytes(*address))).collect();
@@ -269,7 +264,7 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> V
         all.extend(tcp_rules(traffic));
     }
     // Each rule costs time for all packets, also for those that it does not match.
-    if places.iter().any(|place| version.has(place)) { all } else { Vec::new() }
+    if listening.iter().any(|address| version.has(address)) { all } else { Vec::new() }
 }
 
 /// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.

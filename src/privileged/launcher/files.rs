@@ -26,12 +26,12 @@ pub type FilesDigest = [u8; 32];
 /// The configuration file, secrets, token and certificate at one moment. They can be invalid.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Files {
-    config: Entry,
-    named: Vec<Entry>,
+    config: FileCopy,
+    named: Vec<FileCopy>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
+struct FileCopy {
     path: OsString,
     content: Content,
 }
@@ -45,9 +45,9 @@ enum Content {
 impl Files {
     /// Reads the configuration file `path`, and the files that it names.
     pub fn read(path: &Path) -> Self {
-        let mut files = Self { config: Entry::read(path), named: Vec::new() };
+        let mut files = Self { config: FileCopy::read(path), named: Vec::new() };
         if let Ok((config, _)) = files.load() {
-            files.named = named_files(&config).iter().map(|path| Entry::read(path)).collect();
+            files.named = named_files(&config).iter().map(|path| FileCopy::read(path)).collect();
         }
         files
     }
@@ -59,14 +59,14 @@ impl Files {
 
     /// Opens the copy of a file that the configuration names. It has the permission bits of the original.
     pub fn open(&self, path: &Path) -> io::Result<File> {
-        self.named.iter().find(|entry| entry.path == path).ok_or(io::ErrorKind::NotFound)?.open()
+        self.named.iter().find(|copy| copy.path == path).ok_or(io::ErrorKind::NotFound)?.open()
     }
 
     /// A digest of the contents of all files.
     pub fn digest(&self) -> FilesDigest {
         let mut digest = Sha256::new();
-        for entry in std::iter::once(&self.config).chain(&self.named) {
-            match &entry.content {
+        for copy in std::iter::once(&self.config).chain(&self.named) {
+            match &copy.content {
                 Content::Read { mode, bytes } => {
                     digest.update(mode.to_le_bytes());
                     digest.update(Sha256::digest(bytes));
@@ -78,7 +78,7 @@ impl Files {
     }
 }
 
-impl Entry {
+impl FileCopy {
     fn read(path: &Path) -> Self {
         let read = |file: File| {
             let (mode, mut bytes) = (file.metadata()?.permissions().mode() & 0o777, Vec::new());
@@ -149,8 +149,8 @@ impl FileStore {
     /// Makes the files with this digest the working ones. False if the launcher has not read such files.
     pub(super) fn keep(&mut self, digest: FilesDigest, path: &Path) -> bool {
         let find = |store: &Self| {
-            let is_meant = |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
-            store.candidates.iter().position(is_meant)
+            let is_selected = |stored: &Stored| stored.files.digest() == digest && stored.config().is_some();
+            store.candidates.iter().position(is_selected)
         };
         // Before an upgrade, the launcher may not have understood the file, and so not have read the files that it names.
         let found = find(self).or_else(|| {

@@ -19,7 +19,6 @@ pub mod log;
 pub mod privileges;
 mod process;
 mod program;
-mod vrrp;
 
 use std::fs;
 use std::io;
@@ -205,6 +204,12 @@ impl Launcher {
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(),
             bound => bound.map(drop),
         }
+    }
+
+    /// Opens a socket for the `vrrp` of a VIP.
+    pub fn open_vrrp(&self, vip: &str) -> io::Result<OwnedFd> {
+        let socket = self.request(&Request::OpenVrrp(vip.to_owned()), None)?;
+        socket.ok_or_else(|| io::Error::other("the launcher sent no socket"))
     }
 
     /// Lets the launcher read the configuration and the files that it names.

@@ -11,16 +11,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::{Signal as Number, WaitStatus};
+use rustix::process::{Signal, WaitStatus};
+use socket2::{Domain, Socket, Type};
 use tokio::io::unix::AsyncFd;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
+use tokio::time::{Instant, timeout};
 
 use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
 use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
 use super::{Answer, Request, Role, ignore, log};
+use chinthe_wire::vrrp;
 
 /// A daemon that ends this soon after its start is not replaced at once.
 const SHORT_LIFE: Duration = Duration::from_secs(10);
@@ -46,7 +48,7 @@ struct LauncherProcess {
     config: PathBuf,
     files: FileStore,
     signals: Signals,
-    child_ended: Signal,
+    child_ended: SignalStream,
     helpers: Helpers,
     /// The program of the daemon.
     program: Program,
@@ -58,19 +60,19 @@ struct LauncherProcess {
 }
 
 struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    hangup: Signal,
-    user2: Signal,
+    terminate: SignalStream,
+    interrupt: SignalStream,
+    hangup: SignalStream,
+    user2: SignalStream,
 }
 
 impl Signals {
-    async fn next(&mut self) -> Number {
+    async fn next(&mut self) -> Signal {
         tokio::select! {
-            _ = self.terminate.recv() => Number::TERM,
-            _ = self.interrupt.recv() => Number::TERM,
-            _ = self.hangup.recv() => Number::HUP,
-            _ = self.user2.recv() => Number::USR2,
+            _ = self.terminate.recv() => Signal::TERM,
+            _ = self.interrupt.recv() => Signal::TERM,
+            _ = self.hangup.recv() => Signal::HUP,
+            _ = self.user2.recv() => Signal::USR2,
         }
     }
 }
@@ -184,10 +186,10 @@ impl LauncherProcess {
         }
     }
 
-    fn pass_on(&mut self, signal: Number, daemon: Child) {
-        if signal == Number::TERM && std::mem::replace(&mut self.is_stopping, true) {
+    fn pass_on(&mut self, signal: Signal, daemon: Child) {
+        if signal == Signal::TERM && std::mem::replace(&mut self.is_stopping, true) {
             log::warn("second signal: stopping without a handover");
-            daemon.signal(Number::KILL);
+            daemon.signal(Signal::KILL);
         } else {
             daemon.signal(signal);
         }
@@ -216,7 +218,7 @@ impl LauncherProcess {
             }
             if self.is_stopping {
                 // The old daemon got the signal too late.
-                daemon.process.signal(Number::TERM);
+                daemon.process.signal(Signal::TERM);
             }
         }
     }
@@ -224,6 +226,7 @@ impl LauncherProcess {
     /// Becomes the program of the daemon. Process id, privileges and child processes stay.
     async fn upgrade(&mut self, daemon: &Daemon) {
         block_signals(true);
+        // The new program would not see the signals that tokio has already caught.
         while let Ok(signal) = timeout(Duration::from_millis(1), self.signals.next()).await {
             self.pass_on(signal, daemon.process);
         }
@@ -278,7 +281,7 @@ impl LauncherProcess {
             Request::CheckProgram if self.program.is_at(&self.installed) => Ok(None),
             Request::CheckProgram => Err(io::ErrorKind::NotFound.into()),
             Request::Bind(address) => self.bind(attached, address).map(|()| None),
-            Request::OpenVrrp(vip) => super::vrrp::open(&self.files, &vip).map(|socket| Some(socket.into())),
+            Request::OpenVrrp(vip) => self.open_vrrp(&vip).map(|socket| Some(socket.into())),
             Request::ReadFiles => to_memory_file(self.files.read(&self.config)).map(Some),
             Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
             Request::Open(_) => Err(denied()),
@@ -302,6 +305,15 @@ impl LauncherProcess {
         Ok(rustix::net::bind(&socket, &address)?)
     }
 
+    /// The daemon gets a raw socket only while the configuration file has `vrrp` for the VIP.
+    fn open_vrrp(&self, name: &str) -> io::Result<OwnedFd> {
+        let vips = self.files.configs().flat_map(|config| &config.vips);
+        let vrrp =
+            vips.filter(|vip| vip.name == name).find_map(|vip| vip.vrrp.as_ref()).ok_or_else(denied)?;
+        let domain = if vrrp.is_ipv6() { Domain::IPV6 } else { Domain::IPV4 };
+        Ok(Socket::new(domain, Type::RAW.nonblocking(), Some(i32::from(vrrp::PROTOCOL).into()))?.into())
+    }
+
     fn keep_files(&mut self, digest: FilesDigest) {
         if !self.files.keep(digest, &self.config) {
             log::warn(
@@ -311,14 +323,7 @@ impl LauncherProcess {
     }
 
     async fn is_stopped_within(&mut self, pause: Duration) -> bool {
-        let end = sleep(pause);
-        tokio::pin!(end);
-        loop {
-            tokio::select! {
-                signal = self.signals.next() => if signal == Number::TERM { return true },
-                () = &mut end => return false,
-            }
-        }
+        timeout(pause, async { while self.signals.next().await != Signal::TERM {} }).await.is_ok()
     }
 }
 

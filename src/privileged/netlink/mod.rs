@@ -10,7 +10,6 @@ pub(crate) mod rule;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
@@ -25,6 +24,7 @@ use rustix::net::{
 };
 
 pub(crate) use self::attributes::{Attributes, attributes, message};
+pub(crate) use chinthe_wire::octets;
 
 /// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`.
 const SOCKET_BUFFER: usize = 1 << 20;
@@ -121,15 +121,18 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     // The other process may lack the privilege for this.
     let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
     // A killed process may have left an answer unread.
-    while recv(&socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC).is_ok() {}
+    discard_packets(&socket)?;
     Ok(socket)
 }
 
-/// An address as in a packet.
-pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
+/// Discards all packets that have arrived.
+pub(crate) fn discard_packets(socket: &OwnedFd) -> io::Result<()> {
+    loop {
+        match recv(socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC) {
+            Ok(_) | Err(Errno::INTR | Errno::NOBUFS) => {}
+            Err(Errno::AGAIN) => return Ok(()),
+            Err(error) => return Err(error.into()),
+        }
     }
 }
 

@@ -236,16 +236,16 @@ impl Batch {
         self.add(Operation::AddChain, &Attributes::new().name(3, name));
     }
 
-    /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`. `hook` has the place in the way of a packet as attribute
+    /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`. `hook` has the position in the way of a packet as attribute
     /// 1 and the priority as attribute 2.
     pub(crate) fn add_base_chain(&mut self, name: &str, kind: &str, hook: &Attributes) {
         self.add(Operation::AddChain, &Attributes::new().name(3, name).nested(4, hook).name(7, kind));
     }
 
     /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its rules can be outdated for a moment.
-    pub(crate) fn hook(&self, place: u32, priority: i32) -> Attributes {
+    pub(crate) fn hook(&self, hook: u32, priority: i32) -> Attributes {
         let priority = priority + i32::from(self.table.is_spare);
-        Attributes::new().number(1, place).number(2, priority.cast_unsigned())
+        Attributes::new().number(1, hook).number(2, priority.cast_unsigned())
     }
 
     /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below 100 come before it.

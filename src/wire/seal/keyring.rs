@@ -6,7 +6,7 @@ use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use serde::{Deserialize, Serialize};
 
-use super::{CLUSTER, Channel, HEADER, INCARNATION, Kind, Route, SENDER, VERSION, nonce, sender_of};
+use super::{CLUSTER, Channel, DatagramKind, HEADER, INCARNATION, Route, SENDER, VERSION, nonce, sender_of};
 use crate::secret_id;
 use chinthe_core::{Incarnation, MemberId};
 
@@ -76,7 +76,7 @@ impl Keyring {
     pub fn sealer(&self, channel: Channel, sender: MemberId, incarnation: Incarnation) -> Sealer {
         let secret = self.secrets()[0];
         let mut header = [0; 32];
-        header[..4].copy_from_slice(&[VERSION, secret.key_id, channel.code(), Kind::Data as u8]);
+        header[..4].copy_from_slice(&[VERSION, secret.key_id, channel.code(), DatagramKind::Data as u8]);
         header[CLUSTER].copy_from_slice(&self.cluster);
         header[SENDER].copy_from_slice(&sender.0.to_be_bytes());
         header[INCARNATION].copy_from_slice(&incarnation.0);
@@ -106,10 +106,10 @@ impl Secret {
 impl Sealer {
     /// Seals a message.
     pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
-        self.seal_as(Kind::Data, body, route)
+        self.seal_as(DatagramKind::Data, body, route)
     }
 
-    pub(super) fn seal_as(&mut self, kind: Kind, body: &[u8], route: Route) -> Vec<u8> {
+    pub(super) fn seal_as(&mut self, kind: DatagramKind, body: &[u8], route: Route) -> Vec<u8> {
         self.counter += 1;
         let body = [&route.hash()[..], body].concat();
         let mut datagram = Vec::with_capacity(HEADER + body.len() + 16);
