@@ -45,8 +45,8 @@ fn check_interface(name: String) -> Result<(), CommandFailure> {
     let socket = UnixDatagram::unbound().map_err(|_| CommandFailure::Resources)?;
     // SAFETY: all zeros are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    for (place, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
-        *place = byte as libc::c_char;
+    for (character, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
+        *character = byte as libc::c_char;
     }
     // SAFETY: the kernel reads the name in `request` and writes the flags into it.
     let found = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGIFFLAGS as _, &raw mut request) } == 0;

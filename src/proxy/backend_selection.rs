@@ -159,7 +159,7 @@ impl PoolTable {
     }
 
     /// Whether a backend with a limit may have another connection.
-    pub(super) fn has_place_below_limit(&self, service: ServiceIndex) -> bool {
+    pub(super) fn has_backend_below_limit(&self, service: ServiceIndex) -> bool {
         let Some(service) = self.services.get(service.position()) else { return false };
         service
             .targets
@@ -179,17 +179,22 @@ impl PoolTable {
     }
 
     /// Chooses a target that is not in `tried`, and counts a connection to it.
-    fn take(&self, service: ServiceIndex, client: Client, tried: &[Tried]) -> Option<(Target, Place)> {
+    fn take(
+        &self,
+        service: ServiceIndex,
+        client: Client,
+        tried: &[Tried],
+    ) -> Option<(Target, BackendPermit)> {
         let service = self.services.get(service.position())?;
         // The usual case takes a few instructions.
         if service.balance == Balance::RoundRobin
             && !self.has_limits
             && tried.is_empty()
-            && let Some(place) = client.turn.checked_rem(service.cycle.len())
+            && let Some(turn) = client.turn.checked_rem(service.cycle.len())
         {
-            let (target, load) = &service.targets[service.cycle[place]];
+            let (target, load) = &service.targets[service.cycle[turn]];
             load.add_one();
-            return Some((*target, Place(Some(Arc::clone(load)))));
+            return Some((*target, BackendPermit(Some(Arc::clone(load)))));
         }
         loop {
             let Choice { index, open } = service.choose(client, tried)?;
@@ -201,7 +206,7 @@ impl PoolTable {
             } else if !load.add_one_to(open) {
                 continue;
             }
-            return Some((*target, Place(Some(Arc::clone(load)))));
+            return Some((*target, BackendPermit(Some(Arc::clone(load)))));
         }
     }
 
@@ -330,16 +335,16 @@ impl Load {
 
 /// Counts a connection to a backend until it is dropped.
 #[derive(Debug)]
-pub(super) struct Place(Option<Arc<Load>>);
+pub(super) struct BackendPermit(Option<Arc<Load>>);
 
-impl Place {
+impl BackendPermit {
     /// Leaves the connection counted. [`Load::remove_one`] has to follow.
     pub(super) fn keep(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for Place {
+impl Drop for BackendPermit {
     fn drop(&mut self) {
         if let Some(load) = &self.0 {
             load.remove_one();
@@ -367,7 +372,7 @@ impl BackendSelection {
     }
 
     /// The next backend to try.
-    pub(super) fn next(&mut self, pools: &PoolTable) -> Option<(Target, Place)> {
+    pub(super) fn next(&mut self, pools: &PoolTable) -> Option<(Target, BackendPermit)> {
         let next = pools.take(self.service, self.client, &self.tried);
         if next.is_some() || self.slow.is_empty() {
             return next;
@@ -379,7 +384,7 @@ impl BackendSelection {
     }
 
     /// After [`next`](Self::next) has found none: whether a backend is left that has reached its limit of connections.
-    pub(super) fn awaits_place(&self, pools: &PoolTable) -> bool {
+    pub(super) fn awaits_permit(&self, pools: &PoolTable) -> bool {
         let service = pools.services.get(self.service.position());
         service.is_some_and(|service| service.targets.iter().any(|(target, _)| !target.is_in(&self.tried)))
     }
@@ -480,8 +485,8 @@ mod tests {
         let pools = table(Pool { balance, targets, ..Pool::default() });
         let choose = |client: u32| {
             let address = Some(Ipv4Addr::from_bits(client).into());
-            let (target, place) = BackendSelection::new(SERVICE, client as usize, address).next(&pools)?;
-            place.keep();
+            let (target, permit) = BackendSelection::new(SERVICE, client as usize, address).next(&pools)?;
+            permit.keep();
             Some(target.backend.0)
         };
         (0..clients).map_while(choose).collect()

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::ConnectFailure;
-use super::backend_selection::{Place, Target};
+use super::backend_selection::{BackendPermit, Target};
 use super::side::Side;
 use chinthe_config::ProxyHeader;
 use chinthe_core::Time;
@@ -18,7 +18,7 @@ use chinthe_wire::proxy_header;
 #[derive(Debug)]
 pub(super) struct ConnectAttempt {
     pub(super) target: Target,
-    pub(super) place: Place,
+    pub(super) permit: BackendPermit,
     pub(super) side: Side,
     pub(super) started: Time,
     /// When the answer takes much longer than usual. `None` after that was reported.

@@ -28,7 +28,7 @@ use chinthe_core::Time;
 ///     ▼ │  ▼       the backend accepts
 ///   Connecting ─────────────────────────▶ Relaying ──▶ closed
 ///     │    ▲                                             ▲
-///     │    │ new pools, a free place, or a pause         │
+///     │    │ new pools, a free permit, or a pause        │
 ///     ▼    │                                             │
 ///    Waiting ────────────────────────────────────────────┘
 ///               a timeout, or the client closes
@@ -65,8 +65,8 @@ enum Stage {
 enum Awaited {
     /// A backend that becomes usable.
     Backend,
-    /// A free place at a backend that has reached its limit.
-    Place,
+    /// A free permit at a backend that has reached its limit.
+    Permit,
     /// The next attempts, because all backends have failed.
     Retry,
 }
@@ -267,8 +267,8 @@ impl Connection {
     }
 
     /// The same, but only if a backend has reached its limit of connections. The others have refused this client.
-    pub(super) fn is_waiting_for_place(&self) -> bool {
-        matches!(self.stage, Stage::Waiting { awaited: Awaited::Place, .. })
+    pub(super) fn is_waiting_for_permit(&self) -> bool {
+        matches!(self.stage, Stage::Waiting { awaited: Awaited::Permit, .. })
     }
 
     pub(super) fn accepted_at(&self) -> Time {
@@ -297,8 +297,8 @@ impl Connection {
         let unserved_since = context.pools.unserved_since(self.service);
         let since = unserved_since.map_or(self.accepted_at, |at| at.min(self.accepted_at));
         let timeouts = context.timeouts(self.service);
-        let (awaited, until) = if connecting.selection.awaits_place(&context.pools) {
-            (Awaited::Place, since + timeouts.queue)
+        let (awaited, until) = if connecting.selection.awaits_permit(&context.pools) {
+            (Awaited::Permit, since + timeouts.queue)
         } else if connecting.selection.is_retry() {
             (Awaited::Retry, (self.accepted_at + timeouts.connect).min(context.now + RETRY_PAUSE))
         } else {
@@ -329,7 +329,7 @@ impl Connection {
         let Stage::Connecting(connecting) = &mut self.stage else { return Outcome::Wait };
         let selection = &mut connecting.selection;
         loop {
-            let Some((target, place)) = selection.next(&context.pools) else {
+            let Some((target, permit)) = selection.next(&context.pools) else {
                 return self.wait_for_backend(slot, context);
             };
             let tag = context.next_tag();
@@ -349,7 +349,7 @@ impl Connection {
                     let limit = context.connect_time(target.backend).limit();
                     let overdue_at = (!selection.is_second_chance()).then(|| started + limit);
                     connecting.attempt =
-                        Some(ConnectAttempt { target, place, side, started, overdue_at, times_out_at });
+                        Some(ConnectAttempt { target, permit, side, started, overdue_at, times_out_at });
                     return Outcome::Wait;
                 }
                 Err(StartError::Resources) => {
@@ -366,7 +366,7 @@ impl Connection {
 
     fn start_relaying(&mut self, context: &mut WorkerContext) {
         let Stage::Connecting(connecting) = &mut self.stage else { return };
-        let Some(ConnectAttempt { target, place, mut side, started, .. }) = connecting.attempt.take() else {
+        let Some(ConnectAttempt { target, permit, mut side, started, .. }) = connecting.attempt.take() else {
             return;
         };
         if let Some(header) = target.proxy_header {
@@ -392,7 +392,7 @@ impl Connection {
         if let Some(counters) = &counters {
             counters.connections.add(1);
             counters.active.add(1);
-            place.keep();
+            permit.keep();
         }
         self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
     }

@@ -35,14 +35,14 @@ impl TransferBuffers {
 /// `splice(2)`, which moves data within the kernel. When little data arrives, it switches back.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    state: State,
+    state: FlowState,
     method: Method,
     /// Data that the target has not accepted yet. Nothing is read until it is written.
     unsent: Option<Box<Unsent>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum State {
+enum FlowState {
     #[default]
     Open,
     Ending,
@@ -104,7 +104,8 @@ impl Flow {
         is_last: bool,
     ) -> Progress {
         // Usually only one direction has data. The other one needs no call.
-        let is_idle = self.state == State::Open && !from.readable && !to.is_reset && self.unsent.is_none();
+        let is_idle =
+            self.state == FlowState::Open && !from.readable && !to.is_reset && self.unsent.is_none();
         if is_idle { Progress::default() } else { self.relay(from, to, buffers, is_last) }
     }
 
@@ -119,11 +120,11 @@ impl Flow {
         let mut reads = 0;
         loop {
             if to.is_reset {
-                *self = Self { state: State::Done, ..Self::default() };
+                *self = Self { state: FlowState::Done, ..Self::default() };
             }
             match self.state {
-                State::Done => return progress,
-                State::Open | State::Ending if self.unsent.is_some() => {
+                FlowState::Done => return progress,
+                FlowState::Open | FlowState::Ending if self.unsent.is_some() => {
                     if !to.writable || !self.write_unsent(to, &mut buffers.pipes, &mut progress) {
                         if to.is_reset {
                             continue;
@@ -131,14 +132,14 @@ impl Flow {
                         return progress;
                     }
                 }
-                State::Ending => {
+                FlowState::Ending => {
                     // After a reset, closing the socket informs the target.
                     if !is_last && !from.is_reset {
                         to.shut_down_write();
                     }
-                    self.state = State::Done;
+                    self.state = FlowState::Done;
                 }
-                State::Open => {
+                FlowState::Open => {
                     // While the target's send buffer is full, unread data fills the sender's window and slows it down.
                     if !from.readable || !to.writable {
                         return progress;
@@ -163,14 +164,14 @@ impl Flow {
     /// Stops reading. Data that was read is still written.
     pub(super) fn end(&mut self) {
         match self.state {
-            State::Open => self.state = State::Ending,
-            State::Ending | State::Done => {}
+            FlowState::Open => self.state = FlowState::Ending,
+            FlowState::Ending | FlowState::Done => {}
         }
     }
 
     /// Whether reading has ended.
     pub(super) fn is_ending(&self) -> bool {
-        self.state != State::Open
+        self.state != FlowState::Open
     }
 
     /// Whether the target has not accepted all data.
@@ -180,14 +181,14 @@ impl Flow {
 
     /// Whether reading and writing have ended.
     pub(super) fn is_done(&self) -> bool {
-        self.state == State::Done
+        self.state == FlowState::Done
     }
 
     fn copy(&mut self, from: &mut Side, to: &mut Side, buffer: &mut [u8], progress: &mut Progress) {
         match from.read(buffer) {
             Read::Bytes { count, last } => {
                 if last {
-                    self.state = State::Ending;
+                    self.state = FlowState::Ending;
                 }
                 self.method = self.method.after_copy(count == buffer.len());
                 let bytes = &buffer[..count];
@@ -199,7 +200,7 @@ impl Flow {
                     self.unsent = Some(Box::new(Unsent::Bytes { bytes, written: 0 }));
                 }
             }
-            Read::End | Read::Reset => self.state = State::Ending,
+            Read::End | Read::Reset => self.state = FlowState::Ending,
             Read::WouldBlock => {}
         }
     }
@@ -234,7 +235,7 @@ impl Flow {
                 }
             }
             Read::End | Read::Reset => {
-                self.state = State::Ending;
+                self.state = FlowState::Ending;
                 pipes.give_back(pipe);
             }
             Read::WouldBlock => pipes.give_back(pipe),
@@ -247,7 +248,7 @@ impl Flow {
         let is_complete = match &mut **unsent {
             Unsent::Bytes { bytes, written } => {
                 let rest = &bytes[*written..];
-                let count = to.write(rest, self.state == State::Ending);
+                let count = to.write(rest, self.state == FlowState::Ending);
                 let is_complete = count == rest.len();
                 *written += count;
                 progress.add_written(count);

@@ -232,6 +232,13 @@ impl Proxy {
         self.notify_all(|inbox| inbox.close_all_listeners = true);
     }
 
+    /// Copies of all listeners, for a new daemon. The channel closes when all workers have answered.
+    pub fn copy_listeners(&self) -> mpsc::Receiver<io::Result<Socket>> {
+        let (sender, copies) = mpsc::channel();
+        self.notify_all(|inbox| inbox.copy_listeners_to = Some(sender.clone()));
+        copies
+    }
+
     /// Cuts the connections of clients that connected to one of `addresses`: those of one service, or all.
     ///
     /// For addresses that have moved to another node: if packets of these clients no longer arrive here, their
@@ -318,12 +325,6 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.join_workers(now());
-    }
-}
-
-impl std::fmt::Debug for Proxy {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Proxy").field("workers", &self.workers.len()).finish_non_exhaustive()
     }
 }
 

@@ -2,12 +2,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::mpsc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::Proxy;
 use super::datagram;
 use super::side::MAX_PIPES;
 use chinthe_config::Transport;
@@ -73,15 +71,6 @@ pub fn check_port_is_free(transport: Transport, address: SocketAddr) -> io::Resu
 /// [`io::ErrorKind::PermissionDenied`] if it is reserved for privileged users.
 pub fn check_congestion_control(name: &str) -> io::Result<()> {
     Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?.set_tcp_congestion(name.as_bytes())
-}
-
-impl Proxy {
-    /// Copies of all listeners, for a new daemon. The channel closes when all workers have answered.
-    pub fn copy_listeners(&self) -> mpsc::Receiver<io::Result<Socket>> {
-        let (sender, copies) = mpsc::channel();
-        self.notify_all(|inbox| inbox.copy_listeners_to = Some(sender.clone()));
-        copies
-    }
 }
 
 fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {

@@ -83,7 +83,7 @@ impl ConnectFailure {
 pub enum Rejection {
     /// No backend was usable, and the queue timeout was over.
     NoBackend,
-    /// This host has no file descriptor, memory or port left for the connection to the backend, or no place for a UDP session.
+    /// This host has no file descriptor, memory or port left for the connection to the backend, or no room for a UDP session.
     Resources,
     /// The client reset the connection, or closed it while it waited for a backend.
     ClientGone,

@@ -13,11 +13,11 @@ use mio::unix::SourceFd;
 use mio::{Interest, Token};
 use socket2::{Domain, Socket, Type};
 
-use super::backend_selection::{BackendSelection, Place, Target};
+use super::backend_selection::{BackendPermit, BackendSelection, Target};
 use super::connect_attempt::{StartError, start_error};
 use super::counters::WorkerBackendCounters;
 use super::service_table::ServiceIndex;
-use super::sources::SourcePlace;
+use super::sources::SourcePermit;
 use super::worker_context::WorkerContext;
 use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, datagram};
 use chinthe_core::Time;
@@ -50,7 +50,7 @@ pub(super) struct Session {
     begun_at: Time,
     last_activity: Time,
     record: Option<Box<ConnectionRecord>>,
-    _source: Option<SourcePlace>,
+    _source: Option<SourcePermit>,
 }
 
 /// The backend's side of a session.
@@ -59,7 +59,7 @@ struct Backend {
     target: Target,
     socket: UdpSocket,
     counters: Arc<WorkerBackendCounters>,
-    _place: Place,
+    _permit: BackendPermit,
 }
 
 /// Each session needs a local port. A quarter of them stays free for health checks and name lookups.
@@ -86,7 +86,7 @@ impl Backend {
             io::Result::Ok(UdpSocket::from(socket))
         };
         loop {
-            let (target, place) = selection.next(&context.pools).ok_or(Rejection::NoBackend)?;
+            let (target, permit) = selection.next(&context.pools).ok_or(Rejection::NoBackend)?;
             let address = context.destination(service, &target, || Some(client.frontend));
             match open_socket(address).map_err(|error| start_error(&error)) {
                 Ok(socket) => {
@@ -99,7 +99,7 @@ impl Backend {
                     let counters = context.backend_counters(target.backend).cloned().unwrap_or_default();
                     counters.connections.add(1);
                     counters.active.add(1);
-                    return Ok(Self { target, socket, counters, _place: place });
+                    return Ok(Self { target, socket, counters, _permit: permit });
                 }
                 // Unlike with TCP, another backend would get no port either.
                 Err(StartError::Resources | StartError::Failed(ConnectFailure::NoPort)) => {
@@ -128,7 +128,7 @@ impl Session {
         token: Token,
         context: &mut WorkerContext,
     ) -> Result<Self, Rejection> {
-        let source = context.take_place(service, client.address.ip())?;
+        let source = context.take_permit(service, client.address.ip())?;
         let mut selection = context.select_backend(service, || Some(client.address));
         let backend = Backend::open(&mut selection, service, client, token, context)?;
         context.counters(service).active.add(1);

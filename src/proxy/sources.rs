@@ -80,19 +80,19 @@ const FEW_SOURCES: usize = 1024;
 
 /// Counts one connection until it is dropped.
 #[derive(Debug)]
-pub(super) struct SourcePlace {
+pub(super) struct SourcePermit {
     counts: Arc<SourceCounts>,
     source: Source,
 }
 
 impl SourceCounts {
     /// Counts one more connection. `None` if the source has reached one of the limits.
-    pub(super) fn take_place(
+    pub(super) fn take_permit(
         self: &Arc<Self>,
         source: Source,
         limits: SourceLimits,
         now: Time,
-    ) -> Option<SourcePlace> {
+    ) -> Option<SourcePermit> {
         let mut counts = self.lock();
         let Counts { sources, clean_at } = &mut *counts;
         if sources.len() >= *clean_at {
@@ -110,7 +110,7 @@ impl SourceCounts {
         }
         count.open += 1;
         count.new += 1;
-        Some(SourcePlace { counts: Arc::clone(self), source })
+        Some(SourcePermit { counts: Arc::clone(self), source })
     }
 
     fn lock(&self) -> MutexGuard<'_, Counts> {
@@ -118,7 +118,7 @@ impl SourceCounts {
     }
 }
 
-impl Drop for SourcePlace {
+impl Drop for SourcePermit {
     fn drop(&mut self) {
         if let Entry::Occupied(mut count) = self.counts.lock().sources.entry(self.source) {
             count.get_mut().open -= 1;
@@ -153,11 +153,11 @@ mod tests {
     fn a_source_has_at_most_its_limit_and_uses_no_memory_without_connections() {
         let (counts, host) = (Arc::new(SourceCounts::default()), source("192.0.2.1"));
         let limits = SourceLimits { open: Some(2), rate: None };
-        let places = [(); 2].map(|()| counts.take_place(host, limits, NOW).expect("a free place"));
-        assert!(counts.take_place(host, limits, NOW).is_none());
-        let other = counts.take_place(source("192.0.2.2"), limits, NOW);
+        let permits = [(); 2].map(|()| counts.take_permit(host, limits, NOW).expect("a free permit"));
+        assert!(counts.take_permit(host, limits, NOW).is_none());
+        let other = counts.take_permit(source("192.0.2.2"), limits, NOW);
         assert!(other.is_some());
-        drop((places, other));
+        drop((permits, other));
         assert!(counts.lock().sources.is_empty());
     }
 
@@ -167,7 +167,7 @@ mod tests {
         let limits = SourceLimits { open: None, rate: Some(3) };
         for second in 0..3 {
             let now = NOW + SECOND * second;
-            let accepted = (0..10).filter(|_| counts.take_place(host, limits, now).is_some());
+            let accepted = (0..10).filter(|_| counts.take_permit(host, limits, now).is_some());
             assert_eq!(accepted.count(), 3);
         }
     }
@@ -179,7 +179,7 @@ mod tests {
         for number in 0..100_000_u32 {
             let source = Source::from(IpAddr::from(number.to_be_bytes()));
             let now = NOW + Duration::from_millis(number.into());
-            assert!(counts.take_place(source, limits, now).is_some());
+            assert!(counts.take_permit(source, limits, now).is_some());
         }
         assert!(counts.lock().sources.len() < 5000);
     }

@@ -3,7 +3,7 @@
 //! Every byte postpones an idle timeout. The timer is not moved then: it expires early, and the worker sets it again.
 //! A timer expires at most one [`TICK`] late.
 //!
-//! Each place of the wheel stands for one tick and has a linked list of the slots that expire in it. Setting and
+//! Each bucket of the wheel stands for one tick and has a linked list of the slots that expire in it. Setting and
 //! removing a timer therefore takes the same time for ten connections as for a hundred thousand.
 
 use std::time::Duration;
@@ -16,9 +16,9 @@ pub(super) struct Timers {
     past: u64,
     /// The first tick that has timers. The worker needs it twice in each loop.
     first: Option<u64>,
-    /// First slot of each place's list, or [`NO_SLOT`].
+    /// First slot of each bucket's list, or [`NO_SLOT`].
     heads: Box<[u32]>,
-    /// One bit per place: whether its list has entries.
+    /// One bit per bucket: whether its list has entries.
     occupied: [u64; WORDS],
     /// One bit per word of `occupied`: whether it is not 0.
     occupied_words: u64,
@@ -46,7 +46,7 @@ impl Timers {
         Self {
             past: 0,
             first: None,
-            heads: vec![NO_SLOT; PLACES].into_boxed_slice(),
+            heads: vec![NO_SLOT; BUCKETS].into_boxed_slice(),
             occupied: [0; WORDS],
             occupied_words: 0,
             links: Vec::new(),
@@ -66,19 +66,19 @@ impl Timers {
             self.links.resize(slot + 1, NO_LINK);
         }
         let tick =
-            at.as_nanos().div_ceil(TICK_NANOSECONDS).clamp(self.past + 1, self.past + PLACES as u64 - 1);
+            at.as_nanos().div_ceil(TICK_NANOSECONDS).clamp(self.past + 1, self.past + BUCKETS as u64 - 1);
         if self.links[slot].tick <= tick {
             return;
         }
         self.remove(slot);
-        let place = place(tick);
-        let next = std::mem::replace(&mut self.heads[place], slot as u32);
+        let bucket = bucket(tick);
+        let next = std::mem::replace(&mut self.heads[bucket], slot as u32);
         self.links[slot] = Link { previous: NO_SLOT, next, tick };
         if let Some(next) = self.links.get_mut(next as usize) {
             next.previous = slot as u32;
         }
-        self.occupied[place / 64] |= 1 << (place % 64);
-        self.occupied_words |= 1 << (place / 64);
+        self.occupied[bucket / 64] |= 1 << (bucket % 64);
+        self.occupied_words |= 1 << (bucket / 64);
         self.first = Some(self.first.map_or(tick, |first| first.min(tick)));
     }
 
@@ -92,15 +92,15 @@ impl Timers {
         if let Some(next) = self.links.get_mut(next as usize) {
             next.previous = previous;
         }
-        let place = place(tick);
+        let bucket = bucket(tick);
         match self.links.get_mut(previous as usize) {
             Some(previous) => previous.next = next,
-            None => self.heads[place] = next,
+            None => self.heads[bucket] = next,
         }
-        if self.heads[place] == NO_SLOT {
-            self.occupied[place / 64] &= !(1 << (place % 64));
-            if self.occupied[place / 64] == 0 {
-                self.occupied_words &= !(1 << (place / 64));
+        if self.heads[bucket] == NO_SLOT {
+            self.occupied[bucket / 64] &= !(1 << (bucket % 64));
+            if self.occupied[bucket / 64] == 0 {
+                self.occupied_words &= !(1 << (bucket / 64));
             }
             if self.first == Some(tick) {
                 self.first = self.next_tick();
@@ -124,7 +124,7 @@ impl Timers {
                 // No earlier tick has a timer. After a long pause of the process, one that is set again must not expire at once for
                 // ever.
                 self.past = tick - 1;
-                let slot = self.heads[place(tick)] as usize;
+                let slot = self.heads[bucket(tick)] as usize;
                 self.remove(slot);
                 Some(slot)
             }
@@ -142,7 +142,7 @@ impl Timers {
             return None;
         }
         let first = self.past + 1;
-        let start = place(first);
+        let start = bucket(first);
         // The wheel starts in the middle of a word. The bits before that are the end of the wheel and come last.
         let later = self.occupied[start / 64] & (u64::MAX << (start % 64));
         let (index, word) = if later == 0 {
@@ -154,12 +154,12 @@ impl Timers {
             (start / 64, later)
         };
         let found = index * 64 + word.trailing_zeros() as usize;
-        Some(first + ((found + PLACES - start) % PLACES) as u64)
+        Some(first + ((found + BUCKETS - start) % BUCKETS) as u64)
     }
 }
 
-fn place(tick: u64) -> usize {
-    tick as usize % PLACES
+fn bucket(tick: u64) -> usize {
+    tick as usize % BUCKETS
 }
 
 /// Resolution of the timers.
@@ -168,8 +168,8 @@ const TICK: Duration = Duration::from_millis(16);
 const TICK_NANOSECONDS: u64 = TICK.as_nanos() as u64;
 
 /// The wheel covers 65 s, more than most timeouts, so most timers are set only once.
-const PLACES: usize = 4096;
-const WORDS: usize = PLACES / 64;
+const BUCKETS: usize = 4096;
+const WORDS: usize = BUCKETS / 64;
 
 const NO_SLOT: u32 = u32::MAX;
 const NO_TICK: u64 = u64::MAX;

@@ -21,7 +21,7 @@ use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::Source;
 use super::spin::{LoopStats, Spin};
 use super::timers::Timers;
-use super::worker_context::{Pace, WorkerContext};
+use super::worker_context::{ReportLimiter, WorkerContext};
 use super::{ProxyReport, WorkerConfig, WorkerShared, is_closed, now};
 use chinthe_core::Time;
 use datagrams::Sessions;
@@ -42,8 +42,8 @@ pub(super) struct Worker {
     context: WorkerContext,
     /// Set while file descriptors or memory are exhausted.
     accept_paused_until: Option<Time>,
-    /// When to look for free places at backends while clients wait for one.
-    next_place_check: Time,
+    /// When to look for free permits at backends while clients wait for one.
+    next_permit_check: Time,
     /// Set when the worker stops. It then cuts the connections that are still open.
     stop_at: Option<Time>,
     spin: Spin,
@@ -62,7 +62,7 @@ struct Listener {
     has_backlog: bool,
     /// Whether a limit was reached at the last attempt to accept. Each time is counted once.
     was_full: bool,
-    full_reports: Pace,
+    full_reports: ReportLimiter,
 }
 
 impl Worker {
@@ -84,7 +84,7 @@ impl Worker {
             sessions: None,
             queue: VecDeque::new(),
             accept_paused_until: None,
-            next_place_check: Time::ZERO,
+            next_permit_check: Time::ZERO,
             stop_at: None,
             spin: Spin::new(config.settings.spin),
             context: WorkerContext::new(poll.registry().try_clone()?, config, shared, plan),
@@ -111,7 +111,7 @@ impl Worker {
             is_ready: false,
             has_backlog: false,
             was_full: false,
-            full_reports: Pace::default(),
+            full_reports: ReportLimiter::default(),
         });
         Ok(())
     }
@@ -190,13 +190,13 @@ impl Worker {
             }
             if std::mem::take(&mut self.context.retry_waiting) {
                 self.retry_waiting_clients(|_| true);
-            } else if self.context.has_clients_waiting_for_places()
-                && self.context.now >= self.next_place_check
+            } else if self.context.has_clients_waiting_for_permits()
+                && self.context.now >= self.next_permit_check
             {
-                self.next_place_check = self.context.now + PLACE_CHECK_INTERVAL;
+                self.next_permit_check = self.context.now + PERMIT_CHECK_INTERVAL;
                 let pools = Arc::clone(&self.context.pools);
                 self.retry_waiting_clients(|connection| {
-                    connection.is_waiting_for_place() && pools.has_place_below_limit(connection.service)
+                    connection.is_waiting_for_permit() && pools.has_backend_below_limit(connection.service)
                 });
             }
             if self.has_ready_listener {
@@ -241,16 +241,16 @@ impl Worker {
             return Duration::ZERO;
         }
         // The connections of other workers can end without an event here.
-        let mut waits_for_place = self.context.has_clients_waiting_for_places();
+        let mut waits_for_permit = self.context.has_clients_waiting_for_permits();
         let listeners = if self.has_ready_listener { &self.listeners[..] } else { &[] };
         for listener in listeners.iter().filter(|listener| listener.is_ready) {
             if self.can_accept(listener) {
                 return Duration::ZERO;
             }
-            waits_for_place |= self.context.is_service_full(listener.service);
+            waits_for_permit |= self.context.is_service_full(listener.service);
         }
         let now = self.context.now;
-        let mut until = now + if waits_for_place { PLACE_CHECK_INTERVAL } else { MAX_SLEEP };
+        let mut until = now + if waits_for_permit { PERMIT_CHECK_INTERVAL } else { MAX_SLEEP };
         let mut limit_to = |at: Option<Time>| until = at.map_or(until, |at| at.min(until));
         limit_to(self.timers.next());
         limit_to(self.accept_paused_until);
@@ -307,7 +307,7 @@ impl Worker {
             }
             for slot in 0..self.connections.slots() {
                 if let Some(connection) = self.connections.get_mut(slot) {
-                    connection.take_missing_place(&self.context);
+                    connection.take_missing_permit(&self.context);
                 }
                 // Shorter timeouts may already have expired.
                 self.apply(slot, Outcome::Wait);
@@ -446,8 +446,8 @@ const EVENTS_PER_LOOP: usize = 1024;
 /// Enough to empty the queue of a listener that is being closed.
 const FINAL_ACCEPT_ROUNDS: usize = 64;
 
-/// How often a worker looks for a free place while clients wait for one.
-const PLACE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a worker looks for a free permit while clients wait for one.
+const PERMIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A worker wakes up at least this often. Its loop count then shows that it is not stuck.
 const MAX_SLEEP: Duration = Duration::from_secs(1);

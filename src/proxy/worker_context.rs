@@ -13,7 +13,7 @@ use super::connection_record::ConnectionRecord;
 use super::counters::{WorkerBackendCounters, WorkerServiceCounters};
 use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
-use super::sources::{Source, SourceLimits, SourcePlace};
+use super::sources::{Source, SourceLimits, SourcePermit};
 use super::{ConnectFailure, ProxyReport, Rejection, WorkerConfig, WorkerShared, now};
 use chinthe_config::Timeouts;
 use chinthe_core::{BackendId, ServiceId, Time};
@@ -33,7 +33,7 @@ pub(super) struct WorkerContext {
     /// This host has run out of file descriptors, memory or ports. The worker then pauses accepting.
     pub(super) out_of_resources: bool,
     next_tag: u32,
-    source_limit_reports: Pace,
+    source_limit_reports: ReportLimiter,
     /// Time at the start of the current loop.
     pub(super) now: Time,
 }
@@ -57,7 +57,7 @@ impl WorkerContext {
             connect_times: BTreeMap::new(),
             out_of_resources: false,
             next_tag: 0,
-            source_limit_reports: Pace::default(),
+            source_limit_reports: ReportLimiter::default(),
             now: now(),
         }
     }
@@ -109,11 +109,11 @@ impl WorkerContext {
     }
 
     /// Decides whether a new client is served, and counts it for the limits per source. `Ok(None)` if the service has none.
-    pub(super) fn take_place(
+    pub(super) fn take_permit(
         &mut self,
         service: ServiceIndex,
         address: IpAddr,
-    ) -> Result<Option<SourcePlace>, Rejection> {
+    ) -> Result<Option<SourcePermit>, Rejection> {
         let allow = &self.plan.services[service.position()].allow;
         if !allow.is_empty() && !allow.iter().any(|network| network.contains(address)) {
             return Err(Rejection::NotAllowed);
@@ -123,8 +123,8 @@ impl WorkerContext {
             return Ok(None);
         }
         let limits = self.plan.services[service.position()].source_limits;
-        if let Some(place) = self.plan.sources[service.position()].take_place(source, limits, self.now) {
-            return Ok(Some(place));
+        if let Some(permit) = self.plan.sources[service.position()].take_permit(source, limits, self.now) {
+            return Ok(Some(permit));
         }
         if self.source_limit_reports.is_due(self.now) {
             self.report(ProxyReport::SourceLimit { service: self.service_id(service), source });
@@ -133,7 +133,7 @@ impl WorkerContext {
     }
 
     /// Whether it depends on the client's address whether it is served.
-    pub(super) fn judges_clients(&self, service: ServiceIndex) -> bool {
+    pub(super) fn has_rules_for_addresses(&self, service: ServiceIndex) -> bool {
         let plan = &self.plan.services[service.position()];
         self.limits_sources(service) || !plan.allow.is_empty() || !plan.accept_proxy.is_empty()
     }
@@ -149,8 +149,8 @@ impl WorkerContext {
     }
 
     /// Counts a connection that is open already, also above the limit.
-    pub(super) fn add_place(&self, service: ServiceIndex, source: Source) -> Option<SourcePlace> {
-        self.plan.sources[service.position()].take_place(source, SourceLimits::NONE, self.now)
+    pub(super) fn add_permit(&self, service: ServiceIndex, source: Source) -> Option<SourcePermit> {
+        self.plan.sources[service.position()].take_permit(source, SourceLimits::NONE, self.now)
     }
 
     /// A new tag for a registered socket. Tags repeat after 2³² registrations and are never 0.
@@ -203,15 +203,15 @@ impl WorkerContext {
         self.plan.shared[service.position()].remove_connection();
     }
 
-    /// Whether a place at a backend is free, but other clients have waited for it.
+    /// Whether a permit at a backend is free, but other clients have waited for it.
     pub(super) fn has_queue(&self, service: ServiceIndex) -> bool {
         self.pools.has_limits()
             && self.counters(service).waiting.get() > 0
-            && self.pools.has_place_below_limit(service)
+            && self.pools.has_backend_below_limit(service)
     }
 
     /// Whether clients wait because backends may have reached their limits.
-    pub(super) fn has_clients_waiting_for_places(&self) -> bool {
+    pub(super) fn has_clients_waiting_for_permits(&self) -> bool {
         self.pools.has_limits() && self.plan.counters.has_waiting_clients()
     }
 
@@ -258,11 +258,11 @@ impl WorkerContext {
 
 /// Limits reports that clients can cause to one per second.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct ReportLimiter {
     next: Time,
 }
 
-impl Pace {
+impl ReportLimiter {
     /// Whether a report may be sent now. The next one is then due after a second.
     pub(super) fn is_due(&mut self, now: Time) -> bool {
         let is_due = now >= self.next;

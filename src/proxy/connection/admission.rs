@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use super::super::side::{self, Side};
-use super::super::sources::{Source, SourcePlace};
+use super::super::sources::{Source, SourcePermit};
 use super::{
     CLIENT_GONE, Connection, End, EventSource, Outcome, Rejection, ServiceIndex, Stage, WorkerContext,
 };
@@ -21,7 +21,7 @@ const NO_HEADER: Outcome = Outcome::Close(End::Rejected(Rejection::ProxyHeader))
 #[derive(Debug, Default)]
 pub(super) struct Origin {
     /// Only with limits per source.
-    place: Option<SourcePlace>,
+    permit: Option<SourcePermit>,
     /// The addresses of client and target in the PROXY header.
     announced: Option<(SocketAddr, SocketAddr)>,
 }
@@ -37,14 +37,14 @@ impl Connection {
     ) -> Option<Self> {
         context.counters(service).connections.add(1);
         let (mut origin, mut needs_header) = (None, false);
-        if has_waited || context.judges_clients(service) {
-            let place = client.peer_addr().map_err(|_| Rejection::ClientGone).and_then(|address| {
+        if has_waited || context.has_rules_for_addresses(service) {
+            let permit = client.peer_addr().map_err(|_| Rejection::ClientGone).and_then(|address| {
                 needs_header = context.needs_header(service, address.ip());
-                if needs_header { Ok(None) } else { context.take_place(service, address.ip()) }
+                if needs_header { Ok(None) } else { context.take_permit(service, address.ip()) }
             });
-            match place {
+            match permit {
                 Ok(None) => {}
-                Ok(place) => origin = Some(Box::new(Origin { place, announced: None })),
+                Ok(permit) => origin = Some(Box::new(Origin { permit, announced: None })),
                 Err(rejection) => {
                     context.counters(service).count_rejection(rejection);
                     context.remove_connection(service);
@@ -102,8 +102,8 @@ impl Connection {
         }
         self.origin.get_or_insert_default().announced = announced;
         let Some(client) = self.client_address() else { return CLIENT_GONE };
-        match context.take_place(self.service, client.ip()) {
-            Ok(place) => self.origin.get_or_insert_default().place = place,
+        match context.take_permit(self.service, client.ip()) {
+            Ok(permit) => self.origin.get_or_insert_default().permit = permit,
             Err(rejection) => return Outcome::Close(End::Rejected(rejection)),
         }
         self.accepted_at = context.now;
@@ -143,11 +143,11 @@ impl Connection {
     }
 
     /// Counts the connection for the limits per source if a reload has added one.
-    pub(in super::super) fn take_missing_place(&mut self, context: &WorkerContext) {
-        let has_place = self.origin.as_ref().is_some_and(|origin| origin.place.is_some());
-        if !has_place && !matches!(self.stage, Stage::Accepted) && context.limits_sources(self.service) {
-            let place = self.source().and_then(|source| context.add_place(self.service, source));
-            self.origin.get_or_insert_default().place = place;
+    pub(in super::super) fn take_missing_permit(&mut self, context: &WorkerContext) {
+        let has_permit = self.origin.as_ref().is_some_and(|origin| origin.permit.is_some());
+        if !has_permit && !matches!(self.stage, Stage::Accepted) && context.limits_sources(self.service) {
+            let permit = self.source().and_then(|source| context.add_permit(self.service, source));
+            self.origin.get_or_insert_default().permit = permit;
         }
     }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
-use super::{End, EventSource, Listener, Pace, ProxyReport, ServiceIndex, Timers, Worker, WorkerContext};
+use super::{
+    End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, Timers, Worker, WorkerContext,
+};
 use chinthe_core::Time;
 
 /// No datagram is longer.
@@ -22,7 +24,7 @@ pub(super) struct Sessions {
     timers: Timers,
     /// The services that count as full, and until when.
     full: Vec<(ServiceIndex, Time)>,
-    reports: Pace,
+    reports: ReportLimiter,
     buffer: Vec<u8>,
 }
 
@@ -36,11 +38,11 @@ impl Worker {
     pub(super) fn receive_datagrams(&mut self, index: usize, port: u16) {
         let (listener, context) = (&mut self.listeners[index], &mut self.context);
         let sessions = self.sessions.get_or_insert_with(|| Box::new(Sessions::new(context.now)));
-        // The sender of a datagram can be forged. Half of the places therefore stay free for TCP.
-        let places = context.config.max_connections;
-        let limit = places
+        // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
+        let max_connections = context.config.max_connections;
+        let limit = max_connections
             .div_ceil(2)
-            .min(places.saturating_sub(self.connections.len()))
+            .min(max_connections.saturating_sub(self.connections.len()))
             .min(context.config.max_sessions);
         for _ in 0..DATAGRAMS_PER_TURN {
             let (length, address, target) = match datagram::receive(&listener.socket, &mut sessions.buffer) {
