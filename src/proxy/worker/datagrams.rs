@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
-use super::{
-    End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, Timers, Worker, WorkerContext,
-};
+use super::{End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, Timers, WorkerContext};
 use chinthe_core::Time;
 
 /// No datagram is longer.
@@ -32,53 +30,9 @@ pub(super) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Li
     listeners.get(listeners.binary_search_by_key(&number, |listener| listener.number).ok()?)
 }
 
-impl Worker {
-    /// Passes up to [`DATAGRAMS_PER_TURN`] datagrams of the listener at `port` on.
-    #[inline(never)]
-    pub(super) fn receive_datagrams(&mut self, index: usize, port: u16) {
-        let (listener, context) = (&mut self.listeners[index], &mut self.context);
-        let sessions = self.sessions.get_or_insert_with(|| Box::new(Sessions::new(context.now)));
-        // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
-        let max_connections = context.config.max_connections;
-        let limit = max_connections
-            .div_ceil(2)
-            .min(max_connections.saturating_sub(self.connections.len()))
-            .min(context.config.max_sessions);
-        for _ in 0..DATAGRAMS_PER_TURN {
-            let (length, address, target) = match datagram::receive(&listener.socket, &mut sessions.buffer) {
-                Ok(received) => received,
-                Err(error) => {
-                    listener.is_ready = error.kind() == io::ErrorKind::Interrupted;
-                    return;
-                }
-            };
-            let client = Client { address, frontend: (target, port).into(), listener: listener.number };
-            let known = sessions.by_client.get(&client).copied();
-            if let Some(slot) = known.or_else(|| sessions.begin(listener.service, client, limit, context))
-                && let Some(session) = &mut sessions.slots[slot]
-                && let Err(rejection) = session.send(&sessions.buffer[..length], context)
-            {
-                sessions.end(slot, End::Rejected(rejection), context);
-            }
-        }
-    }
-
-    /// A stale event does no harm: the slot is empty, or its new session has nothing to read.
-    #[inline(never)]
-    pub(super) fn relay_answers(&mut self, slot: usize) {
-        if let Some(sessions) = &mut self.sessions
-            && let Some(Some(session)) = sessions.slots.get_mut(slot)
-            && let Some(listener) = find_listener(&self.listeners, session.client.listener)
-            && let Err(rejection) =
-                session.relay_answers(&listener.socket, &mut sessions.buffer, &self.context)
-        {
-            sessions.end(slot, End::Rejected(rejection), &self.context);
-        }
-    }
-}
-
 impl Sessions {
-    fn new(now: Time) -> Self {
+    #[cold]
+    pub(super) fn new(now: Time) -> Self {
         let (slots, free, by_client, full, reports) = Default::default();
         Self {
             slots,
@@ -93,6 +47,51 @@ impl Sessions {
 
     pub(super) fn len(&self) -> usize {
         self.by_client.len()
+    }
+
+    /// Passes up to [`DATAGRAMS_PER_TURN`] datagrams of the listener at `port` on.
+    #[inline(never)]
+    pub(super) fn receive_datagrams(
+        &mut self,
+        listener: &mut Listener,
+        port: u16,
+        tcp_connections: usize,
+        context: &mut WorkerContext,
+    ) {
+        // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
+        let max_connections = context.config.max_connections;
+        let limit = max_connections
+            .div_ceil(2)
+            .min(max_connections.saturating_sub(tcp_connections))
+            .min(context.config.max_sessions);
+        for _ in 0..DATAGRAMS_PER_TURN {
+            let (length, address, target) = match datagram::receive(&listener.socket, &mut self.buffer) {
+                Ok(received) => received,
+                Err(error) => {
+                    listener.is_ready = error.kind() == io::ErrorKind::Interrupted;
+                    return;
+                }
+            };
+            let client = Client { address, frontend: (target, port).into(), listener: listener.number };
+            let known = self.by_client.get(&client).copied();
+            if let Some(slot) = known.or_else(|| self.begin(listener.service, client, limit, context))
+                && let Some(session) = &mut self.slots[slot]
+                && let Err(rejection) = session.send(&self.buffer[..length], context)
+            {
+                self.end(slot, End::Rejected(rejection), context);
+            }
+        }
+    }
+
+    /// A stale event does no harm: the slot is empty, or its new session has nothing to read.
+    #[inline(never)]
+    pub(super) fn relay_answers(&mut self, slot: usize, listeners: &[Listener], context: &WorkerContext) {
+        if let Some(Some(session)) = self.slots.get_mut(slot)
+            && let Some(listener) = find_listener(listeners, session.client.listener)
+            && let Err(rejection) = session.relay_answers(&listener.socket, &mut self.buffer, context)
+        {
+            self.end(slot, End::Rejected(rejection), context);
+        }
     }
 
     /// Returns the slot of the new session, unless the client is refused.
