@@ -23,7 +23,7 @@
 //! | subject | modules |
 //! |---|---|
 //! | interface | `event` (inputs and outputs), `settings`, `transition` (what logs and metrics report) |
-//! | who holds a VIP | `vip` (one state machine per VIP), `quorum` (votes), `timing` (duration of holds and fence) |
+//! | who holds a VIP | `vip` (one state machine per VIP), `quorum` (votes), `timing` (leases, holds and fence) |
 //! | whether this node may hold VIPs | `readiness` |
 //! | what this node reaches, compared with the others | `reach` |
 //! | other nodes | `members`, `message`, `advertise`, `receive`, `reliable` (resignations that are sent until acknowledged) |
@@ -50,7 +50,7 @@ mod saved;
 mod services;
 mod settings;
 mod time;
-mod timing;
+pub mod timing;
 mod transition;
 mod vip;
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use self::replacement::{Replacement, guarded_vips};
 use chinthe_config::{Config, Identity, Secret};
+use chinthe_core::timing::HOLD_WITHOUT_GUARD;
 use chinthe_core::{Cause, Core, Incarnation, Input, Mac, Members, Time, VipId};
 use chinthe_privileged::guard::{
     Guard, GuardConfig, GuardError, GuardVip, InheritedHold, Instance, OldHolders, Report, SpareOwner,
@@ -27,9 +28,6 @@ use chinthe_wire::{member_id, random};
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the holds of a lost guard last without a new one. The kernel keeps the addresses longer: the lost guard
-/// renewed their lifetime of two seconds at most half a second before it stopped, and a hang is noticed within 600 ms.
-const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 
 /// The guard process, and the state of the VIPs according to its reports.
 pub(super) struct GuardSupervisor {

@@ -23,10 +23,8 @@ use crate::members::{MAX_LOSS, probes_needed};
 use crate::message::Mac;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
-use crate::timing::LONGEST_HOLD;
+use crate::timing::{LONGEST_HOLD, LONGEST_LEASE};
 
-/// How long the kernel can keep an address after daemon and guard have died: the lease of 2 s and its timers' slack.
-const LONGEST_LEASE: Duration = Duration::from_millis(3250);
 /// How many advertisements of an unknown holder may be lost in a row, if this node can send neither probes nor queries.
 const LOST_ADVERTISEMENTS: u32 = 16;
 /// If n probes were sent before an answer came, the address counts as free only after this many times n unanswered

@@ -30,11 +30,11 @@ use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder};
 use super::clock;
 use super::requests::Requests;
 use chinthe_core::Mac;
+use chinthe_core::timing::LEASE;
 
 pub(super) use self::batch::Batch;
 
-/// The lifetime of an address without renewal, in seconds. The kernel can remove it up to 1.25 s later.
-pub(super) const LEASE_SECONDS: u32 = 2;
+const LEASE_SECONDS: u32 = LEASE.as_secs() as u32;
 /// The kernel's number of the loopback interface.
 pub(super) const LOOPBACK: u32 = 1;
 /// The protocol number of the addresses and routes. It marks them as added by this program.

@@ -30,7 +30,6 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
-use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
@@ -44,9 +43,7 @@ use crate::netlink::nf_tables::{
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Attributes, adopt_socket, octets};
 use chinthe_core::Mac;
-
-/// How long the kernel follows the rules without a renewal.
-const LIFETIME: Duration = Duration::from_secs(5);
+use chinthe_core::timing::RULE_LIFETIME;
 
 const NFT_SET_TIMEOUT: u32 = 0x10;
 
@@ -396,7 +393,7 @@ fn add_set(
     elements: impl Iterator<Item = Attributes>,
 ) {
     batch.add_set(name, NFT_SET_TIMEOUT, key, value);
-    let elements: Vec<_> = elements.map(|element| element.duration(4, LIFETIME)).collect();
+    let elements: Vec<_> = elements.map(|element| element.duration(4, RULE_LIFETIME)).collect();
     batch.change_elements(Operation::AddElements, name, &elements);
 }
 

@@ -30,13 +30,11 @@ use crate::netlink::nf_tables::{
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
 use crate::netlink::{Attributes, octets};
 use chinthe_core::Mac;
+use chinthe_core::timing::RULE_LIFETIME;
 use chinthe_wire::beacon;
 
 /// The fence sees all packets of the interfaces.
 pub(super) const FAMILY: Family = Family::Netdev;
-
-/// How long a VIP stays in `held` without renewal: longer than the kernel keeps its addresses.
-const HELD_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which is 256.
 const MAX_INTERFACES: usize = 250;
@@ -138,7 +136,7 @@ impl Table {
     pub(super) fn renew(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.0);
         remove_from(&mut batch, "held", vips);
-        batch.change_elements(Operation::AddElements, "held", &timed(vips, HELD_LIFETIME));
+        batch.change_elements(Operation::AddElements, "held", &timed(vips, RULE_LIFETIME));
         batch
     }
 
@@ -206,14 +204,14 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
 }
 
 fn add_open(batch: &mut Batch, vips: &[u32], open_for: Duration) {
-    batch.change_elements(Operation::AddElements, "held", &timed(vips, HELD_LIFETIME));
+    batch.change_elements(Operation::AddElements, "held", &timed(vips, RULE_LIFETIME));
     batch.change_elements(Operation::AddElements, "open", &timed(vips, open_for));
 }
 
 /// Removes VIPs from a set, whether they are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
     // The kernel refuses to remove an element that does not exist, so this adds it before.
-    batch.change_elements(Operation::AddElements, set, &timed(vips, HELD_LIFETIME));
+    batch.change_elements(Operation::AddElements, set, &timed(vips, RULE_LIFETIME));
     let keys: Vec<Attributes> = vips.iter().map(|vip| element(&key(*vip))).collect();
     batch.change_elements(Operation::RemoveElements, set, &keys);
 }

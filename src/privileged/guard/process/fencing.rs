@@ -1,12 +1,11 @@
 //! Keeps the [`fence`](crate::guard::fence) around the VIPs that this node holds.
 
-use std::time::Duration;
-
 use super::GuardProcess;
 use crate::guard::clock::now;
 use crate::guard::fence::{Fence, FencedVip};
 use crate::guard::protocol::Report;
 use chinthe_core::Time;
+use chinthe_core::timing::margin;
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence before it waits: an interface can disappear meanwhile.
@@ -58,7 +57,7 @@ impl GuardProcess {
             Some(timeout)
         } else {
             // The fence closes a little after the end of the hold, as it does with beacons.
-            left.map(|left| (left + (left / 8).max(Duration::from_millis(10))).min(timeout))
+            left.map(|left| (left + margin(left)).min(timeout))
         };
         FencedVip {
             addresses: known.addresses.clone(),

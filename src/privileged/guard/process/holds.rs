@@ -10,10 +10,11 @@ use futures_util::FutureExt;
 
 use super::GuardProcess;
 use super::draining::route_to_old_holders;
-use super::vip::{Hold, RENEWAL_INTERVAL};
+use super::vip::Hold;
 use crate::guard::address::Batch;
 use crate::guard::clock::now;
 use crate::guard::protocol::{InheritedHold, OldHolders, Report, VipReport};
+use chinthe_core::timing::{GUARD_HEARTBEAT, LEASE_RENEWAL, SLOW_KERNEL};
 use chinthe_core::{Message, Resignation, Time};
 use chinthe_wire::message;
 use chinthe_wire::seal::Route;
@@ -22,10 +23,6 @@ use chinthe_wire::seal::Route;
 const RESIGNATIONS: u32 = 3;
 /// The pause after the first one. It grows with each.
 const RESIGNATION_PAUSE: Duration = Duration::from_millis(4);
-/// While the guard waits for the kernel, it reports at this interval that it still works.
-const WAITING_INTERVAL: Duration = Duration::from_millis(20);
-/// If the kernel takes longer than this to add an address, the fence may have closed again.
-const SLOW_KERNEL: Duration = Duration::from_millis(20);
 
 /// The renewal of all leases.
 pub(super) type LeaseRenewal = Pin<Box<dyn Future<Output = RenewalResults>>>;
@@ -273,7 +270,7 @@ impl GuardProcess {
             tokio::select! {
                 biased;
                 result = &mut work => return result,
-                () = tokio::time::sleep(WAITING_INTERVAL) => self.report(&Report::Waiting),
+                () = tokio::time::sleep(GUARD_HEARTBEAT) => self.report(&Report::Waiting),
             }
         }
     }
@@ -287,7 +284,7 @@ impl GuardProcess {
         if leased_at < self.renewal_due || self.renewal.is_some() {
             return;
         }
-        self.renewal_due = leased_at + RENEWAL_INTERVAL;
+        self.renewal_due = leased_at + LEASE_RENEWAL;
         self.renew_fence();
         self.renew_move_rules();
         let vips: Vec<usize> = (0..self.vips.len()).filter(|vip| self.vips[*vip].has_addresses()).collect();

@@ -12,7 +12,7 @@ use tokio::io::unix::AsyncFd;
 use super::GuardProcess;
 use super::interfaces::{ADDRESS_PATIENCE, Interface, InterfaceError, State};
 use super::reachability::ReachabilityWatch;
-use super::vip::{RENEWAL_INTERVAL, Vip};
+use super::vip::Vip;
 use crate::guard::address::{Batch, Kernel, LOOPBACK};
 use crate::guard::clock::{self, now};
 use crate::guard::draining::MoveRules;
@@ -23,6 +23,7 @@ use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::{ignore_signals, log};
 use crate::netlink::nf_tables::{Changes, TableName};
 use chinthe_core::Time;
+use chinthe_core::timing::LEASE_RENEWAL;
 
 /// Why the guard can't work on this machine.
 struct Refusal {
@@ -77,7 +78,7 @@ async fn run(channel: Channel) -> io::Result<()> {
         reachability: ReachabilityWatch::default(),
         new_holds: Vec::new(),
         released: BTreeMap::new(),
-        renewal_due: now() + RENEWAL_INTERVAL,
+        renewal_due: now() + LEASE_RENEWAL,
         renewal: None,
         fence,
         last_fence_report: None,

@@ -4,14 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::guard::address::LEASE_SECONDS;
 use crate::guard::protocol::{OldHolders, VipReport};
+use chinthe_core::timing::SHORTEST_LEASE;
 use chinthe_core::{Mac, Time, VipId};
-
-/// How long the kernel surely keeps an address after a renewal. The last 100 ms of its lifetime are a safety margin.
-const LEASE: Duration = Duration::from_millis(LEASE_SECONDS as u64 * 1000 - 100);
-/// Leases are renewed four times in their lifetime.
-pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Other machines' probes count for this long.
 const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
@@ -164,7 +159,7 @@ pub(super) struct Hold {
 impl Hold {
     /// A new hold. The kernel has added the addresses; the request was made at `leased_at`.
     pub(super) fn new(until: Time, term: u32, leased_at: Time, now: Time) -> Self {
-        let leased_until = leased_at + LEASE;
+        let leased_until = leased_at + SHORTEST_LEASE;
         let until = until.min(leased_until);
         Self { until, term, announcements: Announcements::start(now), leased_until, closed_checks: 0 }
     }
@@ -185,7 +180,7 @@ impl Hold {
 
     /// The kernel has renewed the lease; the request was made at `leased_at`.
     pub(super) fn lease_renewed(&mut self, leased_at: Time) {
-        self.leased_until = self.leased_until.max(leased_at + LEASE);
+        self.leased_until = self.leased_until.max(leased_at + SHORTEST_LEASE);
     }
 
     /// Takes the result of a check of the fence. True if the fence blocks the VIP.
@@ -254,10 +249,10 @@ mod tests {
         hold.renew(after(350), 2);
         assert_eq!(hold.until(), after(400), "an earlier deadline changes nothing");
         hold.renew(after(10_000), 2);
-        assert_eq!(hold.until(), START + LEASE);
+        assert_eq!(hold.until(), START + SHORTEST_LEASE);
         hold.lease_renewed(after(500));
         hold.renew(after(10_000), 2);
-        assert_eq!(hold.until(), after(500) + LEASE);
+        assert_eq!(hold.until(), after(500) + SHORTEST_LEASE);
     }
 
     #[test]
