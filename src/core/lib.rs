@@ -24,6 +24,7 @@
 //! |---|---|
 //! | interface | `event` (inputs and outputs), `settings`, `transition` (what logs and metrics report) |
 //! | who holds a VIP | `vip` (one state machine per VIP), `quorum` (votes), `timing` (leases, holds and fence) |
+//! | the control loop | `pacing` (stalls, deadlines and the stop) |
 //! | whether this node may hold VIPs | `readiness` |
 //! | what this node reaches, compared with the others | `reach` |
 //! | other nodes | `members`, `message`, `advertise`, `receive`, `reliable` (resignations that are sent until acknowledged) |
@@ -39,6 +40,7 @@ mod members;
 mod message;
 mod obstacle;
 mod overrides;
+pub mod pacing;
 mod quorum;
 mod reach;
 mod readiness;

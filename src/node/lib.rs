@@ -37,6 +37,7 @@ use tracing::level_filters::LevelFilter;
 
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Config};
+use chinthe_core::pacing::Pacing;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::Gossip;
 use chinthe_privileged::guard::clock;
@@ -385,7 +386,7 @@ fn assemble(
         started_at: clock::now(),
         throttle: Throttle::default(),
         check_address_at: None,
-        is_deadline_postponed: false,
+        pacing: Pacing::default(),
         stop: None,
         upgrades: Upgrades::new(admin_sockets, pause_admin),
     };

@@ -43,12 +43,13 @@ use crate::report::publisher::StatusPublisher;
 use crate::report::snapshot::{StatusSource, VipFacts};
 use crate::report::systemd::Systemd;
 use crate::report::throttle::Throttle;
-use crate::services::draining::{Draining, NEWS_TIME};
+use crate::services::draining::Draining;
 use crate::services::forwarding::Forwarding;
 use crate::services::worker_watch::WorkerWatch;
 use crate::setup::node_port::NodePort;
 use crate::upgrade::{OldDaemons, Replaced};
 use chinthe_config::{Config, Forward, Identity, VipProbe};
+use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{Core, Input, ServiceId, Time, VipId};
 use chinthe_health::HealthChecks;
 use chinthe_peers::Peers;
@@ -59,18 +60,10 @@ use chinthe_proxy::{Forwarded, Proxy};
 use chinthe_report::telemetry::{Event, Metrics, milliseconds};
 use chinthe_wire::service_id;
 
-/// The loop has stalled if it wakes up later than this, and later than half an advertisement interval.
-const LATE: Duration = Duration::from_millis(15);
-/// If reading took longer than this, more may have arrived meanwhile.
-const LONG_READ: Duration = Duration::from_millis(1);
 /// Members fall silent without an event, so the status is compared at least this often.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// How soon the node stops after its launcher.
 const LAUNCHER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a stopping node waits until its successors have acknowledged the VIPs, and gossip its leave.
-const STOP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Signals to stop count as one within this time.
-const SIGNAL_TIME: Duration = Duration::from_millis(300);
 /// How long gossip may take to tell all members that this node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -111,8 +104,7 @@ pub(super) struct Driver {
     pub(super) throttle: Throttle,
     /// When this node looks for another own address, because its own one is missing.
     pub(super) check_address_at: Option<Time>,
-    /// The core's deadline is due, but after a long read the loop reads once more before it counts.
-    pub(super) is_deadline_postponed: bool,
+    pub(super) pacing: Pacing,
     pub(super) stop: Option<Stop>,
     pub(super) upgrades: upgrade::Upgrades,
 }
@@ -129,11 +121,7 @@ pub(super) enum End {
 
 /// The node is stopping.
 pub(super) struct Stop {
-    since: Time,
-    /// When the node ends even if its successors have not acknowledged the VIPs.
-    deadline: Time,
-    has_closed_listeners: bool,
-    has_left_gossip: bool,
+    progress: Shutdown,
     /// Why the node can't continue, if no operator has stopped it.
     error: Option<RunError>,
     /// Lasts until the driver has ended.
@@ -167,7 +155,9 @@ impl Driver {
             self.check_sync();
             self.check_address();
             self.update_draining();
-            self.handle_deadline(deadline, woke_at);
+            if self.pacing.is_deadline_due(&self.core, clock::now()) {
+                self.handle(Input::Deadline);
+            }
             self.update_adoption();
             self.supervise_workers();
             self.supervise_guard(woke_at);
@@ -219,14 +209,12 @@ impl Driver {
         self.check_launcher_at = now + LAUNCHER_CHECK_INTERVAL;
     }
 
-    /// After a stall the silence of other nodes proves nothing: their messages may not have been read yet.
     fn check_lateness(&mut self, deadline: Time, woke_at: Time) {
-        if woke_at < deadline {
-            return;
-        }
         let late = woke_at.since(deadline);
-        self.metrics.counters.driver_lateness.with([]).observe(late.as_secs_f64());
-        if late > LATE.max(self.core.interval() / 2) {
+        if woke_at >= deadline {
+            self.metrics.counters.driver_lateness.with([]).observe(late.as_secs_f64());
+        }
+        if self.pacing.wake(&self.core, deadline, woke_at) {
             if let Some(more) = self.throttle.admit(("late", ""), woke_at) {
                 Event::NodeLate { late_ms: milliseconds(late), more }.emit();
             }
@@ -234,17 +222,6 @@ impl Driver {
             self.workers.extend_time(woke_at);
             self.guard.extend_answer_time(woke_at);
             self.handle(Input::Stalled);
-        }
-    }
-
-    /// The core's deadline counts only when everything that arrived before has been handled. After a long read the loop
-    /// reads once more, but not twice in a row.
-    fn handle_deadline(&mut self, deadline: Time, woke_at: Time) {
-        let is_due = woke_at >= deadline && woke_at >= self.core.next_deadline(woke_at);
-        let is_long_read = clock::now().since(woke_at) > LONG_READ;
-        self.is_deadline_postponed = is_due && is_long_read && !self.is_deadline_postponed;
-        if is_due && !self.is_deadline_postponed {
-            self.handle(Input::Deadline);
         }
     }
 
@@ -381,8 +358,7 @@ impl Driver {
     fn begin_stop(&mut self, error: Option<RunError>) {
         let now = clock::now();
         if let Some(stop) = &self.stop {
-            // An operator who asks again does not want to wait for connections. Systemd's signal arrives twice at the same moment.
-            if error.is_none() && now.since(stop.since) > SIGNAL_TIME {
+            if error.is_none() && stop.progress.is_second_request(now) {
                 self.draining.cut(now);
             }
             return;
@@ -390,37 +366,27 @@ impl Driver {
         Event::NodeStopping { node: &self.identity.name }.emit();
         self.draining.stop(now);
         self.stop = Some(Stop {
-            since: now,
-            deadline: now + STOP_TIMEOUT,
-            has_closed_listeners: false,
-            has_left_gossip: false,
+            progress: Shutdown::new(now),
             error,
             _span: tracing::info_span!(parent: None, "node.stop"),
         });
         self.handle(Input::Shutdown);
     }
 
-    /// The node leaves gossip after it has handed over its VIPs, and after the connections through them: the new holders pass
-    /// their packets only to a member.
     fn has_stopped(&mut self) -> bool {
-        let Some(stop) = &mut self.stop else { return false };
-        let now = clock::now();
-        if !self.draining.is_empty() {
-            if now.since(stop.since) > NEWS_TIME && !std::mem::replace(&mut stop.has_closed_listeners, true) {
-                self.proxy.close_listeners();
+        let Some(Stop { progress, .. }) = &mut self.stop else { return false };
+        loop {
+            match progress.next_step(
+                &self.core,
+                !self.draining.is_empty(),
+                self.gossip.has_left(),
+                clock::now(),
+            ) {
+                Some(ShutdownStep::CloseListeners) => self.proxy.close_listeners(),
+                Some(ShutdownStep::LeaveGossip) => self.gossip.leave(LEAVE_TIMEOUT),
+                Some(ShutdownStep::Exit) => return true,
+                None => return false,
             }
-            stop.deadline = now + STOP_TIMEOUT;
-            return false;
         }
-        if now > stop.deadline {
-            return true;
-        }
-        if !self.core.is_stopped() {
-            return false;
-        }
-        if !std::mem::replace(&mut stop.has_left_gossip, true) {
-            self.gossip.leave(LEAVE_TIMEOUT);
-        }
-        self.gossip.has_left()
     }
 }

@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use crate::upgrade::OldDaemons;
 use chinthe_config::Service;
+use chinthe_core::pacing::ARP_CONVERGENCE;
 use chinthe_core::{Input, ServiceId, Time, VipId};
 use chinthe_proxy::{ConnectionCount, Proxy};
 use chinthe_wire::service_id;
 
-/// The time after a move until all clients send to the new holder. Until then new connections can arrive here.
-pub(crate) const NEWS_TIME: Duration = Duration::from_secs(1);
 /// The longest time that a node waits for connections to end when it stops.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
 /// The time between two counts of the open connections.
@@ -169,7 +168,7 @@ impl DrainingVip {
     fn has_ended(&self, of_old_daemons: u64, now: Time) -> bool {
         let is_counted = self.count.as_ref().is_some_and(|count| count.result() == Some(0));
         let is_given_up = self.cut_at.is_some_and(|at| now.since(at) > COUNT_INTERVAL * 2);
-        let can_begin = self.cut_at.is_none() && now.since(self.since) < NEWS_TIME;
+        let can_begin = self.cut_at.is_none() && now.since(self.since) < ARP_CONVERGENCE;
         is_counted && of_old_daemons == 0 && !can_begin || is_given_up
     }
 }
