@@ -12,7 +12,7 @@ use chinthe_report::admin::{
     OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded, RequestCounts, Sources,
     bind_socket, parse_backend, serve,
 };
-use chinthe_report::status::Status;
+use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
 use futures_util::stream;
 use serde_json::json;
@@ -95,7 +95,8 @@ impl Daemon for TestDaemon {
                 "name": "ha1", "address": "192.0.2.1", "state": "alive", "version": "0.1.0", "config": "5f2c",
                 "self": true,
             }],
-            "vips": [], "services": [],
+            "vips": [], "services": [], "age_ms": 0,
+            "problems": Vec::from_iter((!self.ready).then(|| Problem::NodeNotReady { unmet: Vec::new() }.describe("ha1"))),
         });
         serde_json::from_value(status).expect("a valid status")
     }

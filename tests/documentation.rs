@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use strum::VariantArray;
 
@@ -154,10 +153,7 @@ fn the_list_of_metrics_is_complete() {
             witness: false,
             admin: None,
             last_seen: Some(jiff::Timestamp::now()),
-            misses_this_node: false,
             secret_ids: Vec::new(),
-            clock_difference: Duration::ZERO,
-            configured_address: None,
         }],
         vips: vec![Vip { holder: Some("e".into()), tracks: vec![Track::default()], ..Vip::default() }],
         services: vec![Service {
@@ -169,7 +165,7 @@ fn the_list_of_metrics_is_complete() {
             }],
             ..Service::default()
         }],
-        checks: vec![Check { name: "g".into(), health: Verdict::Unknown, reason: None, is_harmless: false }],
+        checks: vec![Check { name: "g".into(), health: Verdict::Unknown, reason: None }],
         daemon: DaemonCounters { admin_requests: vec![("/", 200, 0)], ..DaemonCounters::default() },
         ..Status::default()
     };

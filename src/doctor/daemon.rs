@@ -7,12 +7,12 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         return vec![Finding::ok("chinthe doesn't run on this host yet")];
     };
     let mut findings = vec![Finding::ok(format!("chinthe runs here as node `{}`", status.node))];
-    for problem in status.problems() {
+    for problem in &status.problems {
         let message = format!("the daemon reports: {}", problem.message);
         findings.push(if problem.kind.degrades() {
-            Finding::error(message, problem.hint)
+            Finding::error(message, &problem.hint)
         } else {
-            Finding::warning(message, problem.hint)
+            Finding::warning(message, &problem.hint)
         });
     }
     findings

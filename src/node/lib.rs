@@ -61,7 +61,7 @@ use self::driver::{Driver, End};
 use self::report::failovers::FailoverReport;
 use self::report::incidents::Incidents;
 use self::report::publisher::StatusPublisher;
-use self::report::snapshot::{StatusSource, VipFacts};
+use self::report::snapshot::StatusSource;
 use self::report::systemd::Systemd;
 use self::report::throttle::Throttle;
 use self::services::draining::Draining;
@@ -304,12 +304,8 @@ fn assemble(
     let (cluster_requests, cluster_receiver) = watch::channel(background::cluster_reload::Requests::new());
 
     let failovers = FailoverReport::new(&config, &identity, tracing.clone());
-    let vips =
-        core.vips().iter().map(|vip| VipFacts::new(vip.id(), &failovers, &guard, &Draining::default()));
-    let vips: Vec<VipFacts> = vips.collect();
     let cluster = ClusterState::new(&config, &identity);
-    let mut incidents = Incidents::default();
-    incidents.secret_ids = guard.secret_ids();
+    let incidents = Incidents::default();
     let expected_nodes = ExpectedNodes::default();
     let forwarding = Forwarding::new(Arc::clone(&launcher), guard.instance());
     let source = StatusSource {
@@ -317,16 +313,17 @@ fn assemble(
         config: &config,
         identity: &identity,
         digest: &digest,
-        vips: &vips,
-        check_results: cluster.check_results(),
-        secret_ids: &[].into(),
-        incidents: &incidents,
+        guard: &guard,
+        cluster: &cluster,
         expected_nodes: &expected_nodes,
-        forwarding: None,
+        forwarding: &forwarding,
+        draining: &Draining::default(),
+        failovers: &failovers,
+        incidents: &incidents,
         started_at: clock::now(),
         now: clock::now(),
     };
-    let status = StatusPublisher::new(&source, &metrics);
+    let status = StatusPublisher::new(source.snapshot(&metrics));
     let (pause_admin, pause) = watch::channel(has_old_daemon);
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),

@@ -229,7 +229,7 @@ fn status(holder: usize, request: usize) -> Status {
         })
     });
     let status = json!({
-        "cluster": "large", "node": node(0), "ready": true, "quorum": "none",
+        "cluster": "large", "node": node(0), "ready": true, "quorum": "none", "problems": [], "age_ms": 0,
         "members": members.collect::<Vec<_>>(), "vips": vips.collect::<Vec<_>>(),
         "services": services.collect::<Vec<_>>(),
     });

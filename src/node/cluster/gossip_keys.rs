@@ -31,7 +31,7 @@ use chinthe_core::{
     Verdict, VipId,
 };
 use chinthe_peers::gossip::{MAX_VALUE_LENGTH, STATE};
-use chinthe_report::status::Problem;
+use chinthe_report::status::ProblemText;
 use chinthe_report::telemetry::FailoverTrace;
 use chinthe_wire::{check_id, member_id, vip_id};
 
@@ -128,15 +128,15 @@ pub(crate) fn failovers(
 }
 
 /// All places for problems. Those that are not needed are empty.
-pub(crate) fn problem_values(problems: &[Problem]) -> impl Iterator<Item = (String, String)> {
+pub(crate) fn problem_values(problems: &[ProblemText]) -> impl Iterator<Item = (String, String)> {
     let shared = problems.iter().filter(|problem| problem.kind.is_shared()).map(problem_value);
     let values = shared.chain(std::iter::repeat_with(String::new)).take(MAX_PROBLEMS);
     values.enumerate().map(|(index, value)| (format!("{PROBLEM}{index}"), value))
 }
 
 /// A problem as JSON. Gossip accepts short lines of ASCII, so a long message loses its end.
-fn problem_value(problem: &Problem) -> String {
-    let mut problem = Problem {
+fn problem_value(problem: &ProblemText) -> String {
+    let mut problem = ProblemText {
         kind: problem.kind,
         subject: ascii(&problem.subject),
         message: ascii(&problem.message),
@@ -160,7 +160,7 @@ fn ascii(text: &str) -> String {
 }
 
 /// The problems that a member sees.
-pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
+pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<ProblemText> {
     let values = values.range(PROBLEM.to_owned()..).take_while(|(key, _)| key.starts_with(PROBLEM));
     values.take(MAX_PROBLEMS).filter_map(|(_, value)| serde_json::from_str(value).ok()).collect()
 }
@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     fn a_published_problem_is_read_by_the_others_and_a_long_one_is_shortened() {
-        let problem = |kind, message: &str| Problem {
+        let problem = |kind, message: &str| ProblemText {
             kind,
             subject: "disk".into(),
             message: message.into(),

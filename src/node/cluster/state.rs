@@ -12,7 +12,7 @@ use crate::cluster::scrape_targets::{ScrapeTargets, reachable_address};
 use chinthe_config::{Config, Identity};
 use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
-use chinthe_report::status::Problem;
+use chinthe_report::status::ProblemText;
 use chinthe_wire::{member_id, service_id};
 
 /// What this node published, and what it made of the others' values.
@@ -28,7 +28,7 @@ pub(crate) struct ClusterState {
     /// The latest takeovers, by new holder.
     failovers: BTreeMap<(MemberId, VipId), Failover>,
     /// The problems that each member sees, by the member's name.
-    problems: BTreeMap<String, Vec<Problem>>,
+    problems: BTreeMap<String, Vec<ProblemText>>,
     /// Members whose values have arrived.
     received: BTreeSet<MemberId>,
     is_synced: bool,
@@ -204,7 +204,7 @@ impl ClusterState {
     }
 
     /// The problems that the present members see, each with the member's name.
-    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, Problem)> {
+    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, ProblemText)> {
         let is_present = |name: &str| {
             core.members()
                 .get(member_id(name))

@@ -47,6 +47,9 @@ impl Driver {
             }
             let (mut inputs, mut announcements) = (Vec::new(), Vec::new());
             for report in reports {
+                if changes_status(&report) {
+                    self.status.mark_changed();
+                }
                 match report {
                     Report::Vip(vip, VipReport::Announced { failed, first }) => {
                         announcements.push((vip, failed, first));
@@ -447,7 +450,6 @@ impl Driver {
         self.node_port.reload(&config.admin, self.identity.address, certificate);
         self.cluster.set_address(&config, &self.identity);
         self.guard.replace_secrets(&secrets, &mut self.core);
-        self.incidents.secret_ids = self.guard.secret_ids();
         let hex = config::hex(&digest);
         let reloaded = Reloaded { config: hex[..16].to_owned(), changed, ..Reloaded::default() };
         if config == self.config && reloaded.config == self.digest {
@@ -486,6 +488,15 @@ impl Driver {
         self.handle_changes(effects);
         reloaded
     }
+}
+
+/// False for the frequent reports of the guard. Only the core's reaction to them can change the status.
+fn changes_status(report: &Report) -> bool {
+    use VipReport::{Answered, Held, Neighbour, Probed};
+    !matches!(
+        report,
+        Report::Waiting | Report::Vip(_, Held { .. } | Probed { .. } | Answered { .. } | Neighbour { .. })
+    )
 }
 
 /// Milliseconds since the epoch.

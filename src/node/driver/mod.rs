@@ -39,8 +39,9 @@ use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::failovers::FailoverReport;
 use crate::report::incidents::Incidents;
+use crate::report::problems;
 use crate::report::publisher::StatusPublisher;
-use crate::report::snapshot::{StatusSource, VipFacts};
+use crate::report::snapshot::StatusSource;
 use crate::report::systemd::Systemd;
 use crate::report::throttle::Throttle;
 use crate::services::draining::Draining;
@@ -261,10 +262,14 @@ impl Driver {
 
     /// Ends the draining of VIPs that have no connections left here.
     fn update_draining(&mut self) {
+        let connections = self.draining.all_connections();
         for vip in
             self.draining.update(&self.proxy, &self.upgrades.old_daemons, &self.config.services, clock::now())
         {
             self.guard.release(vip, false);
+            self.status.mark_changed();
+        }
+        if connections != self.draining.all_connections() {
             self.status.mark_changed();
         }
         self.carry_out_outputs();
@@ -300,12 +305,7 @@ impl Driver {
         self.failovers.report_connections(&self.proxy, &self.config, &self.metrics, now);
         self.status.report_readiness(&self.core, &self.identity.name, self.stop.is_some());
         self.status.report_members(&self.core, &self.metrics, now);
-        let vips = self.core.vips().iter().map(|vip| VipFacts {
-            failover: self.failovers.latest_trace(vip, &self.core, &self.cluster, now),
-            ..VipFacts::new(vip.id(), &self.failovers, &self.guard, &self.draining)
-        });
-        let vips: Vec<VipFacts> = vips.collect();
-        if !self.status.is_due(&self.core, &vips, now) {
+        if !self.status.is_due(&self.core, now) {
             return;
         }
         self.look_for_foreign_hosts(now);
@@ -317,18 +317,20 @@ impl Driver {
             config: &self.config,
             identity: &self.identity,
             digest: &self.digest,
-            vips: &vips,
-            check_results: self.cluster.check_results(),
-            secret_ids: self.cluster.secret_ids(),
-            incidents: &self.incidents,
+            guard: &self.guard,
+            cluster: &self.cluster,
             expected_nodes: &self.expected_nodes,
-            forwarding: self.forwarding.status(),
+            forwarding: &self.forwarding,
+            draining: &self.draining,
+            failovers: &self.failovers,
+            incidents: &self.incidents,
             started_at: self.started_at,
             now,
         };
         let others = self.cluster.problems(&self.core, now);
-        let targets = self.cluster.scrape_targets();
-        let problems = self.status.publish(&source, &counters, others, targets, &self.metrics);
+        let snapshot = source.snapshot(&self.metrics);
+        let found = problems::find(&source, &snapshot.status, &counters);
+        let problems = self.status.publish(snapshot, found, others, &self.core);
         if self.stop.is_none() {
             self.status.report_problems(&problems);
         }
@@ -337,7 +339,7 @@ impl Driver {
         let further = takeovers
             .map(|(vip, failover)| gossip_keys::failover(vip, failover))
             .chain(gossip_keys::problem_values(&problems))
-            .chain([gossip_keys::secret_value(&self.incidents.secret_ids)]);
+            .chain([gossip_keys::secret_value(&self.guard.secret_ids())]);
         let values = self.cluster.values_to_publish(core, config, identity, digest, further);
         for (key, value) in values {
             self.gossip.publish(key, value);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::report::snapshot::StatusSource;
-use chinthe_config::{self as config, Track, Tracked, duration_text};
+use crate::cluster::state::CheckResults;
+use chinthe_config::{self as config, Config, Identity, Track, Tracked, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, MemberId, MemberState, Verdict, VipInstance, VipState,
-    Weight,
+    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Time, Verdict, VipInstance,
+    VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{check_id, member_id, vip_id};
@@ -30,7 +30,28 @@ struct Part<'a> {
     composition: Option<(u8, Vec<Contribution>)>,
 }
 
-impl StatusSource<'_> {
+/// What the explanations follow from.
+pub(super) struct Explainer<'a> {
+    pub(super) core: &'a Core,
+    pub(super) config: &'a Config,
+    pub(super) identity: &'a Identity,
+    pub(super) digest: &'a str,
+    /// The other members' results of `[[check]]`.
+    pub(super) check_results: &'a CheckResults,
+    pub(super) now: Time,
+}
+
+impl Explainer<'_> {
+    /// Whether a member has sent something lately. This node always counts.
+    pub(super) fn is_present(&self, id: MemberId) -> bool {
+        id == member_id(&self.identity.name)
+            || self
+                .core
+                .members()
+                .get(id)
+                .is_some_and(|member| member.state(self.now) <= MemberState::Suspect)
+    }
+
     /// Every node that is configured for a VIP, by descending priority.
     pub(super) fn candidates(&self, index: usize) -> Vec<status::Candidate> {
         let (vip, election) = (&self.config.vips[index], &self.core.vips()[index]);

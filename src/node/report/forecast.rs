@@ -15,10 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::state::CheckResults;
-use crate::report::incidents::Incidents;
-use crate::report::snapshot::StatusSource;
+use crate::report::explanation::Explainer;
 use crate::setup::validation::reduce_to_witness;
 use crate::start::core_settings;
 use chinthe_config::{self as config, Config, Identity, PerNode, Tracked};
@@ -370,18 +368,12 @@ impl Situation {
         let source =
             running().find(is_source).and_then(|name| Some((name, rehearsal.core(member_id(name))?)));
         if let Some((name, core)) = source {
-            let source = StatusSource {
+            let source = Explainer {
                 core,
                 config: &self.config,
                 identity: &Identity { name: name.clone(), address: nodes[name].address },
                 digest: DIGEST,
-                vips: &[],
                 check_results: &check_results.collect(),
-                secret_ids: &[].into(),
-                incidents: &Incidents::default(),
-                expected_nodes: &ExpectedNodes::default(),
-                forwarding: None,
-                started_at: rehearsal.now(),
                 now: rehearsal.now(),
             };
             result.holder = holder.map(|_| name.clone());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
 use chinthe_health::{CommandFailure, HealthCheckFailure};
 use chinthe_proxy::Source;
-use chinthe_report::status::Refusal;
+use chinthe_report::status::{Mismatch, Peer, Problem};
 use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
@@ -45,18 +45,29 @@ pub(crate) struct Incidents {
     shortages: u64,
     /// Why the latest reload was refused.
     pub(crate) reload_error: Option<String>,
-    /// The ids of the secrets that this node accepts. The first one seals its own messages.
-    pub(crate) secret_ids: Vec<u32>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Refused {
-    refusal: Refusal,
+    /// `None` if the peer has the name of this node.
+    mismatch: Option<Mismatch>,
     since: Time,
     last: Time,
 }
 
 impl Incidents {
+    /// The problems of the node as a whole. `peer_at` names the node at an address.
+    pub(crate) fn problems(&self, peer_at: impl Fn(IpAddr) -> Peer, now: Time) -> Vec<Problem<'_>> {
+        let refused = self.refused(now).map(|(address, mismatch)| match mismatch {
+            Some(mismatch) => Problem::PeerRefused { peer: peer_at(address), mismatch },
+            None => Problem::NameTaken { peer: peer_at(address) },
+        });
+        refused
+            .chain(self.is_out_of_resources(now).then_some(Problem::OutOfResources {}))
+            .chain(self.reload_error.as_deref().map(|error| Problem::ReloadRefused { error }))
+            .collect()
+    }
+
     pub(crate) fn record_backend_failure(
         &mut self,
         backend: BackendId,
@@ -133,27 +144,28 @@ impl Incidents {
 
     /// Records a datagram that was refused. Only reasons that an operator can remove count.
     pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
-        let refusal = match reject {
+        let mismatch = match reject {
             // Secrets are told apart by a single byte. If that is the same, the message seems forged.
-            Reject::Key | Reject::Forged => Refusal::Secret,
-            Reject::Cluster => Refusal::Cluster,
-            Reject::Version => Refusal::Version,
-            Reject::Own => Refusal::Name,
+            Reject::Key | Reject::Forged => Some(Mismatch::Secret),
+            Reject::Cluster => Some(Mismatch::Cluster),
+            Reject::Version => Some(Mismatch::Version),
+            Reject::Own => None,
             _ => return,
         };
         self.refused.retain(|_, refused| now.since(refused.last) < RECENT);
         if self.refused.len() < MAX_REFUSED || self.refused.contains_key(&from.ip()) {
-            let refused = self.refused.entry(from.ip()).or_insert(Refused { refusal, since: now, last: now });
-            (refused.refusal, refused.last) = (refusal, now);
+            let refused =
+                self.refused.entry(from.ip()).or_insert(Refused { mismatch, since: now, last: now });
+            (refused.mismatch, refused.last) = (mismatch, now);
         }
     }
 
     /// The addresses whose messages have been refused for a while, with the reason.
-    pub(crate) fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Refusal)> {
+    fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Option<Mismatch>)> {
         let recent = self.refused.iter().filter(move |(_, refused)| {
             now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
         });
-        recent.map(|(address, refused)| (*address, refused.refusal))
+        recent.map(|(address, refused)| (*address, refused.mismatch))
     }
 
     /// Records that a machine outside the cluster has answered for a VIP.
@@ -193,7 +205,7 @@ impl Incidents {
         }
     }
 
-    pub(crate) fn is_out_of_resources(&self, now: Time) -> bool {
+    fn is_out_of_resources(&self, now: Time) -> bool {
         self.out_of_resources.is_some_and(|at| now.since(at) < RECENT)
     }
 }
@@ -214,7 +226,7 @@ mod tests {
         incidents.record_rejected(peer, Reject::Unproven, at(3));
         assert_eq!(incidents.refused(at(3)).count(), 0, "a first contact is no refusal");
         incidents.record_rejected(peer, Reject::Key, at(4));
-        assert_eq!(incidents.refused(at(4)).collect::<Vec<_>>(), [(peer.ip(), Refusal::Secret)]);
+        assert_eq!(incidents.refused(at(4)).collect::<Vec<_>>(), [(peer.ip(), Some(Mismatch::Secret))]);
         assert_eq!(incidents.refused(at(14)).count(), 0, "it has stopped");
     }
 

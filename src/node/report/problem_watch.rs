@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use chinthe_core::Time;
-use chinthe_report::status::{Problem, ProblemKind};
+use chinthe_report::status::{ProblemKind, ProblemText};
 
 /// The problems that this node sees, each with the time since when.
 #[derive(Debug, Default)]
@@ -12,8 +12,8 @@ pub(crate) struct ProblemWatch(BTreeMap<(ProblemKind, String), Time>);
 impl ProblemWatch {
     /// Takes the problems of this moment, and returns those that have lasted for their kind's delay. A node that has just
     /// started reports nothing else.
-    pub(crate) fn update(&mut self, mut found: Vec<Problem>, now: Time) -> Vec<Problem> {
-        let key = |problem: &Problem| (problem.kind, problem.subject.clone());
+    pub(crate) fn update(&mut self, mut found: Vec<ProblemText>, now: Time) -> Vec<ProblemText> {
+        let key = |problem: &ProblemText| (problem.kind, problem.subject.clone());
         let before = std::mem::take(&mut self.0);
         self.0 = found.iter().map(key).map(|key| (key.clone(), *before.get(&key).unwrap_or(&now))).collect();
         if let Some(starting) = found.iter().find(|problem| problem.kind == ProblemKind::NodeStarting) {
@@ -25,7 +25,7 @@ impl ProblemWatch {
 }
 
 /// Adds the problems that only other nodes see, each with the name of such a node.
-pub(crate) fn merge(mut own: Vec<Problem>, others: Vec<(String, Problem)>) -> Vec<Problem> {
+pub(crate) fn merge(mut own: Vec<ProblemText>, others: Vec<(String, ProblemText)>) -> Vec<ProblemText> {
     if own.iter().any(|problem| problem.kind == ProblemKind::NodeStarting) {
         return own;
     }
@@ -51,8 +51,8 @@ pub(crate) fn merge(mut own: Vec<Problem>, others: Vec<(String, Problem)>) -> Ve
 mod tests {
     use super::*;
 
-    fn problem(kind: ProblemKind, message: &str) -> Problem {
-        Problem { kind, subject: "it".into(), message: message.into(), hint: "repair it".into() }
+    fn problem(kind: ProblemKind, message: &str) -> ProblemText {
+        ProblemText { kind, subject: "it".into(), message: message.into(), hint: "repair it".into() }
     }
 
     fn at(seconds: u64) -> Time {

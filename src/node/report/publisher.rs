@@ -7,10 +7,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::report::problem_watch::{ProblemWatch, merge};
-use crate::report::snapshot::{Snapshot, StatusSource, VipFacts};
+use crate::report::snapshot::Snapshot;
 use chinthe_core::{Core, MemberState, Time};
-use chinthe_proxy::Counters;
-use chinthe_report::status::{Problem, ProblemKind};
+use chinthe_report::status::{Problem, ProblemKind, ProblemText};
 use chinthe_report::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older, because some values change with time alone.
@@ -22,8 +21,6 @@ pub(crate) struct StatusPublisher {
     published_at: Time,
     /// The core's revision in the latest snapshot.
     revision: u64,
-    /// The VIPs in the latest snapshot.
-    vips: Vec<VipFacts>,
     /// Something else has changed since the latest snapshot.
     has_changed: bool,
     was_ready: bool,
@@ -36,19 +33,17 @@ pub(crate) struct StatusPublisher {
 
 impl StatusPublisher {
     /// Publishes the first snapshot, too.
-    pub(crate) fn new(source: &StatusSource<'_>, metrics: &Arc<Metrics>) -> Self {
-        let mut snapshot = source.snapshot(BTreeMap::new(), metrics);
-        let mut problems = ProblemWatch::default();
-        snapshot.status.problems = Some(problems.update(snapshot.status.find_problems(), source.now));
+    pub(crate) fn new(mut snapshot: Snapshot) -> Self {
+        let status = &mut snapshot.status;
+        status.problems = vec![Problem::NodeStarting {}.describe(&status.node)];
         Self {
+            published_at: status.taken_at,
             snapshots: watch::Sender::new(Arc::new(snapshot)),
-            published_at: source.now,
-            revision: source.core.revision(),
-            vips: source.vips.to_vec(),
+            revision: 0,
             has_changed: true,
             was_ready: false,
             members: BTreeMap::new(),
-            problems,
+            problems: ProblemWatch::default(),
             logged: BTreeSet::new(),
         }
     }
@@ -67,35 +62,30 @@ impl StatusPublisher {
         now.since(self.published_at) > MAX_AGE
     }
 
-    pub(crate) fn is_due(&self, core: &Core, vips: &[VipFacts], now: Time) -> bool {
-        self.has_changed || self.is_overdue(now) || self.revision != core.revision() || self.vips != vips
+    pub(crate) fn is_due(&self, core: &Core, now: Time) -> bool {
+        self.has_changed || self.is_overdue(now) || self.revision != core.revision()
     }
 
-    /// `others` are the problems that other nodes see. Returns those that this node sees.
+    /// `found` are the problems of this moment, `others` those that other nodes see. Returns the problems that this node reports.
     pub(crate) fn publish(
         &mut self,
-        source: &StatusSource<'_>,
-        counters: &Counters,
-        others: Vec<(String, Problem)>,
-        targets: BTreeMap<String, String>,
-        metrics: &Arc<Metrics>,
-    ) -> Vec<Problem> {
-        let mut snapshot = source.snapshot(targets, metrics);
-        let found = snapshot.status_with_traffic(counters).find_problems();
-        let problems = self.problems.update(found, source.now);
-        snapshot.status.problems = Some(merge(problems.clone(), others));
+        mut snapshot: Snapshot,
+        found: Vec<ProblemText>,
+        others: Vec<(String, ProblemText)>,
+        core: &Core,
+    ) -> Vec<ProblemText> {
+        (self.published_at, self.revision, self.has_changed) =
+            (snapshot.status.taken_at, core.revision(), false);
+        let problems = self.problems.update(found, self.published_at);
+        snapshot.status.problems = merge(problems.clone(), others);
         self.snapshots.send_replace(Arc::new(snapshot));
-        self.published_at = source.now;
-        self.revision = source.core.revision();
-        self.vips = source.vips.to_vec();
-        self.has_changed = false;
         problems
     }
 
     /// Logs each of this node's `problems` when it begins, with its hint.
-    pub(crate) fn report_problems(&mut self, problems: &[Problem]) {
+    pub(crate) fn report_problems(&mut self, problems: &[ProblemText]) {
         let before = std::mem::take(&mut self.logged);
-        for Problem { kind, subject, message, hint } in problems {
+        for ProblemText { kind, subject, message, hint } in problems {
             let key = (*kind, subject.clone());
             if kind.degrades() && *kind != ProblemKind::NodeStarting && !before.contains(&key) {
                 tracing::warn!(problem = kind.as_str(), hint, "{message}");
@@ -150,57 +140,31 @@ impl StatusPublisher {
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
-
     use super::*;
-    use crate::cluster::expected_nodes::ExpectedNodes;
-    use crate::report::incidents::Incidents;
     use crate::start::example;
+    use chinthe_report::status::Status;
 
     #[test]
     fn a_snapshot_is_due_after_a_change_and_once_a_second() {
-        let (config, identity, mut core) = example::node();
+        let (config, _, mut core) = example::node();
         let metrics = Arc::new(Metrics::new(&config, ""));
-        let vip = |fence_missing: Option<String>| VipFacts {
-            since: Timestamp::UNIX_EPOCH,
-            address_present: false,
-            fence_missing,
-            foreign_address: None,
-            knows_subnet: true,
-            draining: None,
-            failover: None,
+        let snapshot = |taken_at| Snapshot {
+            status: Status { taken_at, ..Status::default() },
+            overrides: chinthe_report::admin::OverrideList::default(),
+            targets: BTreeMap::new(),
+            metrics: Arc::clone(&metrics),
         };
-        let vips = vec![vip(None); config.vips.len()];
-        let mut source = StatusSource {
-            core: &core,
-            config: &config,
-            identity: &identity,
-            digest: "",
-            vips: &vips,
-            check_results: &BTreeMap::new(),
-            secret_ids: &[].into(),
-            incidents: &Incidents::default(),
-            expected_nodes: &ExpectedNodes::default(),
-            forwarding: None,
-            started_at: Time::ZERO,
-            now: Time::ZERO,
-        };
-        let publish = |publisher: &mut StatusPublisher, source: &StatusSource<'_>| {
-            publisher.publish(source, &Counters::default(), Vec::new(), BTreeMap::new(), &metrics);
-        };
-        let mut publisher = StatusPublisher::new(&source, &metrics);
-        publish(&mut publisher, &source);
+        let mut publisher = StatusPublisher::new(snapshot(Time::ZERO));
+        publisher.publish(snapshot(Time::ZERO), Vec::new(), Vec::new(), &core);
         let now = Time::ZERO + MAX_AGE;
-        assert!(!publisher.is_due(&core, &vips, now));
-        assert!(publisher.is_due(&core, &vips, now + Duration::from_millis(1)), "the snapshot is too old");
-        assert!(publisher.is_due(&core, &[vip(Some("it failed".into()))], now));
+        assert!(!publisher.is_due(&core, now));
+        assert!(publisher.is_due(&core, now + Duration::from_millis(1)), "the snapshot is too old");
         publisher.mark_changed();
-        assert!(publisher.is_due(&core, &vips, now));
-        source.now = now;
-        publish(&mut publisher, &source);
-        assert!(!publisher.is_due(&core, &vips, now));
+        assert!(publisher.is_due(&core, now));
+        publisher.publish(snapshot(now), Vec::new(), Vec::new(), &core);
+        assert!(!publisher.is_due(&core, now));
         let service = core.services()[0].id();
         core.handle(chinthe_core::Input::Listening { service, listening: true }, now);
-        assert!(publisher.is_due(&core, &vips, now), "the core has changed");
+        assert!(publisher.is_due(&core, now), "the core has changed");
     }
 }

@@ -1,7 +1,6 @@
 //! The snapshot that the admin server shows: the status of the cluster, built from the core and the driver's parts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,15 +8,17 @@ use jiff::Timestamp;
 use strum::VariantArray;
 
 use crate::cluster::expected_nodes::ExpectedNodes;
-use crate::cluster::state::{CheckResults, SecretIds};
+use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
+use crate::report::explanation::Explainer;
 use crate::report::failovers::FailoverReport;
 use crate::report::incidents::Incidents;
 use crate::services::draining::Draining;
+use crate::services::forwarding::Forwarding;
 use chinthe_config::{self as config, Config, Identity};
 use chinthe_core::{
-    AdminState, Backend, Cause, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
-    OverrideValue, Service, Time, Verdict, VipId, VipState, Weight,
+    AdminState, Backend, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
+    OverrideValue, Service, Time, Verdict, VipId,
 };
 use chinthe_health::CommandFailure;
 use chinthe_proxy::{
@@ -28,13 +29,8 @@ use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target
 use chinthe_report::status::{
     self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
 };
-use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
+use chinthe_report::telemetry::{self, Metrics};
 use chinthe_wire::{backend_id, check_id, member_id, service_id};
-
-/// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
-const START_TIME: Duration = Duration::from_secs(10);
-/// A member that has received no advertisement of this node for this many intervals doesn't receive its messages.
-const DEAF_INTERVALS: u32 = 10;
 
 /// What the driver publishes. Readers on other threads get it without waiting for the driver.
 #[derive(Debug, Clone)]
@@ -49,64 +45,29 @@ pub(crate) struct Snapshot {
     pub(crate) metrics: Arc<Metrics>,
 }
 
-/// The part of a VIP's status that the core does not have.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct VipFacts {
-    pub(crate) since: Timestamp,
-    pub(crate) address_present: bool,
-    /// Why the kernel would keep answering for it if this node hangs; `None` if it stops.
-    pub(crate) fence_missing: Option<String>,
-    /// Its address that another program adds to this machine.
-    pub(crate) foreign_address: Option<String>,
-    /// Whether this node has a route to its subnet.
-    pub(crate) knows_subnet: bool,
-    /// Open connections through this node, which has released it.
-    pub(crate) draining: Option<u64>,
-    /// The trace of its latest failover, as published by the holder.
-    pub(crate) failover: Option<FailoverTrace>,
-}
-
-impl VipFacts {
-    /// Without the trace of the latest failover.
-    pub(crate) fn new(
-        vip: VipId,
-        failovers: &FailoverReport,
-        guard: &GuardSupervisor,
-        draining: &Draining,
-    ) -> Self {
-        Self {
-            since: failovers.state_since(vip),
-            address_present: guard.is_present(vip),
-            fence_missing: guard.fence_missing().map(str::to_owned),
-            foreign_address: guard.foreign_address(vip).map(str::to_owned),
-            knows_subnet: guard.knows_subnet(vip),
-            draining: draining.connections(vip),
-            failover: None,
-        }
-    }
-}
-
-/// What a status is built from.
+/// The parts of the node from which a status is built.
 pub(crate) struct StatusSource<'a> {
     pub(crate) core: &'a Core,
     pub(crate) config: &'a Config,
     pub(crate) identity: &'a Identity,
-    /// Of the configuration, in hexadecimal digits.
+    /// The digest of the configuration, in hexadecimal digits.
     pub(crate) digest: &'a str,
-    pub(crate) vips: &'a [VipFacts],
-    /// The other members' results of `[[check]]`.
-    pub(crate) check_results: &'a CheckResults,
-    pub(crate) secret_ids: &'a SecretIds,
-    pub(crate) incidents: &'a Incidents,
+    pub(crate) guard: &'a GuardSupervisor,
+    pub(crate) cluster: &'a ClusterState,
     pub(crate) expected_nodes: &'a ExpectedNodes,
-    pub(crate) forwarding: Option<status::Forwarding>,
+    pub(crate) forwarding: &'a Forwarding,
+    pub(crate) draining: &'a Draining,
+    pub(crate) failovers: &'a FailoverReport,
+    pub(crate) incidents: &'a Incidents,
     pub(crate) started_at: Time,
     pub(crate) now: Time,
 }
 
 impl StatusSource<'_> {
-    pub(crate) fn snapshot(&self, targets: BTreeMap<String, String>, metrics: &Arc<Metrics>) -> Snapshot {
-        let overrides = overrides(self.core, self.identity, self.now);
+    /// A snapshot without problems.
+    pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
+        let (overrides, targets) =
+            (overrides(self.core, self.identity, self.now), self.cluster.scrape_targets());
         Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
     }
 
@@ -115,9 +76,6 @@ impl StatusSource<'_> {
         let Self { core, config, identity, now, .. } = *self;
         let cluster = &config.cluster;
         let named_members = cluster.nodes.len().max(cluster.seeds.len());
-        let vips: Vec<status::Vip> = (0..config.vips.len()).map(|vip| self.vip(vip)).collect();
-        let knows_cluster = core.is_ready() && vips.iter().all(|vip| vip.holder.is_some());
-        let refused = self.incidents.refused(now);
         Status {
             cluster: cluster.name.clone(),
             node: identity.name.clone(),
@@ -125,7 +83,7 @@ impl StatusSource<'_> {
             quorum: cluster.quorum.as_str().into(),
             majority: self.majority(),
             members: self.members(),
-            vips,
+            vips: (0..config.vips.len()).map(|vip| self.vip(vip)).collect(),
             services: self.services(),
             checks: (0..config.checks.len()).filter_map(|check| self.check(check)).collect(),
             overrides: overrides
@@ -134,10 +92,10 @@ impl StatusSource<'_> {
                 .filter(|entry| self.has_effect(entry))
                 .map(shown_override)
                 .collect(),
-            problems: None,
-            forwarding: self.forwarding.clone(),
+            problems: Vec::new(),
+            forwarding: self.forwarding.status(),
             // Known only when a request arrives.
-            age_ms: None,
+            age_ms: 0,
             taken_at: now,
             conditions: vec![
                 ("listeners".into(), core.services().iter().all(Service::is_listening)),
@@ -145,13 +103,7 @@ impl StatusSource<'_> {
                 ("cluster state".into(), core.is_ready()),
             ],
             expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
-            starting: !knows_cluster && now.since(self.started_at) < START_TIME,
             missing_nodes: self.expected_nodes.missing(core, config, identity),
-            refused_peers: refused
-                .map(|(address, refusal)| (self.expected_nodes.peer(address, config), refusal))
-                .collect(),
-            reload_error: self.incidents.reload_error.clone(),
-            is_out_of_resources: self.incidents.is_out_of_resources(now),
             proxy: ProxyTraffic::default(),
             daemon: DaemonCounters::default(),
         }
@@ -184,19 +136,15 @@ impl StatusSource<'_> {
         }
     }
 
-    /// Whether a member has sent something lately. This node always counts.
-    pub(crate) fn is_present(&self, id: MemberId) -> bool {
-        id == member_id(&self.identity.name)
-            || self
-                .core
-                .members()
-                .get(id)
-                .is_some_and(|member| member.state(self.now) <= MemberState::Suspect)
+    fn explainer(&self) -> Explainer<'_> {
+        let Self { core, config, identity, digest, now, .. } = *self;
+        Explainer { core, config, identity, digest, check_results: self.cluster.check_results(), now }
     }
 
     fn majority(&self) -> Option<status::Majority> {
         let quorum = self.core.quorum()?;
-        let present = self.core.members().iter().filter(|(id, _)| self.is_present(*id)).count() + 1;
+        let present =
+            self.core.members().iter().filter(|(id, _)| self.explainer().is_present(*id)).count() + 1;
         Some(status::Majority {
             expected_nodes: quorum.expected_nodes(self.now),
             needed: quorum.needed(self.now),
@@ -213,13 +161,10 @@ impl StatusSource<'_> {
             version: telemetry::VERSION.into(),
             config: self.digest.into(),
             own: true,
-            witness: self.is_witness(&identity.name),
+            witness: self.explainer().is_witness(&identity.name),
             admin: Some(core.overrides().node(&identity.name, now)),
-            secret_ids: self.incidents.secret_ids.clone(),
+            secret_ids: self.guard.secret_ids(),
             last_seen: None,
-            misses_this_node: false,
-            clock_difference: Duration::ZERO,
-            configured_address: self.other_configured_address(&identity.name, identity.address),
         }];
         let wall_clock = Timestamp::now();
         members.extend(core.members().iter().map(|(_, member)| status::Member {
@@ -229,44 +174,19 @@ impl StatusSource<'_> {
             version: member.advertisement().version.clone(),
             config: config::hex(&member.advertisement().config),
             own: false,
-            witness: self.is_witness(member.name()),
+            witness: self.explainer().is_witness(member.name()),
             admin: Some(core.overrides().node(member.name(), now)),
-            secret_ids: self.secret_ids.get(member.name()).cloned().unwrap_or_default(),
+            secret_ids: self.cluster.secret_ids().get(member.name()).cloned().unwrap_or_default(),
             last_seen: wall_clock.checked_sub(now.since(member.last_seen_at())).ok(),
-            misses_this_node: self.misses_this_node(member),
-            clock_difference: Duration::from_millis(
-                milliseconds_ahead(member, wall_clock.as_millisecond() as u64, now).unsigned_abs(),
-            ),
-            configured_address: self.other_configured_address(member.name(), member.address()),
         }));
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
-    }
-
-    fn other_configured_address(&self, node: &str, address: IpAddr) -> Option<String> {
-        let configured = self.config.cluster.nodes.get(node)?;
-        (*configured != address).then(|| configured.to_string())
-    }
-
-    fn misses_this_node(&self, member: &Member) -> bool {
-        let interval = member.advertisement().interval.max(self.core.interval());
-        let last_receipt = member.last_receipt_from(member_id(&self.identity.name));
-        last_receipt.is_none_or(|(at, _)| member.advertised_at().since(at) > interval * DEAF_INTERVALS)
     }
 
     fn check(&self, index: usize) -> Option<status::Check> {
         let check = &self.config.checks[index];
         let id = check_id(&check.name);
         let health = self.core.checks().get(&id)?.verdict();
-        let tracks = || {
-            let all = self.config.vips.iter().flat_map(|vip| &vip.track);
-            all.filter(|track| track.what == config::Tracked::Check(index))
-        };
-        let is_harmless = |&config::Track { weight, reverse, .. }| {
-            let excludes =
-                |number| Weight { weight, reverse }.multiplied_by(number) == Contribution::Ineligible;
-            self.core.check_result(id).number.map_or(reverse, |number| !excludes(number))
-        };
         Some(status::Check {
             name: check.name.clone(),
             health,
@@ -276,13 +196,13 @@ impl StatusSource<'_> {
                 .filter(|_| health == Verdict::Down)
                 .as_ref()
                 .map(CommandFailure::to_string),
-            is_harmless: tracks().next().is_some() && tracks().all(is_harmless),
         })
     }
 
     fn vip(&self, index: usize) -> status::Vip {
         let Self { core, identity, now, .. } = *self;
-        let (vip, facts, election) = (&self.config.vips[index], &self.vips[index], &core.vips()[index]);
+        let (vip, election) = (&self.config.vips[index], &core.vips()[index]);
+        let trace = self.failovers.latest_trace(election, core, self.cluster, now);
         let address = |address: &config::VipAddress| match address.prefix {
             Some(prefix) => format!("{}/{prefix}", address.ip),
             None => address.ip.to_string(),
@@ -298,10 +218,6 @@ impl StatusSource<'_> {
             Some((member.name().to_owned(), until.since(now).as_secs() + 1))
         });
         let holder = core.holder(election.id(), now);
-        let other_holders = core.members().alive(now).filter(|(id, member)| {
-            let advertised = member.advertised(election.id());
-            Some(*id) != holder && advertised.is_some_and(|vip| vip.state == VipState::Active)
-        });
         status::Vip {
             name: vip.name.clone(),
             addresses: vip.addresses.iter().map(address).collect(),
@@ -312,28 +228,16 @@ impl StatusSource<'_> {
             base_priority: vip.priority.on(&identity.name).copied().unwrap_or(100),
             effective_priority: election.candidacy().effective_priority,
             term: election.term(),
-            since: facts.since,
-            fence: if facts.fence_missing.is_none() { Fence::On } else { Fence::Off },
-            fence_missing: facts.fence_missing.clone(),
+            since: self.failovers.state_since(election.id()),
+            fence: if self.guard.fence_missing().is_none() { Fence::On } else { Fence::Off },
+            fence_missing: self.guard.fence_missing().map(str::to_owned),
             grants,
             damped: damped.collect(),
-            traceparent: facts.failover.map(|failover| failover.traceparent()),
-            candidates: self.candidates(index),
-            draining_connections: facts.draining,
-            address_present: facts.address_present,
-            foreign_address: facts.foreign_address.clone(),
-            subnet_unknown: !facts.knows_subnet,
-            is_partial: core.is_partial(election.id()),
+            traceparent: trace.map(|trace| trace.traceparent()),
+            candidates: self.explainer().candidates(index),
+            draining_connections: self.draining.connections(election.id()),
+            address_present: self.guard.is_present(election.id()),
             tracks: self.tracks(vip, election.id()),
-            other_holders: other_holders.map(|(_, member)| member.name().to_owned()).collect(),
-            clients_unreachable: self.core.obstacle_to(election.id(), now) == Some(Cause::ClientsUnreachable),
-            notify_failure: self.incidents.notify_failures.get(&election.id()).map(|(_, why)| why.clone()),
-            foreign_host: self
-                .incidents
-                .foreign_host(election.id(), now)
-                .filter(|mac| !core.members().is_member_mac(election.id(), *mac))
-                .map(mac_text),
-            obstacle: core.obstacle_to(election.id(), now),
         }
     }
 
@@ -365,14 +269,9 @@ impl StatusSource<'_> {
 
     fn service(&self, index: usize) -> status::Service {
         let (service, health) = (&self.config.services[index], &self.core.services()[index]);
-        let is_served = |(configured, backend): (&config::Backend, &Backend)| {
-            let gets_connections = backend.is_usable() || !backend.last_resorts().is_empty();
-            gets_connections && backend.weight().unwrap_or(configured.weight) > 0
-        };
-        let is_served = service.backends.iter().zip(health.backends()).any(is_served);
         let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
             // Ignore the views of members that are gone.
-            let views = health.views().filter_members(|id| self.is_present(id));
+            let views = health.views().filter_members(|id| self.explainer().is_present(id));
             status::Backend {
                 name: configured.name.clone(),
                 address: configured.address.to_string(),
@@ -389,7 +288,6 @@ impl StatusSource<'_> {
                 views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
                 weight: health.weight().unwrap_or(configured.weight),
                 usable: health.is_usable(),
-                has_check_command: matches!(configured.check.kind, config::HealthCheckKind::Exec(_)),
                 ..status::Backend::default()
             }
         });
@@ -398,11 +296,7 @@ impl StatusSource<'_> {
             enabled: true,
             backends: backends.collect(),
             up: health.is_healthy() == Some(true),
-            // Backends that a reload has added may not have been checked yet. Others pass their checks, but refuse clients.
-            is_unserved: (!is_served && health.is_healthy().is_some())
-                || self.incidents.turns_clients_away(health.id(), self.now),
             connections_limit: service.max_connections.map(|limit| limit as u64),
-            main_source: self.incidents.main_source(health.id()).map(|source| source.to_string()),
             ..status::Service::default()
         }
     }
@@ -448,10 +342,6 @@ impl Snapshot {
             service.connections_total = counted.map(|counted| counted.connections);
             let counted = counted.unwrap_or(&no_service);
             service.connections_active = counted.active;
-            let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
-            service.is_full = counted.full_workers > 0
-                || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
-                || is_at_limit(counters.proxied, counters.connections_limit);
             service.traffic = ServiceTraffic {
                 waiting: counted.waiting,
                 rejected: Rejection::VARIANTS.iter().map(Into::into).zip(counted.rejected).collect(),

@@ -66,7 +66,7 @@ fn report(ticks: &Receiver<bool>, snapshots: &watch::Receiver<Arc<Snapshot>>) {
         let (line, fields): (String, &[NotifyState<'_>]) = if is_stopping {
             // The last steps of a stop run without the control loop. `TimeoutStopSec` limits them.
             ("stopping".into(), &[NotifyState::Stopping, NotifyState::WatchdogUsec(0), NotifyState::Watchdog])
-        } else if status.starting {
+        } else if status.is_starting() {
             ("starting".into(), &[NotifyState::Watchdog])
         } else {
             (text::role(status), &[NotifyState::Ready, NotifyState::Watchdog])

@@ -93,6 +93,10 @@ impl Draining {
         self.vips.get(&vip).map(|vip| vip.connections)
     }
 
+    pub(crate) fn all_connections(&self) -> u64 {
+        self.vips.values().map(|vip| vip.connections).sum()
+    }
+
     pub(crate) fn since(&self, vip: VipId) -> Option<Time> {
         self.vips.get(&vip).map(|vip| vip.since)
     }

@@ -17,7 +17,7 @@ use chinthe_privileged::forwarding::{Forwarder, ForwarderReport, ForwarderState,
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::{Forwarded, Pool};
-use chinthe_report::status;
+use chinthe_report::status::{self, Problem};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::{service_id, vip_id};
 
@@ -275,16 +275,17 @@ impl Forwarding {
 
     /// What the status shows; `None` without a service that the kernel forwards.
     pub(crate) fn status(&self) -> Option<status::Forwarding> {
-        self.is_needed().then(|| {
-            let missing = self.state.missing.as_ref();
-            status::Forwarding {
-                missing: missing.map(|missing| missing.reason.clone()),
-                hint: missing.map(|missing| missing.hint.clone()),
-                copies: self.state.copies,
-                unconfirmed: self.state.unconfirmed,
-                delay_microseconds: self.state.delay.as_micros() as u64,
-            }
+        self.is_needed().then(|| status::Forwarding {
+            missing: self.state.missing.as_ref().map(|missing| missing.reason.clone()),
+            copies: self.state.copies,
+            unconfirmed: self.state.unconfirmed,
+            delay_microseconds: self.state.delay.as_micros() as u64,
         })
+    }
+
+    pub(crate) fn problem(&self) -> Option<Problem<'_>> {
+        let Missing { reason, hint } = self.state.missing.as_ref().filter(|_| self.is_needed())?;
+        Some(Problem::ForwardingMissing { reason, hint })
     }
 
     /// Readable when a report has arrived or the forwarder has ended.

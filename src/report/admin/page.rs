@@ -20,7 +20,7 @@ use super::context::Context;
 use super::events::Event;
 use super::http::{Reply, reply};
 use super::overrides::OverrideList;
-use crate::status::{MemberState, Problem, Status};
+use crate::status::{MemberState, ProblemText, Status};
 
 pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
@@ -148,8 +148,8 @@ fn title(status: &Status) -> String {
 
 fn problems(status: &Status) -> Markup {
     let (degraded, notes): (Vec<_>, Vec<_>) =
-        status.problems().into_iter().partition(|problem| problem.kind.degrades());
-    let list = |problems: &[Problem]| {
+        status.problems.iter().partition(|problem| problem.kind.degrades());
+    let list = |problems: &[&ProblemText]| {
         html! {
             @for problem in problems {
                 li { (with_names(&problem.message)) " " span.hint { (with_names(&problem.hint)) } }

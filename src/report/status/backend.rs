@@ -35,15 +35,12 @@ pub struct Backend {
     pub weight: u16,
     /// Connections from this node to it that are open.
     pub connections_active: u64,
-    /// Connections from this node to it since this node's start; absent from older versions.
+    /// Connections from this node to it since this node's start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Whether it gets new connections.
     #[serde(skip)]
     pub usable: bool,
-    /// Whether its health check is a command.
-    #[serde(skip)]
-    pub has_check_command: bool,
     /// Its traffic through this node.
     #[serde(skip)]
     pub traffic: BackendTraffic,
@@ -71,7 +68,7 @@ impl Backend {
     }
 
     /// Whether it is down because it says so itself, with HTTP status 503. Replicas of a database do that on purpose.
-    pub(crate) fn is_unavailable(&self) -> bool {
+    pub fn is_unavailable(&self) -> bool {
         self.health == Verdict::Down && self.reason.as_deref() == Some("HTTP status 503")
     }
 

@@ -14,7 +14,6 @@
 mod backend;
 mod counters;
 pub mod explanation;
-mod problem_kinds;
 mod problems;
 pub mod text;
 
@@ -25,13 +24,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use chinthe_core::Time;
 pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
-use chinthe_core::{Cause, Time};
 
 pub use self::backend::{Backend, Endpoint};
 pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
-pub use self::problem_kinds::ProblemKind;
-pub use self::problems::Problem;
+pub use self::problems::{InterfaceFault, Mismatch, Problem, ProblemKind, ProblemText};
 
 /// A node's view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -59,12 +57,10 @@ pub struct Status {
     /// What operators have changed, as long as it has an effect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<Override>,
-    /// What is wrong; absent from older versions, see [`Status::problems`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problems: Option<Vec<Problem>>,
-    /// Milliseconds since the control loop published this status; absent from older versions.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub age_ms: Option<u64>,
+    /// What is wrong, the most urgent first.
+    pub problems: Vec<ProblemText>,
+    /// Milliseconds since the control loop published this status.
+    pub age_ms: u64,
     /// What the kernel forwards; absent without a service with `forward = "kernel"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Forwarding>,
@@ -77,21 +73,9 @@ pub struct Status {
     /// How many members the configuration names.
     #[serde(skip)]
     pub expected_members: usize,
-    /// The node has started so recently that it may not know the state of the cluster yet.
-    #[serde(skip)]
-    pub starting: bool,
     /// Nodes that the configuration names, and from which nothing arrives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
-    /// Nodes whose messages this node refuses.
-    #[serde(skip)]
-    pub refused_peers: Vec<(Peer, Refusal)>,
-    /// Why this node has refused the latest change of its configuration.
-    #[serde(skip)]
-    pub reload_error: Option<String>,
-    /// This node had no file descriptor or memory left a moment ago.
-    #[serde(skip)]
-    pub is_out_of_resources: bool,
     /// The proxy as a whole.
     #[serde(skip)]
     pub proxy: ProxyTraffic,
@@ -119,15 +103,11 @@ pub struct Forwarding {
     /// Why this node's kernel does not forward.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
-    /// What to do about it.
-    #[serde(skip)]
-    pub hint: Option<String>,
     /// Open connections of other nodes that this one would continue.
     pub copies: u64,
     /// Changes of connections that another node has not confirmed. If this node died now, these connections would end.
     pub unconfirmed: u64,
     /// The time from sending a change of a connection until the slowest node confirms it.
-    #[serde(default)]
     pub delay_microseconds: u64,
 }
 
@@ -145,7 +125,7 @@ pub struct Majority {
 /// One node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
+    /// The name of the node.
     pub name: String,
     /// The address on which other nodes reach it.
     pub address: String,
@@ -170,15 +150,6 @@ pub struct Member {
     /// When this node last received a message from it; `None` for this node itself.
     #[serde(skip)]
     pub last_seen: Option<Timestamp>,
-    /// It sends messages to this node, but has received none from it lately.
-    #[serde(skip)]
-    pub misses_this_node: bool,
-    /// How far its clock differs from this node's.
-    #[serde(skip)]
-    pub clock_difference: Duration,
-    /// Its address in `[cluster.nodes]`, if it has another one now.
-    #[serde(skip)]
-    pub configured_address: Option<String>,
 }
 
 /// A node that is no member, as far as this node knows.
@@ -188,19 +159,6 @@ pub struct Peer {
     pub name: String,
     /// Its address, unless that is the name.
     pub address: Option<String>,
-}
-
-/// Why a node refuses the messages of another one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
-    /// They have different secrets.
-    Secret,
-    /// They have different cluster names.
-    Cluster,
-    /// They use incompatible versions of the protocol.
-    Version,
-    /// They have the same name.
-    Name,
 }
 
 /// The command of a `[[check]]`.
@@ -213,9 +171,6 @@ pub struct Check {
     /// Why it fails, such as `exit status 1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Its failure is no problem: all VIPs track it with `reverse`, or its number only changes priorities.
-    #[serde(skip)]
-    pub is_harmless: bool,
 }
 
 /// One VIP.
@@ -267,30 +222,6 @@ pub struct Vip {
     /// What the VIP tracks, with the effect on this node's priority.
     #[serde(skip)]
     pub tracks: Vec<Track>,
-    /// Members other than `holder` that advertise that they hold the VIP.
-    #[serde(skip)]
-    pub other_holders: Vec<String>,
-    /// The address, with its interface, that another program adds to this node although it was removed.
-    #[serde(skip)]
-    pub foreign_address: Option<String>,
-    /// This node can have only its IPv4 or only its IPv6 addresses.
-    #[serde(skip)]
-    pub is_partial: bool,
-    /// This node has no route to its subnet.
-    #[serde(skip)]
-    pub subnet_unknown: bool,
-    /// The link-layer address of a machine outside the cluster that uses the address.
-    #[serde(skip)]
-    pub foreign_host: Option<String>,
-    /// Why its `notify` has failed at the latest transition on this node.
-    #[serde(skip)]
-    pub notify_failure: Option<String>,
-    /// This node reaches no other machine on the VIP's network, but another node does.
-    #[serde(skip)]
-    pub clients_unreachable: bool,
-    /// Why this node can't hold it, if so.
-    #[serde(skip)]
-    pub obstacle: Option<Cause>,
 }
 
 /// Which members agree that a node holds a VIP.
@@ -322,7 +253,7 @@ pub struct Candidate {
     pub effective_priority: u8,
     /// Whether it can hold the VIP now.
     pub eligible: bool,
-    /// What its role and its priority follow from; absent from older versions.
+    /// What its role and its priority follow from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub explanation: Option<Explanation>,
 }
@@ -373,7 +304,7 @@ pub struct Service {
     pub enabled: bool,
     /// Clients' connections that are open on this node.
     pub connections_active: u64,
-    /// Clients' connections that this node has accepted since its start; absent from older versions.
+    /// Clients' connections that this node has accepted since its start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Its backends, in the configuration's order.
@@ -381,15 +312,6 @@ pub struct Service {
     /// Whether this node can serve it: it listens, and a backend is usable.
     #[serde(skip)]
     pub up: bool,
-    /// New connections get no backend.
-    #[serde(skip)]
-    pub is_unserved: bool,
-    /// It has as many connections as it may have, or clients wait because of a limit.
-    #[serde(skip)]
-    pub is_full: bool,
-    /// The address that had most of the connections when a limit was last reached.
-    #[serde(skip)]
-    pub main_source: Option<String>,
     /// How many connections it may have open, if it has a limit of its own.
     #[serde(skip)]
     pub connections_limit: Option<u64>,
@@ -406,18 +328,30 @@ fn enabled() -> bool {
 const MAX_AGE: Duration = Duration::from_millis(1800);
 
 impl Status {
+    /// Whether something is wrong. Exit status, page and alerts depend on it.
+    pub fn is_degraded(&self) -> bool {
+        self.problems.iter().any(|problem| problem.kind.degrades())
+    }
+
+    /// Whether the node has started so recently that it may not know the state of the cluster yet.
+    pub fn is_starting(&self) -> bool {
+        self.problem(ProblemKind::NodeStarting).is_some()
+    }
+
     /// If the control loop of this node hangs, a sentence that says for how long.
     pub fn control_loop_hang(&self) -> Option<String> {
-        let age = Duration::from_millis(self.age_ms?);
-        let seconds = age.as_secs_f64();
-        (age > MAX_AGE).then(|| format!("the control loop of `{}` has not run for {seconds:.0} s", self.node))
+        self.problem(ProblemKind::ControlLoopHangs).map(|problem| problem.message.clone())
+    }
+
+    fn problem(&self, kind: ProblemKind) -> Option<&ProblemText> {
+        self.problems.iter().find(|problem| problem.kind == kind)
     }
 
     /// Sets the time since the control loop published this status. If that is too long, the control loop hangs.
     pub fn set_age(&mut self, age: Duration) {
-        self.age_ms = Some(age.as_millis() as u64);
-        if let Some(problem) = self.control_loop_problem() {
-            self.problems.get_or_insert_default().insert(0, problem);
+        self.age_ms = age.as_millis() as u64;
+        if age > MAX_AGE {
+            self.problems.insert(0, Problem::ControlLoopHangs { age }.describe(&self.node));
         }
     }
 
@@ -436,24 +370,22 @@ impl fmt::Display for Peer {
     }
 }
 
-impl Check {
-    /// Whether it fails although it should succeed.
-    pub fn is_failure(&self) -> bool {
-        self.health == Verdict::Down && !self.is_harmless
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
 
     /// The example of the public interface's description.
-    pub(crate) const SAMPLE: &str = r#"{"cluster":"myweb","node":"ha1","ready":true,"quorum":"none",
+    pub(crate) const SAMPLE: &str = r#"{"cluster":"myweb","node":"ha1","ready":true,"quorum":"none","problems":[],"age_ms":0,
  "members":[{"name":"ha1","address":"192.168.56.21","state":"alive","version":"0.1.0","config":"5f2c","self":true}],
  "vips":[{"name":"vi_1","addresses":["192.168.56.69/24"],"interface":"eth1","state":"active","holder":"ha1","base_priority":101,"effective_priority":103,"term":4,
           "since":"2026-11-22T10:00:00Z","fence":"on","candidates":[{"node":"ha1","effective_priority":103,"eligible":true}]}],
  "services":[{"name":"myweb","connections_active":3,
    "backends":[{"name":"web1","address":"192.168.56.11:80","health":"up","admin":"ready","agreed":"up","views":{"ha1":"up","ha2":"up"},"weight":1,"connections_active":2}]}]}"#;
+
+    /// Sets the problems of a status.
+    pub(crate) fn report<'a>(status: &mut Status, problems: impl IntoIterator<Item = Problem<'a>>) {
+        status.problems = problems.into_iter().map(|problem| problem.describe(&status.node)).collect();
+    }
 
     /// Two healthy nodes.
     pub(crate) fn pair() -> Status {
@@ -468,10 +400,7 @@ pub(crate) mod tests {
             witness: false,
             admin: None,
             last_seen: None,
-            misses_this_node: false,
             secret_ids: Vec::new(),
-            clock_difference: Duration::ZERO,
-            configured_address: None,
         });
         status
     }
@@ -495,10 +424,9 @@ pub(crate) mod tests {
     #[test]
     fn a_control_loop_hangs_if_its_latest_status_is_too_old() {
         let mut status: Status = serde_json::from_str(SAMPLE).expect("it is a status");
-        assert_eq!(status.control_loop_hang(), None, "older versions do not send the age");
-        status.age_ms = Some(1200);
+        status.set_age(Duration::from_millis(1200));
         assert_eq!(status.control_loop_hang(), None);
-        status.age_ms = Some(2900);
+        status.set_age(Duration::from_millis(2900));
         assert_eq!(
             status.control_loop_hang().as_deref(),
             Some("the control loop of `ha1` has not run for 3 s")

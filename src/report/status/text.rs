@@ -28,7 +28,7 @@ pub fn render(status: &Status, width: usize) -> String {
         )
         .expect("a String takes all");
     }
-    let problems = status.problems();
+    let problems = &status.problems;
     if !problems.is_empty() {
         text.push('\n');
     }
@@ -71,7 +71,7 @@ pub fn role(status: &Status) -> String {
     };
     let admin = own.and_then(|own| own.admin).filter(|admin| *admin != AdminState::Ready);
     let admin = admin.map(|admin| format!(" ({})", admin.as_str())).unwrap_or_default();
-    let problem = status.problems().into_iter().find(|problem| problem.kind.degrades());
+    let problem = status.problems.iter().find(|problem| problem.kind.degrades());
     let problem = problem.map(|problem| format!("; degraded: {}", problem.message)).unwrap_or_default();
     // systemd ignores a report of more than 4096 bytes.
     clean(&format!("{} {role}{admin}{problem}", status.node)).chars().take(500).collect()
@@ -256,8 +256,8 @@ pub(super) fn clean(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::tests::pair;
-    use crate::status::{Candidate, MemberState};
+    use crate::status::Problem;
+    use crate::status::tests::{pair, report};
 
     fn render(status: &Status) -> String {
         super::render(status, usize::MAX)
@@ -272,7 +272,7 @@ mod tests {
         status.vips.truncate(1);
         status.vips[0].state = VipState::Initialize;
         status.members[0].admin = Some(AdminState::Drain);
-        status.members[1].state = MemberState::Dead;
+        report(&mut status, [Problem::MemberLost { member: "ha2" }]);
         assert_eq!(role(&status), "ha1 can't hold vi_1 (drain); degraded: `ha2` is dead");
     }
 
@@ -302,21 +302,21 @@ myweb                                                     3
   web1   192.168.56.11:80  up      up      ready  1       2       ha1 up, ha2 up
 "
         );
-        assert_eq!(pair().problems(), []);
+        assert_eq!(pair().problems, []);
     }
 
     #[test]
     fn problems_come_last_with_their_hints_and_notes_after_degradations() {
         let mut status = pair();
-        status.ready = false;
-        status.services[0].backends[0].health = Verdict::Down;
-        status.vips[0].candidates.push(Candidate {
-            node: "ha2".into(),
-            effective_priority: 104,
-            eligible: true,
-            explanation: None,
-        });
-        status.vips[0].damped = [("ha2".to_owned(), 30)].into();
+        let backend = &status.services[0].backends[0].clone();
+        report(
+            &mut status,
+            [
+                Problem::HandBackDelayed { vip: "vi_1", member: "ha2" },
+                Problem::NodeNotReady { unmet: Vec::new() },
+                Problem::BackendDown { service: "myweb", backend, has_command: false },
+            ],
+        );
         let text = render(&status);
         let (_, problems) = text.split_once("\n\ndegraded: ").expect("there are problems");
         let lines: Vec<&str> = problems.lines().filter(|line| !line.starts_with("  hint: ")).collect();
@@ -355,7 +355,7 @@ myweb                                                     3
     fn control_characters_in_a_name_are_replaced() {
         let mut status = pair();
         status.members[1].name = "\u{1b}[2Jha2\n".to_owned();
-        status.members[1].state = MemberState::Dead;
+        report(&mut status, [Problem::MemberLost { member: "\u{1b}[2Jha2\n" }]);
         let text = render(&status);
         assert!(!text.contains('\u{1b}'));
         assert!(text.contains("degraded: `?[2Jha2?` is dead\n"), "{text}");

@@ -38,9 +38,8 @@ fn add_node(families: &mut Families, status: &Status) {
         families.add("chinthe_node_admin_state", &[("state", state.as_str())], state == admin,
             "State that operators have set for this node: 1 for the current one, 0 for the others.");
     }
-    let problems = status.problems();
     for kind in ProblemKind::ALL {
-        let found = problems.iter().filter(|problem| problem.kind == kind).count();
+        let found = status.problems.iter().filter(|problem| problem.kind == kind).count();
         families.add("chinthe_problems", &[("kind", kind.as_str())], found,
             "Problems that this node sees, by kind. `chinthe status` describes each.");
     }

@@ -6,8 +6,8 @@ use serde_json::Map;
 
 use super::*;
 use crate::admin::overrides::{OverrideEntry, OverrideSetting};
-use crate::status::tests::SAMPLE;
-use crate::status::{Backend, Candidate, Member, Verdict};
+use crate::status::tests::{SAMPLE, report};
+use crate::status::{Backend, Candidate, Member, Problem, Verdict};
 use chinthe_core::OverrideTarget;
 
 fn status() -> Status {
@@ -33,6 +33,8 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
     assert!(page.contains(">3 min</time>") && page.contains("No problems"), "{page}");
     assert!(page.contains("<title>vi_1 on ha1 · myweb</title>"), "{page}");
     status.vips[0].holder = None;
+    let vip = &status.vips[0].clone();
+    report(&mut status, [Problem::VipWithoutHolder { vip }]);
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
     assert!(page.contains("<title>! vi_1 on no node · myweb</title>"), "{page}");
@@ -51,6 +53,7 @@ fn a_service_that_is_not_enabled_has_no_table() {
 fn two_holders_of_one_vip_are_a_conflict() {
     let mut status = status();
     status.vips[0].holder = Some("ha2".into());
+    report(&mut status, [Problem::VipConflict { vip: "vi_1", holders: ["ha1", "ha2"].into() }]);
     let page = render(&status);
     assert!(page.contains("conflict\" title=\"base priority 101\"><b>103</b> holder"), "{page}");
     assert!(page.contains("several nodes hold"), "{page}");

@@ -62,7 +62,9 @@ static STATUS: LazyLock<Status> = LazyLock::new(|| {
 
 impl Daemon for TestDaemon {
     fn status(&self) -> Status {
-        Status { age_ms: Some(self.age_ms), ..STATUS.clone() }
+        let mut status = STATUS.clone();
+        status.set_age(Duration::from_millis(self.age_ms));
+        status
     }
 
     fn metrics(&self, _format: MetricsFormat, _requests: RequestCounts) -> String {

@@ -7,8 +7,8 @@ use strum::VariantArray;
 
 use super::*;
 use crate::status::{
-    Backend, BackendTraffic, Check, DaemonCounters, Durations, Grants, Majority, Member, ProblemKind,
-    ProxyTraffic, Service, ServiceTraffic, Track, Vip,
+    Backend, BackendTraffic, Check, DaemonCounters, Durations, Grants, Majority, Member, Problem,
+    ProblemKind, ProxyTraffic, Service, ServiceTraffic, Track, Vip,
 };
 use chinthe_core::{AdminState, Cause, MemberState, Phases, Time, VipId};
 
@@ -145,15 +145,15 @@ fn status() -> Status {
         },
         ..Service::default()
     };
+    let problems = [
+        Problem::NodeNotReady { unmet: Vec::new() }.describe(""),
+        Problem::VipWithoutHolder { vip: &vip("vi_1") }.describe(""),
+    ];
     Status {
+        problems: problems.into(),
         vips: vec![vip("vi_1"), vip("vi_2")],
         services: vec![service],
-        checks: vec![Check {
-            name: "chk_disk".to_owned(),
-            health: Verdict::Unknown,
-            reason: None,
-            is_harmless: false,
-        }],
+        checks: vec![Check { name: "chk_disk".to_owned(), health: Verdict::Unknown, reason: None }],
         ..Status::default()
     }
 }
@@ -169,10 +169,7 @@ fn member(name: &str, state: MemberState) -> Member {
         witness: false,
         admin: None,
         last_seen: None,
-        misses_this_node: false,
         secret_ids: Vec::new(),
-        clock_difference: Duration::ZERO,
-        configured_address: None,
     }
 }
 

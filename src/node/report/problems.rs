@@ -1,0 +1,462 @@
+//! The problems of this moment: those that the parts of the node return, and those that follow from the core and the status.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::snapshot::{StatusSource, mac_text, milliseconds_ahead};
+use chinthe_config::{self as config, Config, HealthCheckKind};
+use chinthe_core::{
+    AdminState, Cause, CheckResult, Contribution, Member, MemberState, Verdict, VipId, VipState, Weight,
+};
+use chinthe_proxy::Counters;
+use chinthe_report::status::{Backend, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip};
+use chinthe_wire::{check_id, member_id, service_id, vip_id};
+
+/// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
+const START_TIME: Duration = Duration::from_secs(10);
+/// A member that has received no advertisement of this node for this many intervals doesn't receive its messages.
+const DEAF_INTERVALS: u32 = 10;
+/// Clocks that differ by less than this are no problem: messages take some time, and time servers need some to adjust them.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
+
+/// All problems that this node sees, the most urgent first. `status` is the one of `source`.
+pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counters) -> Vec<ProblemText> {
+    let StatusSource { core, config, now, .. } = *source;
+    let mut found = source.incidents.problems(|address| source.expected_nodes.peer(address, config), now);
+    found.extend(source.forwarding.problem());
+    found.extend(missing_nodes(status, &found));
+    found.extend(in_status(status, config));
+    let knows_cluster = status.ready && status.vips.iter().all(|vip| vip.holder.is_some());
+    if !knows_cluster && now.since(source.started_at) < START_TIME {
+        found.push(Problem::NodeStarting {});
+    }
+    for (index, check) in status.checks.iter().enumerate().filter(|(_, check)| check.health == Verdict::Down)
+    {
+        if !is_harmless(config, index, core.check_result(check_id(&check.name))) {
+            found.push(Problem::CheckFails { check });
+        }
+    }
+    for (_, member) in core.members().iter().filter(|(_, member)| member.state(now) <= MemberState::Suspect) {
+        found.extend(of_member(source, member));
+    }
+    for vip in &status.vips {
+        found.extend(of_vip(source, vip, vip_id(&vip.name)));
+    }
+    for (service, health) in status.services.iter().zip(core.services()) {
+        found.extend(of_service(source, service, health, counters));
+    }
+    describe(found, status)
+}
+
+fn describe(problems: Vec<Problem<'_>>, status: &Status) -> Vec<ProblemText> {
+    let mut texts: Vec<_> = problems.into_iter().map(|problem| problem.describe(&status.node)).collect();
+    texts.sort_by_key(|text| text.kind);
+    texts
+}
+
+/// A node whose messages are refused is reported only with that reason.
+fn missing_nodes<'a>(status: &'a Status, found: &[Problem<'_>]) -> Vec<Problem<'a>> {
+    let is_refused = |missing: &Peer| {
+        found.iter().any(|problem| matches!(problem, Problem::PeerRefused { peer, .. } | Problem::NameTaken { peer } if peer == missing))
+    };
+    status
+        .missing_nodes
+        .iter()
+        .filter(|peer| !is_refused(peer))
+        .map(|peer| Problem::MemberMissing { peer })
+        .collect()
+}
+
+/// The problems that follow from the status and the configuration alone.
+fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
+    let mut found = Vec::new();
+    if !status.ready {
+        let unmet = status.conditions.iter().filter(|(_, met)| !met).map(|(name, _)| name.as_str());
+        found.push(Problem::NodeNotReady { unmet: unmet.collect() });
+    }
+    if let Some(majority) = status.majority.as_ref().filter(|majority| majority.present < majority.needed) {
+        found.push(Problem::NoMajority { cluster: &status.cluster, majority });
+    }
+    let own_config = status.own_member().map(|own| &own.config);
+    for member in &status.members {
+        match (member.state, &member.secret_ids[..]) {
+            (_, [used, others @ ..]) if member.own && !others.is_empty() => {
+                found.push(Problem::SecretChanges { used: *used, others });
+            }
+            (MemberState::Dead, _) => found.push(Problem::MemberLost { member: &member.name }),
+            // A few lost packets make a member suspect.
+            (MemberState::Alive | MemberState::Suspect, _) if Some(&member.config) != own_config => {
+                found.push(Problem::ConfigurationDiffers { member: &member.name });
+            }
+            _ => {}
+        }
+    }
+    for vip in &status.vips {
+        found.extend(vip.holder.is_none().then_some(Problem::VipWithoutHolder { vip }));
+        let delayed = vip.damped.keys().filter(|member| would_move_to(vip, member));
+        found.extend(delayed.map(|member| Problem::HandBackDelayed { vip: &vip.name, member }));
+    }
+    for (service, configured) in status.services.iter().zip(&config.services) {
+        let backends = service.backends.iter().zip(&configured.backends);
+        found.extend(backends.filter_map(|(backend, configured)| of_backend(service, backend, configured)));
+    }
+    found
+}
+
+/// Whether a member would get the VIP back if it had not lost it repeatedly.
+fn would_move_to(vip: &Vip, member: &str) -> bool {
+    let candidate = |name: &str| vip.candidates.iter().find(|candidate| candidate.node == name);
+    let priority = vip.holder.as_deref().and_then(candidate).map_or(0, |holder| holder.effective_priority);
+    candidate(member).is_some_and(|member| member.eligible && member.effective_priority > priority)
+}
+
+fn of_backend<'a>(
+    service: &'a Service,
+    backend: &'a Backend,
+    configured: &config::Backend,
+) -> Option<Problem<'a>> {
+    let is_served = service.backends.iter().any(|other| other.usable);
+    let (service, has_command) = (&service.name, matches!(configured.check.kind, HealthCheckKind::Exec(_)));
+    if backend.admin == AdminState::Maint || backend.health != Verdict::Down {
+        None
+    } else if backend.is_unavailable() && is_served {
+        Some(Problem::BackendUnavailable { service, backend, has_command })
+    } else {
+        Some(Problem::BackendDown { service, backend, has_command })
+    }
+}
+
+/// Whether all VIPs track a failing check with `reverse`, or its number only changes priorities.
+fn is_harmless(config: &Config, check: usize, result: CheckResult) -> bool {
+    let tracks = config.vips.iter().flat_map(|vip| &vip.track);
+    let mut tracks = tracks.filter(|track| track.what == config::Tracked::Check(check)).peekable();
+    tracks.peek().is_some()
+        && tracks.all(|&config::Track { weight, reverse, .. }| {
+            let excludes =
+                |number| Weight { weight, reverse }.multiplied_by(number) == Contribution::Ineligible;
+            result.number.map_or(reverse, |number| !excludes(number))
+        })
+}
+
+fn of_member<'a>(
+    source: &StatusSource<'_>,
+    other: &'a Member,
+) -> impl Iterator<Item = Problem<'a>> + use<'a> {
+    let (member, address) = (other.name(), other.address());
+    let configured = source.config.cluster.nodes.get(member).filter(|configured| **configured != address);
+    let limit = other.advertisement().interval.max(source.core.interval()) * DEAF_INTERVALS;
+    let last_receipt = other.last_receipt_from(member_id(&source.identity.name));
+    let is_deaf = last_receipt.is_none_or(|(at, _)| other.advertised_at().since(at) > limit);
+    let ahead = milliseconds_ahead(other, Timestamp::now().as_millisecond() as u64, source.now);
+    let found = [
+        configured.map(|&configured| Problem::AddressDiffers { member, address, configured }),
+        is_deaf.then_some(Problem::OneWayTraffic { member }),
+        of_clock(member, Duration::from_millis(ahead.unsigned_abs())),
+    ];
+    found.into_iter().flatten()
+}
+
+fn of_clock(member: &str, difference: Duration) -> Option<Problem<'_>> {
+    (difference >= MAX_CLOCK_DIFFERENCE).then_some(Problem::ClocksDiffer { member, difference })
+}
+
+fn of_vip<'a>(
+    source: &StatusSource<'a>,
+    shown: &'a Vip,
+    id: VipId,
+) -> impl Iterator<Item = Problem<'a>> + use<'a> {
+    let StatusSource { core, identity, guard, incidents, now, .. } = *source;
+    let (vip, interface) = (&shown.name, &shown.interface);
+    let others = core.members().alive(now).map(|(_, member)| member);
+    let others =
+        others.filter(|member| member.advertised(id).is_some_and(|vip| vip.state == VipState::Active));
+    let mut holders: BTreeSet<&str> = others.map(Member::name).chain(shown.holder.as_deref()).collect();
+    holders.extend((shown.state == VipState::Active).then_some(identity.name.as_str()));
+    let foreign_host = incidents.foreign_host(id, now).filter(|mac| !core.members().is_member_mac(id, *mac));
+    let obstacle = core.obstacle_to(id, now);
+    let found = [
+        (shown.holder.is_some() && holders.len() > 1).then_some(Problem::VipConflict { vip, holders }),
+        foreign_host.map(|mac| Problem::VipUsedElsewhere { vip, mac: mac_text(mac) }),
+        core.is_partial(id)
+            .then_some(Problem::InterfaceUnusable { vip, interface, fault: InterfaceFault::Partial })
+            .or_else(|| of_obstacle(vip, interface, obstacle?)),
+        guard.foreign_address(id).map(|address| Problem::VipAddressAdded { vip, address }),
+        (!guard.knows_subnet(id)).then_some(Problem::SubnetUnknown { vip, interface }),
+        incidents.notify_failures.get(&id).map(|(_, reason)| Problem::NotifyFailed { vip, reason }),
+        (obstacle == Some(Cause::ClientsUnreachable))
+            .then_some(Problem::ClientsUnreachable { vip, interface }),
+    ];
+    found.into_iter().flatten()
+}
+
+fn of_obstacle<'a>(vip: &'a str, interface: &'a str, obstacle: Cause) -> Option<Problem<'a>> {
+    let fault = match obstacle {
+        Cause::LinkDown => InterfaceFault::Down,
+        Cause::WithoutAddress => InterfaceFault::WithoutAddress,
+        Cause::AddressRefused => InterfaceFault::AddressRefused,
+        _ => return None,
+    };
+    Some(Problem::InterfaceUnusable { vip, interface, fault })
+}
+
+fn of_service<'a>(
+    source: &StatusSource<'_>,
+    service: &'a Service,
+    health: &chinthe_core::Service,
+    counters: &Counters,
+) -> impl Iterator<Item = Problem<'a>> + use<'a> {
+    let id = service_id(&service.name);
+    let mut backends = service.backends.iter().zip(health.backends());
+    let is_served = backends
+        .any(|(shown, backend)| (shown.usable || !backend.last_resorts().is_empty()) && shown.weight > 0);
+    // Backends that a reload has added may not have been checked yet. Others pass their checks, but refuse clients.
+    let is_unserved =
+        (!is_served && health.is_healthy().is_some()) || source.incidents.turns_clients_away(id, source.now);
+    let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
+    let is_full = is_at_limit(counters.proxied, counters.connections_limit)
+        || counters.services.get(&id).is_some_and(|counted| {
+            counted.full_workers > 0 || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
+        });
+    let main_source = source.incidents.main_source(id).map(|source| source.to_string());
+    let found = [
+        is_unserved.then_some(Problem::ServiceWithoutBackend { service }),
+        is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source }),
+    ];
+    found.into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::start::example;
+    use chinthe_report::status::{Candidate, Check, Explanation, Majority, Mismatch, ProblemKind};
+
+    /// Two healthy nodes.
+    fn pair() -> Status {
+        let member = |name: &str| serde_json::json!({"name": name, "address": "", "state": "alive", "version": "", "config": "5f2c", "self": name == "ha1"});
+        let backend = Backend {
+            name: "web1".into(),
+            address: "192.168.56.11:80".into(),
+            health: Verdict::Up,
+            views: [("ha2".into(), Verdict::Up)].into(),
+            ..Backend::default()
+        };
+        let holder =
+            Candidate { node: "ha1".into(), effective_priority: 103, eligible: true, explanation: None };
+        Status {
+            node: "ha1".into(),
+            ready: true,
+            members: serde_json::from_value([member("ha1"), member("ha2")].into()).unwrap(),
+            vips: vec![Vip {
+                name: "vi_1".into(),
+                holder: Some("ha1".into()),
+                candidates: vec![holder],
+                ..Vip::default()
+            }],
+            services: vec![Service { name: "myweb".into(), backends: vec![backend], ..Service::default() }],
+            ..Status::default()
+        }
+    }
+
+    fn problems(status: &Status) -> Vec<ProblemText> {
+        describe(in_status(status, &example::node().0), status)
+    }
+
+    fn messages(status: &Status) -> Vec<String> {
+        problems(status).into_iter().map(|problem| problem.message).collect()
+    }
+
+    fn message(problem: Problem<'_>) -> String {
+        problem.describe("ha1").message
+    }
+
+    #[test]
+    fn problems_are_sorted_by_urgency() {
+        let mut status = pair();
+        status.ready = false;
+        status.members[1].state = MemberState::Dead;
+        status.vips[0].holder = None;
+        status.vips[0].state = VipState::Backup;
+        status.services[0].backends[0].health = Verdict::Down;
+        assert_eq!(
+            messages(&status),
+            [
+                "`ha1` is not ready",
+                "no node holds `vi_1`",
+                "`ha2` is dead",
+                "`myweb/web1` (192.168.56.11:80) is down for `ha1`",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_vip_without_a_holder_has_the_reasons() {
+        let mut status = pair();
+        status.vips[0].holder = None;
+        status.vips[0].state = VipState::Initialize;
+        let explanation = Explanation { reason: "check `disk` fails".into(), ..Explanation::default() };
+        status.vips[0].candidates[0].explanation = Some(explanation);
+        assert_eq!(messages(&status), ["no node holds `vi_1`; `ha1`: check `disk` fails"]);
+    }
+
+    #[test]
+    fn a_backend_that_is_down_has_the_reason_and_the_node_if_others_reach_it() {
+        let mut status = pair();
+        let backend = &mut status.services[0].backends[0];
+        (backend.health, backend.reason) = (Verdict::Down, Some("refused".into()));
+        backend.views = [("ha1".into(), Verdict::Down), ("ha2".into(), Verdict::Up)].into();
+        assert_eq!(
+            messages(&status),
+            ["`myweb/web1` (192.168.56.11:80) is down for `ha1`: it refuses connections"]
+        );
+        status.services[0].backends[0].reason = Some("HTTP status 503".into());
+        assert_eq!(messages(&status), ["`myweb/web1` (192.168.56.11:80) is down for `ha1`: HTTP status 503"]);
+    }
+
+    #[test]
+    fn a_backend_that_calls_itself_unavailable_is_a_note_while_another_one_serves() {
+        let mut status = pair();
+        let backends = &mut status.services[0].backends;
+        backends.push(Backend { name: "replica".into(), usable: true, ..backends[0].clone() });
+        (backends[0].health, backends[0].reason) = (Verdict::Down, Some("HTTP status 503".into()));
+        let kind = |status: &Status| problems(status)[0].kind;
+        assert_eq!(kind(&status), ProblemKind::BackendUnavailable);
+        status.services[0].backends[1].usable = false;
+        assert_eq!(kind(&status), ProblemKind::BackendDown);
+    }
+
+    #[test]
+    fn a_delayed_hand_back_is_a_note_if_the_node_would_get_the_vip() {
+        let mut status = pair();
+        let vip = &mut status.vips[0];
+        vip.candidates.push(Candidate {
+            node: "ha2".into(),
+            effective_priority: 104,
+            eligible: true,
+            explanation: None,
+        });
+        vip.damped = [("ha2".to_owned(), 30)].into();
+        assert_eq!(messages(&status), ["`vi_1` does not return to `ha2` yet: `ha2` has lost it repeatedly"]);
+        assert!(!problems(&status)[0].kind.degrades());
+        status.vips[0].candidates[1].effective_priority = 90;
+        assert_eq!(problems(&status), []);
+    }
+
+    #[test]
+    fn a_missing_majority_is_a_problem() {
+        let mut status = pair();
+        let majority = |present| Some(Majority { expected_nodes: 3, needed: 2, present });
+        status.majority = majority(2);
+        assert_eq!(problems(&status), []);
+        status.majority = majority(1);
+        status.vips[0].holder = None;
+        status.vips[0].state = VipState::Backup;
+        assert_eq!(
+            messages(&status),
+            ["no node holds `vi_1`", "no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP"]
+        );
+    }
+
+    #[test]
+    fn what_an_operator_has_caused_is_no_problem() {
+        let mut status = pair();
+        status.members[1].state = MemberState::Left;
+        status.services[0].backends[0].health = Verdict::Down;
+        status.services[0].backends[0].admin = AdminState::Maint;
+        assert_eq!(problems(&status), []);
+    }
+
+    #[test]
+    fn a_service_without_a_usable_backend_has_the_reason_for_each() {
+        let mut status = pair();
+        let service = &mut status.services[0];
+        service.backends = [
+            ("web1", AdminState::Drain, Verdict::Up, 1),
+            ("web2", AdminState::Maint, Verdict::Unknown, 1),
+            ("web3", AdminState::Ready, Verdict::Up, 0),
+        ]
+        .map(|(name, admin, health, weight)| Backend {
+            name: name.into(),
+            admin,
+            health,
+            weight,
+            ..Backend::default()
+        })
+        .into();
+        assert_eq!(
+            [message(Problem::ServiceWithoutBackend { service })],
+            [
+                "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance, `web3` has the weight 0"
+            ]
+        );
+        service.backends.clear();
+        assert_eq!(
+            [message(Problem::ServiceWithoutBackend { service })],
+            ["no backend of `myweb` is usable: it has none"]
+        );
+    }
+
+    #[test]
+    fn a_check_that_fails_is_a_problem_unless_it_is_tracked_in_reverse() {
+        let check =
+            &Check { name: "disk".into(), health: Verdict::Down, reason: Some("exit status 1".into()) };
+        assert_eq!(message(Problem::CheckFails { check }), "check `disk` fails on `ha1`: exit status 1");
+        let (mut config, ..) = example::node();
+        let failed = CheckResult { verdict: Verdict::Down, number: None };
+        config.vips[0].track[0].what = config::Tracked::Check(0);
+        assert!(!is_harmless(&config, 0, failed));
+        config.vips[0].track[0].reverse = true;
+        assert!(is_harmless(&config, 0, failed));
+    }
+
+    #[test]
+    fn a_missing_node_is_reported_once_with_the_reason_if_there_is_one() {
+        let mut status = pair();
+        let peer = || Peer { name: "ha3".into(), address: Some("192.168.56.23".into()) };
+        status.missing_nodes = vec![peer()];
+        let missing: Vec<String> = missing_nodes(&status, &[]).into_iter().map(message).collect();
+        assert_eq!(missing, ["`ha3` (192.168.56.23) is missing: nothing arrives from it"]);
+        for (refused, expected) in [
+            (
+                Problem::PeerRefused { peer: peer(), mismatch: Mismatch::Secret },
+                "`ha1` refuses the messages of `ha3` (192.168.56.23): it has another secret",
+            ),
+            (
+                Problem::PeerRefused { peer: peer(), mismatch: Mismatch::Cluster },
+                "`ha1` refuses the messages of `ha3` (192.168.56.23): its `cluster.name` differs",
+            ),
+            (
+                Problem::NameTaken { peer: peer() },
+                "`ha3` (192.168.56.23) has the same name as `ha1`: they refuse each other's messages",
+            ),
+        ] {
+            assert!(missing_nodes(&status, std::slice::from_ref(&refused)).is_empty());
+            assert_eq!(message(refused), expected);
+        }
+    }
+
+    #[test]
+    fn clocks_that_differ_by_minutes_are_a_problem() {
+        assert!(of_clock("ha2", Duration::from_secs(4)).is_none());
+        let problem = of_clock("ha2", Duration::from_secs(301)).unwrap();
+        assert_eq!(message(problem), "the clocks of `ha1` and `ha2` differ by 5 min");
+    }
+
+    #[test]
+    fn an_interface_that_can_not_have_its_vip_is_a_problem() {
+        let problem = of_obstacle("vi_1", "eth1", Cause::WithoutAddress).unwrap();
+        assert_eq!(
+            message(problem),
+            "`ha1` can't hold `vi_1`: its interface `eth1` has lost its own addresses"
+        );
+        assert!(of_obstacle("vi_1", "eth1", Cause::Drain).is_none());
+    }
+
+    #[test]
+    fn two_holders_are_a_problem() {
+        let problem = Problem::VipConflict { vip: "vi_1", holders: ["ha2", "ha1"].into() };
+        assert_eq!(message(problem), "several nodes hold `vi_1`: `ha1`, `ha2`");
+    }
+}
