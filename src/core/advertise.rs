@@ -9,13 +9,13 @@
 
 use std::time::Duration;
 
-use super::Core;
-use super::event::Output;
-use super::message::Advertisement;
+use super::event::{Effects, Output};
+use super::message::{Advertisement, Incarnation};
+use super::node::NodeState;
 use super::time::Time;
-use super::timing::{HOLD_RENEWAL, hold_time};
+use super::timing::HOLD_RENEWAL;
 use super::transition::VipState;
-use super::vip::VipInstance;
+use super::vip::{ElectionContext, VipInstance};
 
 /// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an interval.
 const WAIT_FOR_HOLDER: u32 = 1;
@@ -25,72 +25,92 @@ const EARLY_WITH_HOLDER: u32 = 2;
 /// The longest advertised interval, as a multiple of the configured one.
 const LONGEST_INTERVAL: u32 = 5;
 
-impl Core {
-    /// An advertisement for a node that has just appeared. The driver sends it at once.
-    pub fn introduce(&mut self, now: Time) -> Advertisement {
-        self.broadcast(now)
+/// The schedule of this node's advertisements, and of the renewals of its holds.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Advertiser {
+    /// The interval that the advertisements announce. Longer than the configured one for a backup in a large cluster.
+    interval: Duration,
+    /// The incarnation of this node's guard.
+    pub(super) guard: Incarnation,
+    /// The number of the last advertisement that went to all members.
+    pub(super) broadcast_sequence: u64,
+    /// When the next regular advertisement is due.
+    pub(super) advertise_at: Time,
+    /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular one would be too late.
+    pub(super) is_beacon_due: bool,
+    /// When another node last advertised that it holds a VIP.
+    holder_seen_at: Option<Time>,
+    /// When the guard's holds have to be renewed.
+    renew_holds_at: Time,
+}
+
+/// Whether this node's beacons may be sent: it holds a VIP, and its grants last longer than a beacon keeps the fence open.
+pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+    let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
+    held.peek().is_some() && held.all(|vip| vip.agreement.allows_hold(&ElectionContext::new(node, now)))
+}
+
+impl Advertiser {
+    pub(super) fn new(interval: Duration, now: Time) -> Self {
+        Self { interval, advertise_at: now, renew_holds_at: now, ..Self::default() }
+    }
+
+    /// When [`update`](Self::update) is due.
+    pub(super) fn deadline(&self) -> Time {
+        self.advertise_at.min(self.renew_holds_at)
     }
 
     /// Advertises together with a holder whose advertisement has just arrived, if this node's next one is nearly due.
-    pub(super) fn join_holder(&mut self, now: Time) {
+    pub(super) fn join_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         self.holder_seen_at = Some(now);
-        let nearly_due = now + self.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
-        if self.joins_holder(now) && self.advertise_at <= nearly_due {
+        let nearly_due = now + node.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
+        if self.joins_holder(node, vips, now) && self.advertise_at <= nearly_due {
             self.advertise_at = self.advertise_at.min(now);
         }
     }
 
     /// Whether this node advertises together with a holder. In a large cluster too many nodes would send at once.
-    fn joins_holder(&self, now: Time) -> bool {
-        self.holder_seen_at.is_some_and(|at| now.since(at) < self.interval * 3 / 2)
-            && self.advertised_interval == self.interval
-            && self.vips.iter().all(VipInstance::is_passive)
-    }
-
-    /// Whether this node's beacons may be sent: it holds a VIP, and its grants last longer than a beacon keeps the fence
-    /// open.
-    pub fn may_beacon(&self, now: Time) -> bool {
-        let mut held = (0..self.vips.len()).filter(|vip| self.vips[*vip].hold_until().is_some()).peekable();
-        held.peek().is_some()
-            && held.all(|vip| self.grants(vip, now).is_none_or(|grants| grants.allow_hold(now)))
+    fn joins_holder(&self, node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+        self.holder_seen_at.is_some_and(|at| now.since(at) < node.interval * 3 / 2)
+            && self.interval == node.interval
+            && vips.iter().all(VipInstance::is_passive)
     }
 
     /// Sends an advertisement and renews the holds, if they are due.
-    pub(super) fn advertise_if_due(&mut self, now: Time) {
-        self.advertise_now |= now >= self.advertise_at || (self.is_beacon_due && self.may_beacon(now));
+    pub(super) fn update(
+        &mut self,
+        node: &mut NodeState,
+        vips: &[VipInstance],
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        let is_due = std::mem::take(&mut effects.advertise_now)
+            || now >= self.advertise_at
+            || (self.is_beacon_due && may_beacon(node, vips, now));
         // Holds are also renewed with every beacon, because a hold has to end before the fence that the beacon opens.
-        if self.advertise_now || now >= self.renew_holds_at {
-            self.renew_holds(now);
-        }
-        if !std::mem::take(&mut self.advertise_now) {
-            return;
-        }
-        self.is_beacon_due = !self.may_beacon(now);
-        if !self.is_beacon_due {
-            self.fence_opened_at = now;
-        }
-        self.advertised_interval = self.interval_to_advertise(now);
-        let advertisement = self.broadcast(now);
-        self.outputs.push_back(Output::Advertise(advertisement));
-        self.schedule_next(now);
-    }
-
-    fn renew_holds(&mut self, now: Time) {
-        self.renew_holds_at = now + HOLD_RENEWAL;
-        for (index, vip) in self.vips.iter().enumerate() {
-            if vip.hold_until().is_some() {
-                let until = now + hold_time(self.interval);
-                let until = self.grants(index, now).map_or(until, |grants| until.min(grants.until));
-                self.outputs.push_back(Output::Hold { vip: vip.id(), until, term: vip.term() });
+        if is_due || now >= self.renew_holds_at {
+            self.renew_holds_at = now + HOLD_RENEWAL;
+            for vip in vips.iter().filter(|vip| vip.is_holding()) {
+                effects.push(vip.hold_order(&ElectionContext::new(node, now)));
             }
         }
+        if !is_due {
+            return;
+        }
+        self.is_beacon_due = !may_beacon(node, vips, now);
+        if !self.is_beacon_due {
+            node.fence_opened_at = now;
+        }
+        self.interval = interval_to_advertise(node, vips, now);
+        effects.push(Output::Advertise(self.broadcast(node, vips, now)));
+        self.schedule_next(node, vips, now);
     }
 
     /// Keeps the regular schedule, also after an extra advertisement. Missed advertisements are not sent later.
-    fn schedule_next(&mut self, now: Time) {
-        let mut interval = self.advertised_interval;
-        if self.joins_holder(now) {
-            interval += self.interval * WAIT_FOR_HOLDER / 10;
+    fn schedule_next(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
+        let mut interval = self.interval;
+        if self.joins_holder(node, vips, now) {
+            interval += node.interval * WAIT_FOR_HOLDER / 10;
         }
         while self.advertise_at <= now {
             self.advertise_at = (self.advertise_at + interval).max(now + interval / 2);
@@ -99,46 +119,48 @@ impl Core {
         self.advertise_at = self.advertise_at.min(now + interval);
     }
 
-    /// The interval until the next advertisement: longer for a backup in a large cluster.
-    fn interval_to_advertise(&self, now: Time) -> Duration {
-        // Where a majority votes, a node is granted votes only if it has received a recent advertisement.
-        if self.quorum.is_some() || !self.is_ready() || !self.vips.iter().all(VipInstance::is_passive) {
-            return self.interval;
-        }
-        let others = self.members.alive_or_suspect(now).count();
-        let factor =
-            u32::try_from(others.div_ceil(self.settings.small_cluster_peers.max(1))).unwrap_or(u32::MAX);
-        self.interval * factor.clamp(1, LONGEST_INTERVAL)
-    }
-
     /// An advertisement to all members. Its number lets them measure the packet loss.
-    fn broadcast(&mut self, now: Time) -> Advertisement {
+    pub(super) fn broadcast(
+        &mut self,
+        node: &mut NodeState,
+        vips: &[VipInstance],
+        now: Time,
+    ) -> Advertisement {
         self.broadcast_sequence += 1;
-        Advertisement { broadcast_sequence: Some(self.broadcast_sequence), ..self.advertisement(now) }
+        Advertisement { broadcast_sequence: Some(self.broadcast_sequence), ..self.unicast(node, vips, now) }
     }
 
     /// An advertisement to a single member.
-    pub(super) fn advertisement(&mut self, now: Time) -> Advertisement {
-        self.sequence += 1;
-        if let Some(quorum) = &mut self.quorum {
-            quorum.record_advertisement(self.sequence, now);
+    pub(super) fn unicast(&self, node: &mut NodeState, vips: &[VipInstance], now: Time) -> Advertisement {
+        node.sequence += 1;
+        if let Some(quorum) = &mut node.quorum {
+            quorum.record_advertisement(node.sequence, now);
         }
-        let vips =
-            (0..self.vips.len()).map(|vip| self.vips[vip].advertisement(&self.election_context(vip, now)));
         Advertisement {
-            sequence: self.sequence,
+            sequence: node.sequence,
             broadcast_sequence: None,
-            name: self.settings.name.clone(),
-            version: self.settings.version.clone(),
-            config: self.settings.config,
-            interval: self.advertised_interval,
+            name: node.settings.name.clone(),
+            version: node.settings.version.clone(),
+            config: node.settings.config,
+            interval: self.interval,
             wall_clock: 0,
-            leaving: self.leaving && self.vips.iter().all(|vip| vip.state() != VipState::Active),
+            leaving: node.leaving && vips.iter().all(|vip| vip.state() != VipState::Active),
             guard: self.guard,
-            vips: vips.collect(),
-            last_seen: self.members.last_seen(now),
+            vips: vips.iter().map(|vip| vip.advertisement(&ElectionContext::new(node, now))).collect(),
+            last_seen: node.members.last_seen(now),
         }
     }
+}
+
+/// The interval until the next advertisement: longer for a backup in a large cluster.
+fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> Duration {
+    // Where a majority votes, a node is granted votes only if it has received a recent advertisement.
+    if node.quorum.is_some() || !node.is_ready() || !vips.iter().all(VipInstance::is_passive) {
+        return node.interval;
+    }
+    let others = node.members.alive_or_suspect(now).count();
+    let factor = u32::try_from(others.div_ceil(node.settings.small_cluster_peers.max(1))).unwrap_or(u32::MAX);
+    node.interval * factor.clamp(1, LONGEST_INTERVAL)
 }
 
 #[cfg(test)]
@@ -147,8 +169,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        Incarnation, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation,
-        Settings, VipAdvertisement, VipId, VipSettings,
+        Core, Input, LinkState, Mac, MemberId, Message, PreemptPolicy, ProbeMethod, Resignation, Settings,
+        VipAdvertisement, VipId, VipSettings,
     };
 
     const VIP: VipId = VipId(1);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Core, Member, MemberState, Members, Time, VipId, VipState};
+use super::{Member, Members, Time, VipState};
 
 /// Transfers without progress for this long are given up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,26 +83,5 @@ impl TransferWait {
 
     fn is_waiting_for(&self, member: &Member, complete: &BTreeSet<IpAddr>) -> bool {
         !complete.contains(&member.address()) && !self.given_up.contains(&member.address())
-    }
-}
-
-impl Core {
-    /// The addresses of the nodes with which this one exchanges connections. A node that leaves still sends its last ones.
-    pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
-        let is_running = |member: &&Member| match member.state(now) {
-            MemberState::Alive | MemberState::Suspect => true,
-            MemberState::Left => now < member.suspect_at(),
-            MemberState::Dead => false,
-        };
-        self.members.iter().map(|(_, member)| member).filter(is_running).map(Member::address).collect()
-    }
-
-    /// Advertises whether proxied connections through a VIP continue here, so that its holder passes their packets on.
-    pub(super) fn record_draining(&mut self, vip: VipId, draining: bool) {
-        if let Some(index) = self.vip_index(vip) {
-            self.vips[index].is_draining = draining;
-            self.revision += 1;
-            self.advertise_now = true;
-        }
     }
 }

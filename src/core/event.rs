@@ -1,5 +1,6 @@
 //! The core's inputs and outputs.
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -339,4 +340,26 @@ pub enum Claimant {
     Address(Mac),
     /// A member that advertises that it holds the VIP.
     Member(MemberId),
+}
+
+/// What the parts of the core have produced, and the core or the driver still has to act on.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Effects {
+    pub(crate) outputs: VecDeque<Output>,
+    /// Counts the changes that status and metrics have to show.
+    pub(crate) revision: u64,
+    /// An advertisement is due at once.
+    pub(crate) advertise_now: bool,
+}
+
+impl Effects {
+    pub(crate) fn push(&mut self, output: Output) {
+        self.outputs.push_back(output);
+    }
+
+    /// Lets the status and the other nodes have a change at once.
+    pub(crate) fn publish_change(&mut self) {
+        self.revision += 1;
+        self.advertise_now = true;
+    }
 }

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 /// A node of the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MemberId(pub u64);
 
 /// A VIP.

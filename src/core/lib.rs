@@ -1,6 +1,6 @@
 //! The decisions of one node: which VIPs it holds, which backends it uses, and what it sends to the other nodes.
 //!
-//! The core is pure: it uses `std` alone, and no clock, socket, thread, randomness or logging. The driver passes inputs
+//! The core is pure: it uses no clock, socket, thread, randomness or logging. The driver passes inputs
 //! to [`Core::handle`], carries out the outputs that [`Core::poll_output`] returns, and sends [`Input::Deadline`] at
 //! [`Core::next_deadline`]. The same inputs at the same times give the same outputs, so that tests can simulate thousands
 //! of clusters per second.
@@ -23,40 +23,39 @@
 //! | subject | modules |
 //! |---|---|
 //! | interface | `event` (inputs and outputs), `settings`, `transition` (what logs and metrics report) |
-//! | who holds a VIP | `vip` (one state machine per VIP), `quorum` (votes), `timing` (leases, holds and fence) |
+//! | who holds a VIP | `vip` (one record per VIP), `node` (what all VIPs share), `quorum` (votes), `timing` (leases, holds and fence) |
 //! | the control loop | `pacing` (stalls, deadlines and the stop) |
-//! | whether this node may hold VIPs | `readiness` |
-//! | what this node reaches, compared with the others | `reach` |
+//! | whether this node may hold VIPs | `readiness`, `connections` |
 //! | other nodes | `members`, `message`, `advertise`, `receive`, `reliable` (resignations that are sent until acknowledged) |
-//! | backends and checks | `services` (results), `backends` (what follows from the results) |
-//! | operators | `overrides` (drain, weights, moved VIPs), `reload` (a changed configuration), `saved` (state for a new daemon), `rehearsal` (who would hold a VIP) |
+//! | backends and checks | `services` |
+//! | operators | `overrides` (drain, weights, moved VIPs), `saved` (state for a new daemon), `rehearsal` (who would hold a VIP) |
 
 mod advertise;
-mod backends;
 mod connections;
 mod event;
 mod ids;
 mod members;
 mod message;
-mod obstacle;
+mod node;
 mod overrides;
 pub mod pacing;
 mod quorum;
-mod reach;
 mod readiness;
 mod receive;
 mod rehearsal;
 mod reliable;
-mod reload;
 mod saved;
 mod services;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod time;
 pub mod timing;
 mod transition;
 mod vip;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 pub use self::connections::Transfers;
@@ -74,7 +73,7 @@ pub use self::quorum::Quorum;
 pub use self::rehearsal::Rehearsal;
 pub use self::saved::SavedState;
 pub use self::services::{
-    AdminChange, Advice, Backend, Endpoint, Health, ResolvedAddress, Service, VerdictChange,
+    Advice, Backend, CheckResult, Endpoint, Health, ResolvedAddress, Service, VerdictChange,
 };
 pub use self::settings::{
     BackendAddress, BackendSettings, CheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceSettings,
@@ -82,113 +81,64 @@ pub use self::settings::{
 };
 pub use self::time::Time;
 pub use self::transition::{Cause, Phases, Transition, Verdict, VipState};
-pub use self::vip::candidacy::{Candidacy, CheckResult, Contribution};
-pub use self::vip::{Damping, VipInstance};
+pub use self::vip::{Candidacy, Contribution, Damping, Standing, VipInstance};
 
-use self::reach::Reach;
-use self::readiness::Readiness;
+use self::advertise::Advertiser;
+use self::event::Effects;
+use self::node::NodeState;
 use self::reliable::Outbox;
-use self::timing::{acquisition_time, fence_time, guard_timeout};
-use self::vip::ElectionContext;
+use self::timing::{fence_time, guard_timeout};
+use self::vip::{ElectionContext, group, placement};
 
 /// The state of one node.
 #[derive(Debug, Clone)]
 pub struct Core {
-    settings: Settings,
-    /// The shortest advertisement interval of all VIPs.
-    interval: Duration,
-    /// The interval that this node's advertisements announce. Longer than `interval` for a backup in a large cluster.
-    advertised_interval: Duration,
-    members: Members,
-    /// In the configuration's order, as are `reach` and `links`.
+    node: NodeState,
+    /// In the configuration's order.
     vips: Vec<VipInstance>,
-    /// What this node and the others reach for each VIP.
-    reach: Vec<Reach>,
-    /// Whether a VIP's interface can have it.
-    links: Vec<LinkState>,
-    /// The votes, if a majority has to agree.
-    quorum: Option<Quorum>,
-    overrides: Overrides,
     /// When the overrides have to be applied: at once after a change, or when one of them expires.
     apply_overrides_at: Option<Time>,
-    /// What operators want of this node.
-    admin_state: AdminState,
-    services: Vec<Service>,
-    checks: BTreeMap<CheckId, Health>,
-    /// Tracked services and checks that a reload has added.
-    added: Vec<Tracked>,
-    readiness: Readiness,
+    advertiser: Advertiser,
     outbox: Outbox,
-    outputs: VecDeque<Output>,
-    /// The incarnation of this node's guard.
-    guard: Incarnation,
-    /// The number of the last advertisement.
-    sequence: u64,
-    /// The number of the last advertisement that went to all members.
-    broadcast_sequence: u64,
-    /// The number of the last resignation.
-    last_resignation: u32,
-    /// Counts the changes that status and metrics have to show.
-    revision: u64,
-    /// When the next regular advertisement is due.
-    advertise_at: Time,
-    /// An advertisement is due at once.
-    advertise_now: bool,
-    /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular one would be too late.
-    is_beacon_due: bool,
-    /// When another node last advertised that it holds a VIP.
-    holder_seen_at: Option<Time>,
-    /// When the guard's holds have to be renewed.
-    renew_holds_at: Time,
-    /// When the fence was last opened, by a beacon or by a new hold.
-    fence_opened_at: Time,
-    /// When this node last released a VIP.
-    released_at: Option<Time>,
-    /// All messages that have arrived are handled.
-    caught_up: bool,
-    /// The node is stopping.
-    leaving: bool,
+    effects: Effects,
 }
 
 impl Core {
     /// The state of a node that has just started.
     pub fn new(settings: Settings, now: Time) -> Self {
-        let interval = settings.interval();
-        let vip_ids = settings.vips.iter().map(|vip| vip.id);
-        let checks = settings.checks.iter();
+        let (node, vips) = NodeState::new(settings, now);
         Self {
-            interval,
-            advertised_interval: interval,
-            members: Members::default(),
-            vips: settings.vips.iter().map(VipInstance::new).collect(),
-            reach: vec![Reach::default(); settings.vips.len()],
-            links: vec![LinkState::default(); settings.vips.len()],
-            quorum: settings.majority_of.map(|nodes| Quorum::new(settings.me, nodes, vip_ids, interval, now)),
-            overrides: Overrides::default(),
+            vips: vips.into_iter().map(|vip| VipInstance::new(vip, &node)).collect(),
             apply_overrides_at: None,
-            admin_state: AdminState::Ready,
-            services: settings.services.iter().map(Service::new).collect(),
-            checks: checks.map(|check| (check.id, Health::new(check.rise, check.fall))).collect(),
-            added: Vec::new(),
-            readiness: Readiness::new(settings.expected_peers, interval, settings.sync_timeout, now),
+            advertiser: Advertiser::new(node.interval, now),
             outbox: Outbox::default(),
-            outputs: VecDeque::new(),
-            guard: Incarnation::default(),
-            sequence: 0,
-            broadcast_sequence: 0,
-            last_resignation: 0,
-            revision: 0,
-            advertise_at: now,
-            advertise_now: false,
-            is_beacon_due: false,
-            holder_seen_at: None,
-            renew_holds_at: now,
-            fence_opened_at: now,
-            released_at: None,
-            caught_up: false,
-            leaving: false,
-            settings,
+            effects: Effects::default(),
+            node,
         }
+    }
+
+    /// Applies new settings. The node and its kind of quorum have to be the same.
+    ///
+    /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are gone.
+    /// Services, backends and checks keep their state by id.
+    /// New priorities, weights and preempt policies take effect as if they had always been set.
+    /// The health of a backend with another address is unknown until the next check, like that of a new one.
+    pub fn reload(&mut self, settings: Settings, now: Time) {
+        let mut before: BTreeMap<_, _> = self.vips.drain(..).map(|vip| (vip.id(), vip)).collect();
+        for settings in self.node.reload(settings, now) {
+            self.vips.push(match before.remove(&settings.id) {
+                Some(vip) => vip.reloaded(settings),
+                None => VipInstance::new(settings, &self.node),
+            });
+        }
+        for removed in before.into_keys() {
+            self.node.members.forget_resignations(removed);
+        }
+        // There may be overrides for names that are new in this configuration.
+        self.apply_overrides_at = Some(now);
+        self.effects.publish_change();
+        self.effects.push(Output::PoolsChanged);
+        self.update(now);
     }
 
     /// Handles an event. `now` never goes back.
@@ -202,16 +152,16 @@ impl Core {
         self.update(now);
     }
 
-    /// The driver sends a deadline after everything that has arrived before.
+    /// Passes an input to the part that it concerns.
     fn record(&mut self, input: Input, now: Time) {
-        self.caught_up = matches!(input, Input::Deadline);
+        let Self { node, effects, .. } = self;
+        // The driver reads everything that has arrived before it sends a deadline.
+        node.caught_up = matches!(input, Input::Deadline);
         match input {
             Input::Received { from, address, incarnation, message } => {
                 self.receive(from, address, incarnation, message, now);
             }
-            Input::GuardResigned { of, resignation } => {
-                self.receive_guard_resignation(of, resignation, now);
-            }
+            Input::GuardResigned { of, resignation } => self.receive_guard_resignation(of, resignation, now),
 
             Input::Held { vip, until } => {
                 self.with_vip(vip, now, |vip, context| vip.hold_confirmed(until, context));
@@ -228,101 +178,141 @@ impl Core {
             }
             Input::Adopt(vip) => self.with_vip(vip, now, VipInstance::adopt),
             Input::Offer { vip, is_offered } => self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered),
-            Input::OwnAddress(address) => {
-                self.settings.address = address;
-                self.revision += 1;
-                self.advertise_now = true;
+            Input::Draining { vip, draining } => self.with_vip(vip, now, |vip, _| vip.is_draining = draining),
+            Input::Neighbour { vip, address } => {
+                self.with_vip(vip, now, |vip, _| vip.candidate.reach.neighbour = address);
             }
-            Input::GuardIncarnation(guard) => (self.guard, self.advertise_now) = (guard, true),
-            Input::FenceInstalled => self.is_beacon_due = true,
+            Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
             Input::Stalled => {
                 (0..self.vips.len()).for_each(|index| self.with_vip_at(index, now, VipInstance::stalled));
             }
-            Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
-            Input::Neighbour { vip, address } => self.record_neighbour(vip, address),
-
-            Input::Resolved { backend, name, addresses } => self.record_addresses(backend, &name, &addresses),
-            Input::HealthChecked { backend, address, success } => {
-                self.record_health_check(backend, address, success, now);
+            Input::OwnAddress(address) => {
+                node.settings.address = address;
+                effects.publish_change();
             }
-            Input::Advised { backend, address, advice } => self.record_advice(backend, address, advice),
-            Input::ConnectFailed { backend, address } => self.record_connect_failure(backend, address),
+            Input::GuardIncarnation(guard) => (self.advertiser.guard, effects.advertise_now) = (guard, true),
+            Input::FenceInstalled => self.advertiser.is_beacon_due = true,
+
+            Input::Resolved { backend, name, addresses } => {
+                node.services.record_addresses(backend, &name, &addresses, effects);
+            }
+            Input::HealthChecked { backend, address, success } => {
+                node.services.record_health_check(backend, address, success, now, effects);
+                self.effects.advertise_now |= success && self.is_lost_by_holder(backend, now);
+            }
+            Input::Advised { backend, address, advice } => {
+                node.services.record_advice(backend, address, advice, effects);
+            }
+            Input::ConnectFailed { backend, address } => node.services.eject(backend, address, effects),
             Input::HealthViews { member, service, verdicts } => {
-                self.record_health_views(member, service, &verdicts);
+                node.services.record_views(member, service, &verdicts, effects);
             }
             Input::Listening { service, listening } => {
-                self.revision += 1;
-                if let Some(service) = self.service_mut(service) {
+                effects.revision += 1;
+                if let Some(service) = node.services.get_mut(service) {
                     service.set_listening(listening);
                 }
             }
-            Input::Draining { vip, draining } => self.record_draining(vip, draining),
-            Input::Transfers(transfers) => self.readiness.transfers.record(transfers, now),
             Input::Connections { service, active } => {
-                if let Some(service) = self.service_mut(service) {
-                    service.set_connections(active);
+                if let Some(service) = node.services.get_mut(service) {
+                    service.connections = active;
                 }
             }
-            Input::CommandChecked { check, success } => self.record_check(check, success, None),
-            Input::FileChecked { check, number } => self.record_check(check, number == 0, Some(number)),
+            Input::Transfers(transfers) => node.transfers.record(transfers, now),
+            Input::CommandChecked { check, success } => {
+                node.services.record_check(check, success, None, effects)
+            }
+            Input::FileChecked { check, number } => {
+                node.services.record_check(check, number == 0, Some(number), effects);
+            }
 
             Input::Override { target, entry } => {
-                if self.overrides.apply(target.clone(), entry) == Ok(true) {
+                if node.overrides.apply(target.clone(), entry) == Ok(true) {
                     self.apply_overrides_at = Some(now);
-                    self.outputs.push_back(Output::OverrideChanged { target, entry });
+                    effects.push(Output::OverrideChanged { target, entry });
                 }
             }
-            Input::Synced => self.readiness.set_synced(),
-            Input::Shutdown => self.leaving = true,
+            Input::Synced => node.readiness.set_synced(),
+            Input::Shutdown => node.leaving = true,
             Input::Deadline => {}
+        }
+    }
+
+    fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
+        let Some(index) = self.vip_index(vip) else { return };
+        let has_link = |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
+        let (had_link, before) = (has_link(&self.vips), self.vips[index].link());
+        self.vips[index].candidate.link = Some(state);
+        self.vips[index].candidate.mac = mac;
+        self.effects.publish_change();
+        if before == state {
+            return;
+        }
+        let services = &mut self.node.services;
+        if had_link && has_link(&self.vips) {
+            // During a round the node isn't ready anyway: it has just started, or all its links have returned together.
+            if before.obstacle().is_some() && services.is_round_complete() {
+                self.vips[index].candidate.reach.suspect_loss(now);
+            }
+            // The VIPs on other interfaces stay. Backends that this node no longer reaches are soon known.
+            services.check_now(|_| true, &mut self.effects);
+        } else {
+            // The earlier results say nothing about the backends that this node reaches now.
+            services.start_round(&mut self.effects);
         }
     }
 
     /// The next action for the driver, if there is one.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+        self.effects.outputs.pop_front()
+    }
+
+    /// An advertisement for a node that has just appeared. The driver sends it at once.
+    pub fn introduce(&mut self, now: Time) -> Advertisement {
+        self.advertiser.broadcast(&mut self.node, &self.vips, now)
     }
 
     /// When [`Input::Deadline`] is due at the latest. Every input can change it.
     pub fn next_deadline(&self, now: Time) -> Time {
-        let vips = (0..self.vips.len()).flat_map(|vip| {
-            let decision = self.vips[vip].deadline(&self.election_context(vip, now));
-            [decision, self.reach_deadline(vip)]
-        });
+        let context = ElectionContext::new(&self.node, now);
+        let vips = self.vips.iter().map(|vip| vip.deadline(&context));
         let others = [
             self.outbox.deadline(),
-            self.readiness.deadline(),
+            self.node.readiness.deadline(),
             self.apply_overrides_at,
-            self.slow_start_deadline(),
-            self.quorum.as_ref().and_then(|quorum| quorum.request_due_at(now)),
+            self.node.services.slow_start_deadline(),
+            self.quorum().and_then(|quorum| quorum.request_due_at(now)),
         ];
-        vips.chain(others).flatten().fold(self.advertise_at.min(self.renew_holds_at), Time::min)
+        vips.chain(others).flatten().fold(self.advertiser.deadline(), Time::min)
     }
 
     /// Derives the consequences of everything that is known. Each step uses the results of the steps before it.
     fn update(&mut self, now: Time) {
         self.apply_overrides(now);
-        self.continue_slow_starts(now);
-        self.remove_expired_members(now);
-        self.update_readiness(now);
-        self.update_groups(now);
+        self.node.update(now, &mut self.effects);
+        group::update(&mut self.vips, &ElectionContext::new(&self.node, now));
         for index in 0..self.vips.len() {
-            self.update_reach(index, now);
-            let candidacy = self.update_candidacy(index, now);
+            let rebalance_target = placement::rebalance_target(&self.vips, index, &self.node, now);
             self.with_vip_at(index, now, |vip, context| {
-                vip.candidacy = candidacy;
-                vip.update(context);
+                vip.update(&ElectionContext { rebalance_target, ..*context });
             });
         }
         self.request_votes(now);
         self.send_resignations(now);
-        self.advertise_if_due(now);
+        self.advertiser.update(&mut self.node, &self.vips, now, &mut self.effects);
     }
 
-    fn remove_expired_members(&mut self, now: Time) {
-        for (member, address) in self.members.remove_expired(now) {
-            self.services.iter_mut().for_each(|service| service.remove_views(member));
-            self.outputs.push_back(Output::MemberRemoved { member, address });
+    /// Applies the operator overrides to this node, its VIPs and its backends, if one of them is new or has expired.
+    fn apply_overrides(&mut self, now: Time) {
+        if self.apply_overrides_at.is_none_or(|at| now < at) {
+            return;
+        }
+        let NodeState { overrides, admin_state, services, settings, .. } = &mut self.node;
+        self.apply_overrides_at = overrides.deadline(now);
+        *admin_state = overrides.node(&settings.name, now);
+        services.apply_overrides(overrides, now, &mut self.effects);
+        for vip in &mut self.vips {
+            vip.candidate.moved_to = overrides.pin(vip.name(), now);
         }
     }
 
@@ -339,57 +329,24 @@ impl Core {
         now: Time,
         step: impl FnOnce(&mut VipInstance, &ElectionContext<'_>),
     ) {
-        let rebalance_target = self.rebalance_target(index, now);
-        // The context borrows the core, so the VIPs are taken out of it meanwhile.
-        let mut vips = std::mem::take(&mut self.vips);
-        let vip = &mut vips[index];
-        let (news_before, was_holding) = (vip.urgent_news(), vip.is_holding());
-        step(vip, &ElectionContext { rebalance_target, ..self.election_context(index, now) });
-        if vip.urgent_news() != news_before {
-            self.revision += 1;
-            self.advertise_now = true;
+        let vip = &mut self.vips[index];
+        let (summary, was_holding) = (vip.advertised_summary(), vip.is_holding());
+        step(vip, &ElectionContext::new(&self.node, now));
+        if vip.advertised_summary() != summary {
+            self.effects.publish_change();
         }
         if vip.is_holding() && !was_holding {
-            self.fence_opened_at = now;
-        }
-        if let Some(hold) = vip.ended_hold.take() {
-            self.released_at = Some(now);
-            self.resign(vip.id(), hold.term, hold.successor, now);
+            self.node.fence_opened_at = now;
         }
         for output in vip.outputs.drain(..) {
             // One reply has the state of all VIPs.
-            if !matches!(output, Output::QueryPeer { .. }) || !self.outputs.contains(&output) {
-                self.outputs.push_back(output);
+            if !matches!(output, Output::QueryPeer { .. }) || !self.effects.outputs.contains(&output) {
+                self.effects.push(output);
             }
         }
-        self.vips = vips;
-    }
-
-    fn election_context(&self, vip: usize, now: Time) -> ElectionContext<'_> {
-        ElectionContext {
-            now,
-            me: self.settings.me,
-            address: self.settings.address,
-            members: &self.members,
-            transfers: &self.readiness.transfers,
-            interval: self.interval,
-            acquisition_time: acquisition_time(self.settings.vips.len()),
-            sequence: self.sequence,
-            caught_up: self.caught_up,
-            small_cluster_peers: self.settings.small_cluster_peers,
-            obstacle: self.obstacle(vip, now),
-            grants: self.grants(vip, now),
-            pinned_to: self.overrides.pin(&self.settings.vips[vip].name, now),
-            rebalance_target: None,
-            priority_to_exceed: self.reach[vip].priority_to_exceed,
-            reached_backends: self.count_reached_backends(vip),
-            backends_reached_ago: self.backends_reached_ago(vip, now),
-            neighbour: self.neighbour(vip),
-            reaches_enough: self.reaches_enough(vip, now),
-            connections: self.tracked_connections(vip),
-            is_fenced: now >= self.fence_opened_at + self.fence_time(),
-            members_missing: self.members.alive(now).count() < self.settings.expected_peers,
-            just_started: self.readiness.has_just_started(now),
+        if let Some(resignation) = vip.resignation.take() {
+            self.node.record_release(resignation, now);
+            self.outbox.broadcast(resignation, &self.node.members, now);
         }
     }
 
@@ -402,34 +359,68 @@ impl Core {
 impl Core {
     /// Whether this node may hold VIPs: it can serve clients and isn't stopping.
     pub fn is_ready(&self) -> bool {
-        self.readiness.obstacle().is_none() && !self.leaving
+        self.node.is_ready()
     }
 
     /// Whether the process can end: every VIP is released, and every resignation acknowledged.
     pub fn is_stopped(&self) -> bool {
         let holds_vip = self.vips.iter().any(|vip| vip.state() == VipState::Active);
-        self.leaving && !holds_vip && self.outbox.is_empty()
+        self.node.leaving && !holds_vip && self.outbox.is_empty()
+    }
+
+    /// Whether this node's beacons may be sent.
+    pub fn may_beacon(&self, now: Time) -> bool {
+        advertise::may_beacon(&self.node, &self.vips, now)
     }
 
     /// The holder of a VIP, if this node knows one that may be alive.
     pub fn holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
-        let vip = self.vip(vip)?;
-        if vip.state() == VipState::Active {
-            return Some(self.settings.me);
-        }
-        let holder = self.members.holder(vip.id(), now)?;
-        (self.members.get(holder)?.state(now) <= MemberState::Suspect).then_some(holder)
+        self.vip(vip)?.holder(&ElectionContext::new(&self.node, now))
     }
 
     /// Why this node is no candidate for a VIP; `None` if it is one.
-    pub fn obstacle_to(&self, vip: VipId, now: Time) -> Option<Cause> {
-        let index = self.vip_index(vip)?;
-        self.vips[index].obstacle(&self.election_context(index, now))
+    pub fn obstacle_to(&self, vip: VipId, _now: Time) -> Option<Cause> {
+        self.vip(vip)?.standing().obstacle
+    }
+
+    /// Whether this node can have only some of a VIP's addresses.
+    pub fn is_partial(&self, vip: VipId) -> bool {
+        self.vip(vip).is_some_and(|vip| vip.link() == LinkState::Partial)
+    }
+
+    /// Whether this node would take a VIP over, but another machine still answers for the address.
+    pub fn is_address_answered(&self, vip: VipId, now: Time) -> bool {
+        self.advertised(vip, now).is_some_and(|vip| vip.address_answered)
+    }
+
+    /// What this node's advertisements contain about a VIP.
+    pub fn advertised(&self, vip: VipId, now: Time) -> Option<VipAdvertisement> {
+        Some(self.vip(vip)?.advertisement(&ElectionContext::new(&self.node, now)))
+    }
+
+    /// What each tracked service and check contributes to this node's candidacy for a VIP, in the file's order.
+    pub fn contributions(&self, vip: VipId) -> impl Iterator<Item = Contribution> {
+        self.vip(vip).into_iter().flat_map(|vip| vip.candidate.contributions(&self.node.services, false))
     }
 
     /// The other nodes.
     pub fn members(&self) -> &Members {
-        &self.members
+        &self.node.members
+    }
+
+    /// The addresses of the nodes with which this one exchanges connections. A node that leaves still sends its last ones.
+    pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
+        let is_running = |member: &&Member| match member.state(now) {
+            MemberState::Alive | MemberState::Suspect => true,
+            MemberState::Left => now < member.suspect_at(),
+            MemberState::Dead => false,
+        };
+        self.members().iter().map(|(_, member)| member).filter(is_running).map(Member::address).collect()
+    }
+
+    /// The votes, if a majority has to agree.
+    pub fn quorum(&self) -> Option<&Quorum> {
+        self.node.quorum.as_ref()
     }
 
     /// The VIPs, in the file's order.
@@ -444,51 +435,52 @@ impl Core {
 
     /// The checks.
     pub fn checks(&self) -> &BTreeMap<CheckId, Health> {
-        &self.checks
+        &self.node.services.checks
+    }
+
+    /// The state of a check on this node.
+    pub fn check_result(&self, id: CheckId) -> CheckResult {
+        self.node.services.check_result(id)
     }
 
     /// The services, in the file's order.
     pub fn services(&self) -> &[Service] {
-        &self.services
+        &self.node.services.list
     }
 
     /// A service.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
-        self.services.iter().find(|service| service.id() == id)
+        self.node.services.get(id)
     }
 
     /// A backend, and its service.
     pub fn backend(&self, id: BackendId) -> Option<(&Service, &Backend)> {
-        let backends = self
-            .services
-            .iter()
-            .flat_map(|service| service.backends().iter().map(move |backend| (service, backend)));
-        backends.into_iter().find(|(_, backend)| backend.id() == id)
+        self.services().iter().find_map(|service| Some((service, service.backend(id)?)))
     }
 
     /// The operator overrides.
     pub fn overrides(&self) -> &Overrides {
-        &self.overrides
+        &self.node.overrides
     }
 
     /// Changes whenever status or metrics have something new to show. Only changes that come with time alone are left
     /// out, for example that a silent member counts as dead.
     pub fn revision(&self) -> u64 {
-        self.revision + self.members.revision()
+        self.effects.revision + self.members().revision()
     }
 
     /// The time between two advertisements of a holder.
     pub fn interval(&self) -> Duration {
-        self.interval
+        self.node.interval
     }
 
     /// How long the driver waits for an answer of the guard before it replaces the guard.
     pub fn guard_timeout(&self) -> Duration {
-        guard_timeout(self.interval)
+        guard_timeout(self.interval())
     }
 
     /// How long a beacon keeps the fence of a VIP open.
     pub fn fence_time(&self) -> Duration {
-        fence_time(self.interval)
+        fence_time(self.interval())
     }
 }

@@ -104,6 +104,13 @@ pub struct VipAdvertisement {
     pub delayed_hand_back: Option<DelayedHandBack>,
 }
 
+impl VipAdvertisement {
+    /// Whether the node holds the VIP, but has no usable backend of a service that the VIP tracks.
+    pub(crate) fn has_holder_lost_backends(&self) -> bool {
+        self.state == VipState::Active && self.backends_reached_ago.is_none()
+    }
+}
+
 /// A holder will hand the VIP back to a better candidate, but not yet (hand-back damping).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DelayedHandBack {

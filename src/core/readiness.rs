@@ -13,10 +13,8 @@
 
 use std::time::Duration;
 
-use super::Core;
-use super::connections::TransferWait;
-use super::saved::{Reader, Writer};
-use super::services::{Backend, Service};
+use serde::{Deserialize, Serialize};
+
 use super::time::Time;
 use super::transition::Cause;
 
@@ -26,16 +24,18 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 
 /// The readiness of one node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Readiness {
-    expected_peers: usize,
+    /// The number of configured peers. A settled membership stays settled when it changes.
+    #[serde(skip)]
+    pub(super) expected_peers: usize,
     /// The membership settles at this time at the latest.
     settles_at: Time,
     settled: bool,
     /// The wait for the cluster's state ends at this time at the latest.
     sync_ends_at: Time,
     synced: bool,
-    pub(super) transfers: TransferWait,
     /// All waits of the start are over. Later transfers don't count.
     has_started: bool,
     ready: bool,
@@ -73,22 +73,10 @@ impl Readiness {
         Self {
             expected_peers,
             settles_at: now + SETTLE_TIME.max(interval * 3),
-            settled: false,
             sync_ends_at: now + sync_timeout,
             synced: sync_timeout.is_zero(),
-            transfers: TransferWait::default(),
-            has_started: false,
-            ready: false,
-            isolated: false,
-            peers_lost_at: None,
-            backends_lost_at: None,
-            had_backends: false,
+            ..Self::default()
         }
-    }
-
-    /// Changes the number of configured peers. A settled membership stays settled.
-    pub(super) fn set_expected_peers(&mut self, peers: usize) {
-        self.expected_peers = peers;
     }
 
     /// Records that the cluster's state has arrived.
@@ -158,49 +146,6 @@ impl Readiness {
 /// Keeps the time of the loss while it lasts.
 fn update_lost_at(lost_at: &mut Option<Time>, is_lost: bool, now: Time) {
     *lost_at = is_lost.then(|| lost_at.unwrap_or(now));
-}
-
-impl Core {
-    /// Takes what has changed into account.
-    pub(super) fn update_readiness(&mut self, now: Time) {
-        self.readiness.transfers.update(&self.members, now);
-        let backends = || self.services.iter().flat_map(Service::backends);
-        let facts = Facts {
-            listening: self.services.iter().all(Service::is_listening),
-            round_complete: self.services.iter().all(Service::is_round_complete),
-            is_receiving: self.readiness.transfers.is_receiving(&self.members, now),
-            peers_seen: self.members.iter().count(),
-            peers_gone: self.members.all_gone(now),
-            peers_lost: self.members.all_lost(now),
-            backends_reached: backends().next().is_none() || backends().any(Backend::is_reached),
-            backends_failed: backends().any(Backend::has_failed),
-        };
-        let was_ready = self.is_ready();
-        if self.readiness.update(&facts, now) {
-            self.start_health_check_round();
-        }
-        self.revision += u64::from(was_ready != self.is_ready());
-    }
-}
-
-impl Readiness {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        to.time("settles_at", self.settles_at);
-        to.number("settled", self.settled);
-        to.number("synced", self.synced);
-        to.number("had_backends", self.had_backends);
-        to.time("peers_lost_at", self.peers_lost_at);
-        to.time("backends_lost_at", self.backends_lost_at);
-    }
-
-    pub(super) fn restore(&mut self, from: &Reader<'_>) {
-        self.settles_at = from.time("settles_at").unwrap_or(self.settles_at);
-        self.settled = from.is_set("settled");
-        self.synced |= from.is_set("synced");
-        self.had_backends = from.is_set("had_backends");
-        self.peers_lost_at = from.time("peers_lost_at");
-        self.backends_lost_at = from.time("backends_lost_at");
-    }
 }
 
 #[cfg(test)]

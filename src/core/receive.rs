@@ -1,14 +1,17 @@
-//! How this node handles the messages of other members.
+//! The exchange with other members: their messages, and this node's resignations and vote requests.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Core;
 use super::event::{Claimant, Output};
-use super::ids::{MemberId, VipId};
-use super::members::MemberState;
+use super::ids::{BackendId, MemberId, ServiceId};
 use super::message::{Advertisement, Grant, Incarnation, Message, Resignation, VoteRequest};
+use super::node::NodeState;
+use super::services::Service;
 use super::time::Time;
 use super::transition::VipState;
+use super::vip::ElectionContext;
 
 impl Core {
     pub(super) fn receive(
@@ -26,7 +29,7 @@ impl Core {
             Message::Query => self.reply(from, now),
             Message::Resignation(resignation) => {
                 let message = Message::Acknowledgement(resignation.id);
-                self.outputs.push_back(Output::Send { to: from, message });
+                self.effects.push(Output::Send { to: from, message });
                 self.receive_resignation(from, resignation, now);
             }
             Message::Acknowledgement(id) => self.outbox.acknowledge(from, id),
@@ -45,19 +48,20 @@ impl Core {
     ) {
         let holds = advertisement.vips.iter().any(|vip| vip.state == VipState::Active);
         let acquires = advertisement.vips.iter().any(|vip| vip.acquiring);
-        let known = self.members.get(from);
+        let known = self.node.members.get(from);
         let is_returning = known.is_some_and(|member| member.is_returning(now));
         // A new member gets an advertisement at once, not only after an interval.
-        self.advertise_now |= known.is_none();
+        self.effects.advertise_now |= known.is_none();
         let lost_services = self.services_lost_by(from, &advertisement);
-        if !self.members.record_advertisement(from, address, incarnation, advertisement, now) {
+        if !self.node.members.record_advertisement(from, address, incarnation, advertisement, now) {
             return;
         }
-        self.recheck_services(&lost_services);
+        // The holder hands over as soon as this node proves that it still reaches these backends.
+        self.node.services.check_now(|service| lost_services.contains(&service), &mut self.effects);
         self.report_conflicts(from, now);
         self.announce_after_conflict(from, is_returning);
         if holds {
-            self.join_holder(now);
+            self.advertiser.join_holder(&self.node, &self.vips, now);
         }
         if acquires {
             // A node that acquires a VIP waits for the answers of all others.
@@ -65,26 +69,46 @@ impl Core {
         }
     }
 
+    /// The services behind the VIPs that `from` holds and whose backends it has lost since its last advertisement.
+    fn services_lost_by(&self, from: MemberId, new: &Advertisement) -> BTreeSet<ServiceId> {
+        let Some(member) = self.node.members.get(from) else { return BTreeSet::new() };
+        let lost = new.vips.iter().filter(|new| {
+            new.has_holder_lost_backends()
+                && member.advertised(new.vip).is_some_and(|before| before.backends_reached_ago.is_some())
+        });
+        let vips = lost.filter_map(|lost| self.vip(lost.vip));
+        vips.flat_map(|vip| self.node.services.tracked_by(vip.settings()).map(Service::id)).collect()
+    }
+
+    /// Whether the holder of a VIP has lost this backend with all others of its service, and so needs this node's results at once.
+    pub(super) fn is_lost_by_holder(&self, backend: BackendId, now: Time) -> bool {
+        let NodeState { members, services, .. } = &self.node;
+        self.vips.iter().any(|vip| {
+            members.holders_and_candidates(vip.id(), now).any(|(_, _, vip)| vip.has_holder_lost_backends())
+                && services.tracked_by(vip.settings()).any(|service| service.backend(backend).is_some())
+        })
+    }
+
     /// Replies to a member's queries. Those that have arrived together need only one reply.
     fn reply(&mut self, to: MemberId, now: Time) {
         let is_reply = |output: &Output| matches!(output, Output::Reply { to: known, .. } if *known == to);
-        if self.outputs.iter().any(is_reply) {
+        if self.effects.outputs.iter().any(is_reply) {
             return;
         }
-        let advertisement = self.advertisement(now);
-        self.outputs.push_back(Output::Reply { to, advertisement });
+        let advertisement = self.advertiser.unicast(&mut self.node, &self.vips, now);
+        self.effects.push(Output::Reply { to, advertisement });
     }
 
     /// Reports the VIPs that both this node and `from` hold, and announces those that this node keeps.
     fn report_conflicts(&mut self, from: MemberId, now: Time) {
-        let Some(member) = self.members.get(from) else { return };
-        for (index, vip) in self.vips.iter().enumerate() {
+        let Some(member) = self.node.members.get(from) else { return };
+        for vip in &self.vips {
             let advertises_hold =
                 member.advertised(vip.id()).is_some_and(|vip| vip.state == VipState::Active);
             if vip.is_holding() && advertises_hold {
-                self.outputs.push_back(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
-                if vip.outranks(from, &self.election_context(index, now)) {
-                    self.outputs.push_back(Output::Announce { vip: vip.id(), anew: false });
+                self.effects.push(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
+                if vip.outranks(from, &ElectionContext::new(&self.node, now)) {
+                    self.effects.push(Output::Announce { vip: vip.id(), anew: false });
                 }
             }
         }
@@ -93,11 +117,11 @@ impl Core {
     /// Announces this node's VIPs if clients may still use another holder: `from` was cut off until now, or it sees
     /// several holders.
     fn announce_after_conflict(&mut self, from: MemberId, is_returning: bool) {
-        let Some(member) = self.members.get(from) else { return };
+        let Some(member) = self.node.members.get(from) else { return };
         for vip in &self.vips {
             let sees_conflict = member.advertised(vip.id()).is_some_and(|vip| vip.conflict);
             if vip.is_holding() && (is_returning || sees_conflict) {
-                self.outputs.push_back(Output::Announce { vip: vip.id(), anew: false });
+                self.effects.push(Output::Announce { vip: vip.id(), anew: false });
             }
         }
     }
@@ -105,8 +129,8 @@ impl Core {
     /// Handles a resignation that the guard of a dead daemon has sent.
     pub(super) fn receive_guard_resignation(&mut self, of: MemberId, resignation: Resignation, now: Time) {
         // A copy that arrives late shows nothing about the member: its daemon may work again.
-        if !self.members.has_resigned(of, resignation.vip, resignation.term) {
-            self.members.confirm_dead(of);
+        if !self.node.members.has_resigned(of, resignation.vip, resignation.term) {
+            self.node.members.confirm_dead(of);
         }
         self.receive_resignation(of, resignation, now);
     }
@@ -117,12 +141,12 @@ impl Core {
         if self.vip(id).is_none() {
             return;
         }
-        if let Some(quorum) = &mut self.quorum {
+        if let Some(quorum) = &mut self.node.quorum {
             quorum.record_resignation(from, id, term);
         }
         // The member resends it until it receives the acknowledgement.
-        let is_new = !self.members.has_resigned(from, id, term);
-        let member = self.members.get(from);
+        let is_new = !self.node.members.has_resigned(from, id, term);
+        let member = self.node.members.get(from);
         let advertised = member.and_then(|member| member.advertised(id));
         let was_holder = advertised.is_some_and(|advertised| match advertised.state {
             VipState::Active => advertised.term <= term,
@@ -132,25 +156,10 @@ impl Core {
         // A silent member's resignation may be an old one that was resent. Since then it may hold the VIP again.
         let is_recent = member.is_some_and(|member| now < member.suspect_at());
         let mac = advertised.filter(|_| is_recent).map(|advertised| advertised.mac);
-        if self.members.record_resignation(from, id, term) && is_new {
+        if self.node.members.record_resignation(from, id, term) && is_new {
             self.with_vip(id, now, |vip, context| {
                 vip.holder_resigned(successor, was_holder, mac, context);
             });
-        }
-    }
-
-    /// Sends a resignation to all members. The successor gets it even if it is silent: it may hold the VIP behind a
-    /// network split that has just healed, and only other members may have received its advertisements.
-    pub(super) fn resign(&mut self, vip: VipId, term: u32, successor: Option<MemberId>, now: Time) {
-        if let Some(quorum) = &mut self.quorum {
-            quorum.record_resignation(self.settings.me, vip, term);
-        }
-        self.last_resignation = self.last_resignation.wrapping_add(1);
-        let resignation = Resignation { id: self.last_resignation, vip, term, successor };
-        for (to, member) in self.members.iter() {
-            if member.state(now) <= MemberState::Suspect || successor == Some(to) {
-                self.outbox.push(to, resignation, now);
-            }
         }
     }
 
@@ -161,17 +170,31 @@ impl Core {
             if self.has_passed_over_successor(resignation, now) {
                 resignation.successor = None;
             }
-            self.outputs.push_back(Output::Send { to, message: Message::Resignation(resignation) });
+            self.effects.push(Output::Send { to, message: Message::Resignation(resignation) });
         }
     }
 
     /// Whether this node or a third one takes the VIP, because the successor has not.
     fn has_passed_over_successor(&self, resignation: Resignation, now: Time) -> bool {
         let Resignation { vip, successor, .. } = resignation;
-        let others = self.members.alive_or_suspect(now).filter(|(id, _)| Some(*id) != successor);
+        let others = self.node.members.alive_or_suspect(now).filter(|(id, _)| Some(*id) != successor);
         let mut advertised = others.filter_map(|(_, member)| member.advertised(vip));
         self.vip(vip).is_some_and(|vip| vip.is_acquiring() || vip.state() == VipState::Active)
             || advertised.any(|vip| vip.acquiring || vip.state == VipState::Active)
+    }
+
+    /// Sends a vote request to all members if one is due, or if an advertisement is due and a request nearly is.
+    pub(super) fn request_votes(&mut self, now: Time) {
+        let advertises = self.effects.advertise_now || now >= self.advertiser.advertise_at;
+        let Some(quorum) = &mut self.node.quorum else { return };
+        for vip in &self.vips {
+            quorum.set_intent(vip.id(), vip.intent(), vip.next_term(), now);
+        }
+        let Some(request) = quorum.next_request(now, advertises) else { return };
+        for (to, member) in self.node.members.alive_or_suspect(now) {
+            let request = VoteRequest { last_sequence: member.advertisement().sequence, ..request.clone() };
+            self.effects.push(Output::Send { to, message: Message::VoteRequest(request) });
+        }
     }
 
     fn receive_vote_request(
@@ -181,20 +204,20 @@ impl Core {
         mut request: VoteRequest,
         now: Time,
     ) {
-        let Some(quorum) = &mut self.quorum else { return };
+        let Some(quorum) = &mut self.node.quorum else { return };
         // The member sent this request before its resignation, which arrived first.
-        request.vips.retain(|requested| !self.members.has_resigned(from, requested.vip, requested.term));
+        request.vips.retain(|requested| !self.node.members.has_resigned(from, requested.vip, requested.term));
         if let Some(grant) = quorum.answer_request(from, incarnation, &request, now) {
-            self.outputs.push_back(Output::Send { to: from, message: Message::Grant(grant) });
+            self.effects.push(Output::Send { to: from, message: Message::Grant(grant) });
         }
     }
 
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let could_beacon = self.may_beacon(now);
-        if let Some(quorum) = &mut self.quorum {
+        if let Some(quorum) = &mut self.node.quorum {
             quorum.record_grant(from, grant, now);
         }
         // The fence waits for the beacon that the missing grants prevented.
-        self.advertise_now |= !could_beacon && self.may_beacon(now);
+        self.effects.advertise_now |= !could_beacon && self.may_beacon(now);
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::ids::MemberId;
+use super::members::{MemberState, Members};
 use super::message::Resignation;
 use super::time::Time;
 
@@ -17,6 +18,8 @@ const CAPACITY: usize = 16_384;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outbox {
     messages: Vec<Pending>,
+    /// The number of the last resignation.
+    pub(super) last_id: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -28,8 +31,19 @@ struct Pending {
 }
 
 impl Outbox {
+    /// Numbers a resignation and sends it to all members. The successor gets it even if it is silent: it may hold the VIP behind a
+    /// network split that has just healed, and only other members may have received its advertisements.
+    pub(super) fn broadcast(&mut self, resignation: Resignation, members: &Members, now: Time) {
+        self.last_id = self.last_id.wrapping_add(1);
+        for (to, member) in members.iter() {
+            if member.state(now) <= MemberState::Suspect || resignation.successor == Some(to) {
+                self.push(to, Resignation { id: self.last_id, ..resignation }, now);
+            }
+        }
+    }
+
     /// Adds a message whose first attempt is due now.
-    pub(super) fn push(&mut self, to: MemberId, resignation: Resignation, now: Time) {
+    fn push(&mut self, to: MemberId, resignation: Resignation, now: Time) {
         if self.messages.len() >= CAPACITY {
             self.messages.remove(0);
         }

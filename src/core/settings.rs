@@ -3,6 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 
 /// The settings of one node.
@@ -59,13 +61,14 @@ pub struct ServiceSettings {
 }
 
 /// A backend of a service.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BackendSettings {
     /// The id.
     pub id: BackendId,
     /// The name, which operator overrides refer to.
     pub name: String,
-    /// Where it is.
+    /// Where the backend is.
     pub address: BackendAddress,
     /// The longest time between two results of its health check: interval and timeout.
     pub check_interval: Duration,
@@ -80,12 +83,18 @@ pub struct BackendSettings {
 }
 
 /// Where a backend is, as configured.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackendAddress {
     /// One address.
     Fixed(SocketAddr),
     /// A name, whose addresses follow with [`Input::Resolved`](super::Input::Resolved).
     Name(String),
+}
+
+impl Default for BackendAddress {
+    fn default() -> Self {
+        Self::Name(String::new())
+    }
 }
 
 /// The settings of one `[[check]]`.
@@ -167,7 +176,7 @@ pub enum ProbeMethod {
 }
 
 /// What a VIP tracks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tracked {
     /// A service: healthy while it listens and this node reaches a backend.
     Service(ServiceId),

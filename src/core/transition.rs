@@ -180,6 +180,11 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// Whether the verdict is `Up`; `None` if it is unknown.
+    pub fn is_up(self) -> Option<bool> {
+        (self != Self::Unknown).then_some(self == Self::Up)
+    }
+
     /// The name in status, logs and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()

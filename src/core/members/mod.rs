@@ -67,9 +67,9 @@ pub struct Member {
     advertisement: Advertisement,
     advertised_at: Time,
     losses: Losses,
-    /// The highest term it has resigned from, by VIP. An older advertisement may still claim that term.
+    /// The highest term that the member has resigned from, by VIP. An older advertisement may still claim that term.
     resigned: BTreeMap<VipId, u32>,
-    /// Its guard has resigned in its name since the last advertisement.
+    /// The member's guard has resigned in its name since the last advertisement.
     confirmed_dead: bool,
 }
 
@@ -195,7 +195,7 @@ impl Members {
     }
 
     /// All members, in the order of their ids.
-    pub fn iter(&self) -> impl Iterator<Item = (MemberId, &Member)> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (MemberId, &Member)> {
         self.members.iter().map(|(id, member)| (*id, member))
     }
 
@@ -240,6 +240,45 @@ impl Members {
                 (member.is_alive(now), vip.term, vip.effective_priority, member.address)
             })
             .map(|(id, _, _)| id)
+    }
+
+    /// The member that advertises that it holds the VIP, if it is alive.
+    pub(super) fn alive_holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
+        self.holder(vip, now).filter(|holder| self.members[holder].is_alive(now))
+    }
+
+    /// The member that advertises that it holds the VIP, if it is alive or suspect.
+    pub(super) fn present_holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
+        self.holder(vip, now).filter(|holder| self.members[holder].state(now) <= MemberState::Suspect)
+    }
+
+    /// Whether a member receives the advertisements of a holder other than `me`, or answers from the address.
+    ///
+    /// Packets of the holder, or of a dead holder's kernel, can reach some nodes only.
+    pub(super) fn report_holder(&self, vip: VipId, me: MemberId, now: Time) -> bool {
+        self.alive_or_suspect(now).any(|(_, member)| {
+            let address_answers = member.advertised(vip).is_some_and(|vip| vip.address_answered);
+            address_answers && member.is_alive(now) || self.holder_reported_by(member, vip, me, now).is_some()
+        })
+    }
+
+    /// The holder that a member reports, unless it is `me` or has resigned.
+    pub(super) fn holder_reported_by(
+        &self,
+        member: &Member,
+        vip: VipId,
+        me: MemberId,
+        now: Time,
+    ) -> Option<MemberId> {
+        let holder = member.advertised(vip)?.reported_holder.filter(|holder| holder.member != me)?;
+        // The member's report is outdated if it has not received the holder lately.
+        member.recent_sequence_of(holder.member, now)?;
+        (!self.has_resigned(holder.member, vip, holder.term)).then_some(holder.member)
+    }
+
+    /// What a member's newest advertisement contains about a VIP.
+    pub fn advertised(&self, id: MemberId, vip: VipId) -> Option<&VipAdvertisement> {
+        self.get(id)?.advertised(vip)
     }
 
     /// How many alive members advertise that they hold the VIP, and which of them keeps it after a conflict: the one with
@@ -368,66 +407,60 @@ impl Member {
         &self.advertisement.name
     }
 
-    /// The incarnation of its daemon.
+    /// The incarnation of the member's daemon.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// The address from which it sends.
+    /// The address from which the member sends.
     pub fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// When its last advertisement arrived.
+    /// When the member's last advertisement arrived.
     pub fn last_seen_at(&self) -> Time {
         self.last_seen_at
     }
 
-    /// When its newest advertisement arrived.
+    /// When the member's newest advertisement arrived.
     pub fn advertised_at(&self) -> Time {
         self.advertised_at
     }
 
-    /// Its newest advertisement.
+    /// The member's newest advertisement.
     pub fn advertisement(&self) -> &Advertisement {
         &self.advertisement
     }
 
-    /// What its newest advertisement contains about a VIP.
+    /// What the member's newest advertisement contains about a VIP.
     pub fn advertised(&self, vip: VipId) -> Option<&VipAdvertisement> {
         let vips = &self.advertisement.vips;
         vips.binary_search_by_key(&vip, |advertised| advertised.vip).ok().map(|at| &vips[at])
     }
 
-    /// Whether a new advertisement has arrived from it since a moment.
+    /// Whether a new advertisement has arrived from the member since a moment.
     pub fn has_advertised_since(&self, since: Time) -> bool {
         self.advertised_at >= since
     }
 
-    /// Whether it comes back after a silence in which other members may have replaced it.
+    /// Whether the member comes back after a silence in which other members may have replaced it.
     pub fn is_returning(&self, now: Time) -> bool {
         now.since(self.last_seen_at) >= self.advertisement.interval * RETURNING_INTERVALS
     }
 
-    /// When it last received an advertisement from `other`, and the sequence number of that advertisement.
+    /// When the member last received an advertisement from `other`, and the sequence number of that advertisement.
     pub fn last_receipt_from(&self, other: MemberId) -> Option<(Time, u64)> {
         let seen = self.advertisement.last_seen.iter().find(|seen| seen.member == other)?;
         Some((self.advertised_at - seen.age, seen.sequence))
     }
 
-    /// The sequence number of the last advertisement that it received from `other`, unless that was too long ago.
+    /// The sequence number of the last advertisement that the member received from `other`, unless that was too long ago.
     pub fn recent_sequence_of(&self, other: MemberId, now: Time) -> Option<u64> {
         let (seen_at, sequence) = self.last_receipt_from(other)?;
         (now.since(seen_at) < suspect_after(self.advertisement.interval)).then_some(sequence)
     }
 
-    /// The other member that it reports as the VIP's holder, unless that report is too old.
-    pub fn reported_holder(&self, vip: VipId, now: Time) -> Option<Holder> {
-        let holder = self.advertised(vip)?.reported_holder?;
-        self.recent_sequence_of(holder.member, now).map(|_sequence| holder)
-    }
-
-    /// How many advertisements of `other`, one each `interval`, it had missed in a row when it sent its newest one.
+    /// How many advertisements of `other`, one each `interval`, the member had missed in a row when it sent its newest one.
     fn missed_advertisements(&self, other: MemberId, interval: Duration) -> u64 {
         let Some((seen_at, _sequence)) = self.last_receipt_from(other) else { return 0 };
         // The next advertisement was due after one interval, and may have been half an interval late.
@@ -435,23 +468,23 @@ impl Member {
         u64::try_from(half_intervals.saturating_sub(1) / 2).unwrap_or(u64::MAX)
     }
 
-    /// Whether it had recently received an advertisement from `other` when it sent its newest one.
+    /// Whether the member had recently received an advertisement from `other` when it sent its newest one.
     fn has_recently_seen(&self, id: MemberId, other: &Self) -> bool {
         let recent = suspect_after(other.advertisement.interval);
         self.advertisement.last_seen.iter().any(|seen| seen.member == id && seen.age < recent)
     }
 
-    /// When it becomes suspect if it stays silent.
+    /// When the member becomes suspect if it stays silent.
     pub fn suspect_at(&self) -> Time {
         self.last_seen_at + suspect_after(self.advertisement.interval)
     }
 
-    /// Whether its state is `Alive`.
+    /// Whether the member's state is `Alive`.
     pub fn is_alive(&self, now: Time) -> bool {
         self.state(now) == MemberState::Alive
     }
 
-    /// Its state.
+    /// The member's state.
     pub fn state(&self, now: Time) -> MemberState {
         if self.advertisement.leaving {
             MemberState::Left
@@ -466,7 +499,7 @@ impl Member {
         }
     }
 
-    /// Whether anything but its `last_seen` list has changed.
+    /// Whether anything but the `last_seen` list has changed.
     fn differs_from(&self, before: &Self) -> bool {
         let (new, old) = (&self.advertisement, &before.advertisement);
         (self.incarnation, self.address, self.confirmed_dead)

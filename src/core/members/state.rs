@@ -16,7 +16,7 @@ pub enum MemberState {
     Suspect,
     /// Silent for four of its intervals, or its guard has resigned in its name.
     Dead,
-    /// It has announced that it is leaving.
+    /// The member has announced that it is leaving.
     Left,
 }
 

@@ -19,12 +19,11 @@ mod votes;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use self::votes::{Vote, Votes};
-use super::Core;
-use super::event::Output;
 use super::ids::{MemberId, VipId};
-use super::message::{Grant, Incarnation, Message, RequestedVip, VoteRequest};
-use super::saved::{Reader, Writer};
+use super::message::{Grant, Incarnation, RequestedVip, VoteRequest};
 use super::time::Time;
 use super::timing::fence_time;
 
@@ -93,32 +92,6 @@ impl Grants {
     }
 }
 
-impl Core {
-    /// The votes, if a majority has to agree.
-    pub fn quorum(&self) -> Option<&Quorum> {
-        self.quorum.as_ref()
-    }
-
-    /// The grants for a VIP, if a majority has to agree.
-    pub(super) fn grants(&self, vip: usize, now: Time) -> Option<Grants> {
-        self.quorum.as_ref().map(|quorum| quorum.grants(vip, now))
-    }
-
-    /// Sends a vote request to all members if one is due, or if an advertisement is due and a request nearly is.
-    pub(super) fn request_votes(&mut self, now: Time) {
-        let advertises = self.advertise_now || now >= self.advertise_at;
-        let Some(quorum) = &mut self.quorum else { return };
-        for (index, vip) in self.vips.iter().enumerate() {
-            quorum.set_intent(index, vip.intent(), vip.next_term(), now);
-        }
-        let Some(request) = quorum.next_request(now, advertises) else { return };
-        for (to, member) in self.members.alive_or_suspect(now) {
-            let request = VoteRequest { last_sequence: member.advertisement().sequence, ..request.clone() };
-            self.outputs.push_back(Output::Send { to, message: Message::VoteRequest(request) });
-        }
-    }
-}
-
 impl Quorum {
     /// `expected_nodes` is the number of nodes of the cluster, `interval` the time between two advertisements.
     pub(super) fn new(
@@ -147,7 +120,7 @@ impl Quorum {
         }
     }
 
-    /// Continues with other VIPs or another interval. A promise for a removed VIP stays, because the VIP can come back.
+    /// Continues with other VIPs or another interval.
     pub(super) fn reload(&mut self, vips: impl IntoIterator<Item = VipId>, interval: Duration, now: Time) {
         let Self { grant_time, fence_time, request_interval, vips, .. } =
             Self::new(self.me, self.expected_nodes, vips, interval, now);
@@ -157,7 +130,26 @@ impl Quorum {
         }
         (self.grant_time, self.fence_time, self.request_interval) =
             (grant_time, fence_time, request_interval);
-        for (vip, mut votes) in std::mem::replace(&mut self.vips, vips) {
+        let before = std::mem::replace(&mut self.vips, vips);
+        self.keep_votes(before, now);
+    }
+
+    pub(super) fn save(&self) -> SavedVotes {
+        SavedVotes {
+            grants_from: self.grants_from,
+            outdated_sequence: self.sent.outdated,
+            vips: self.vips.clone(),
+        }
+    }
+
+    pub(super) fn restore(&mut self, old: SavedVotes, now: Time) {
+        (self.grants_from, self.sent.outdated) = (old.grants_from, old.outdated_sequence);
+        self.keep_votes(old.vips, now);
+    }
+
+    /// A promise for a removed VIP stays, because the VIP can come back.
+    fn keep_votes(&mut self, before: Vec<(VipId, Votes)>, now: Time) {
+        for (vip, mut votes) in before {
             if let Some(kept) = self.votes_mut(vip) {
                 *kept = votes;
             } else if votes.promised_to(now).is_some() {
@@ -188,9 +180,9 @@ impl Quorum {
         self.votes(vip)?.promised_to(now)
     }
 
-    fn grants(&self, vip: usize, now: Time) -> Grants {
+    pub(super) fn grants(&self, vip: VipId, now: Time) -> Grants {
         let needed = self.needed(now);
-        let until = self.vips.get(vip).and_then(|(_, votes)| votes.granted_until(needed));
+        let until = self.votes(vip).and_then(|votes| votes.granted_until(needed));
         Grants {
             needed,
             until: until.unwrap_or(Time::ZERO),
@@ -264,9 +256,10 @@ impl Quorum {
     }
 
     /// Sets what this node needs the votes for a VIP for.
-    pub(super) fn set_intent(&mut self, vip: usize, intent: Intent, term: u32, now: Time) {
+    pub(super) fn set_intent(&mut self, vip: VipId, intent: Intent, term: u32, now: Time) {
         let since = self.next_stamp(now);
-        let Some((id, votes)) = self.vips.get_mut(vip) else { return };
+        let me = self.me;
+        let Some(votes) = self.votes_mut(vip) else { return };
         match (votes.set_intent(intent, term, since), intent) {
             (Intent::None, Intent::Acquire | Intent::Hold) => {
                 self.requested_at = None;
@@ -274,8 +267,8 @@ impl Quorum {
                 self.urgent_until = now + self.grant_time * 2;
             }
             (Intent::Acquire, Intent::None) => {
-                votes.end_unused_promise(self.me, Incarnation::default(), u64::MAX);
-                self.unused.push(*id);
+                votes.end_unused_promise(me, Incarnation::default(), u64::MAX);
+                self.unused.push(vip);
             }
             // After a hold the promises have to expire, because the guard may still have the addresses.
             (Intent::Hold | Intent::None, Intent::None)
@@ -389,22 +382,13 @@ impl SentAdvertisements {
     }
 }
 
-impl Quorum {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        to.time("grants_from", self.grants_from);
-        to.number("outdated_sequence", self.sent.outdated);
-        for (vip, votes) in &self.vips {
-            votes.save(&mut to.part(vip.0));
-        }
-    }
-
-    pub(super) fn restore(&mut self, from: &Reader<'_>) {
-        self.grants_from = from.time("grants_from").unwrap_or(self.grants_from);
-        self.sent.outdated = from.number("outdated_sequence");
-        for (vip, votes) in &mut self.vips {
-            votes.restore(&from.part(vip.0));
-        }
-    }
+/// The promises and grants that a new daemon inherits.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SavedVotes {
+    grants_from: Time,
+    outdated_sequence: u64,
+    vips: Vec<(VipId, Votes)>,
 }
 
 #[cfg(test)]

@@ -55,11 +55,11 @@ fn request_votes(node: &mut Quorum, voters: &mut [&mut Quorum], now: Time) {
 #[test]
 fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
     let (mut one, mut two) = (node(1, 3), node(2, 3));
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [], at(0));
-    assert!(!one.grants(0, at(0)).allow_hold(at(0)), "only its own vote");
+    assert!(!one.grants(VIP, at(0)).allow_hold(at(0)), "only its own vote");
     request_votes(&mut one, &mut [&mut two], at(20));
-    let grants = one.grants(0, at(20));
+    let grants = one.grants(VIP, at(20));
     assert!(grants.allow_hold(at(20)));
     assert_eq!(grants.until, at(470));
     assert!(!grants.allow_hold(at(200)), "a beacon would keep the fence open for 300 ms");
@@ -104,9 +104,9 @@ fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
     assert!(grants(&mut voter, 1, 1, at(500)));
 
     let mut alone = Quorum::new(MemberId(1), 1, [VIP], INTERVAL, at(0));
-    alone.set_intent(0, Intent::Acquire, 1, at(10));
+    alone.set_intent(VIP, Intent::Acquire, 1, at(10));
     request_votes(&mut alone, &mut [], at(10));
-    assert!(!alone.grants(0, at(10)).allow_hold(at(10)), "it does not vote for itself either");
+    assert!(!alone.grants(VIP, at(10)).allow_hold(at(10)), "it does not vote for itself either");
 }
 
 #[test]
@@ -124,30 +124,30 @@ fn a_node_that_does_not_receive_the_voters_advertisements_is_granted_nothing() {
 #[test]
 fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     let (mut one, mut voter) = (node(1, 3), node(3, 3));
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     let request = next_request(&mut one, at(0));
     let late_grant =
         voter.answer_request(MemberId(1), incarnation(1), &request, at(0)).expect("the VIP is free");
-    one.set_intent(0, Intent::None, 1, at(10));
+    one.set_intent(VIP, Intent::None, 1, at(10));
     let request = next_request(&mut one, at(10));
     assert_eq!((&request.unused[..], &request.vips[..]), (&[VIP][..], &[][..]));
     assert!(voter.answer_request(MemberId(1), incarnation(1), &request, at(10)).is_none());
     assert!(grants(&mut voter, 2, 1, at(10)), "the VIP is free again");
 
-    one.set_intent(0, Intent::Acquire, 1, at(20));
+    one.set_intent(VIP, Intent::Acquire, 1, at(20));
     one.next_request(at(20), false);
     one.record_grant(MemberId(3), &late_grant, at(20));
-    assert!(!one.grants(0, at(20)).allow_hold(at(20)));
+    assert!(!one.grants(VIP, at(20)).allow_hold(at(20)));
 }
 
 #[test]
 fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
     let (mut one, mut voter) = (node(1, 3), node(3, 3));
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     one.next_request(at(0), false);
-    one.set_intent(0, Intent::None, 1, at(10));
+    one.set_intent(VIP, Intent::None, 1, at(10));
     let giving_back = next_request(&mut one, at(10));
-    one.set_intent(0, Intent::Acquire, 1, at(20));
+    one.set_intent(VIP, Intent::Acquire, 1, at(20));
     let newer = next_request(&mut one, at(20));
     assert!(voter.answer_request(MemberId(1), incarnation(1), &newer, at(21)).is_some());
     assert!(voter.answer_request(MemberId(1), incarnation(1), &giving_back, at(22)).is_none());
@@ -157,38 +157,38 @@ fn a_late_request_that_gives_a_grant_back_does_not_end_a_newer_promise() {
 #[test]
 fn grants_are_not_given_back_after_a_hold() {
     let mut one = node(1, 3);
-    one.set_intent(0, Intent::Hold, 1, at(0));
+    one.set_intent(VIP, Intent::Hold, 1, at(0));
     one.next_request(at(0), false);
-    one.set_intent(0, Intent::None, 1, at(10));
+    one.set_intent(VIP, Intent::None, 1, at(10));
     assert_eq!(one.request_due_at(at(10)), None, "the guard may still have the addresses");
 }
 
 #[test]
 fn the_largest_configured_number_of_nodes_counts() {
     let (mut one, mut two) = (node(1, 3), node(2, 5));
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!((one.expected_nodes(at(0)), one.needed(at(0))), (5, 3));
-    assert!(!one.grants(0, at(0)).allow_hold(at(0)), "two of five");
+    assert!(!one.grants(VIP, at(0)).allow_hold(at(0)), "two of five");
     request_votes(&mut one, &mut [&mut two, &mut node(3, 3)], at(20));
-    assert!(one.grants(0, at(20)).allow_hold(at(20)));
+    assert!(one.grants(VIP, at(20)).allow_hold(at(20)));
 }
 
 #[test]
 fn a_member_has_one_vote_however_often_it_grants() {
     let (mut one, mut two) = (node(1, 5), node(2, 5));
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     for n in 0..5 {
         request_votes(&mut one, &mut [&mut two], at(20 * n));
     }
     assert_eq!(one.granted_by(VIP, at(80)).count(), 2);
-    assert!(!one.grants(0, at(80)).allow_hold(at(80)));
+    assert!(!one.grants(VIP, at(80)).allow_hold(at(80)));
 }
 
 #[test]
 fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answered() {
     let mut one = node(1, 3);
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     assert_eq!(one.request_due_at(at(0)), Some(at(0)));
     for (requested, due) in [(0, 2), (2, 6), (6, 14), (14, 30), (30, 50)] {
         request_votes(&mut one, &mut [], at(requested));
@@ -196,7 +196,7 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
     }
 
     let (mut one, mut two) = (node(1, 3), node(2, 3));
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [], at(0));
     request_votes(&mut one, &mut [&mut two], at(20));
     assert_eq!(one.request_due_at(at(20)), Some(at(145)), "a majority has answered");
@@ -212,7 +212,7 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
 fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before() {
     let (mut one, mut two) = (node(1, 3), node(2, 3));
     assert_eq!(one.next_request(at(0), true), None, "it needs no votes");
-    one.set_intent(0, Intent::Hold, 1, at(0));
+    one.set_intent(VIP, Intent::Hold, 1, at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!(one.next_request(at(49), true), None);
     assert_eq!(one.next_request(at(60), false), None, "there is no advertisement");
@@ -223,7 +223,7 @@ fn a_request_joins_an_advertisement_unless_the_last_request_was_sent_just_before
 #[test]
 fn a_grant_with_an_impossible_time_does_not_count() {
     let mut one = node(1, 3);
-    one.set_intent(0, Intent::Acquire, 1, at(0));
+    one.set_intent(VIP, Intent::Acquire, 1, at(0));
     let grant = |requested_at: Time| Grant {
         requested_at: requested_at.as_nanos(),
         valid_for: Duration::from_secs(1000),
@@ -232,23 +232,23 @@ fn a_grant_with_an_impossible_time_does_not_count() {
     };
     request_votes(&mut one, &mut [], at(0));
     one.record_grant(MemberId(2), &grant(at(5000)), at(0));
-    assert!(!one.grants(0, at(0)).allow_hold(at(0)), "the request is in the future");
+    assert!(!one.grants(VIP, at(0)).allow_hold(at(0)), "the request is in the future");
     one.record_grant(MemberId(2), &grant(at(0)), at(1));
-    assert_eq!(one.grants(0, at(1)).until, at(450), "a grant is valid no longer than requested");
+    assert_eq!(one.grants(VIP, at(1)).until, at(450), "a grant is valid no longer than requested");
 }
 
 #[test]
 fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
     let (mut one, mut voter) = (node(1, 3), node(3, 3));
-    one.set_intent(0, Intent::Hold, 1, at(0));
+    one.set_intent(VIP, Intent::Hold, 1, at(0));
     let old = next_request(&mut one, at(0));
     one.record_resignation(MemberId(1), VIP, 1);
-    one.set_intent(0, Intent::Acquire, 2, at(0));
+    one.set_intent(VIP, Intent::Acquire, 2, at(0));
     let new = next_request(&mut one, at(0));
     for (request, counts) in [(old, false), (new, true)] {
         let grant =
             voter.answer_request(MemberId(1), incarnation(1), &request, at(1)).expect("the VIP is free");
         one.record_grant(MemberId(3), &grant, at(1));
-        assert_eq!(one.grants(0, at(1)).allow_hold(at(1)), counts);
+        assert_eq!(one.grants(VIP, at(1)).allow_hold(at(1)), counts);
     }
 }

@@ -2,23 +2,27 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use super::Intent;
 use crate::ids::MemberId;
 use crate::message::Incarnation;
-use crate::saved::{Reader, Writer};
 use crate::time::Time;
 
 /// The promise and the grants for one VIP.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Votes {
     promise: Option<Promise>,
+    #[serde(skip)]
     request: Option<Request>,
     /// The latest vote of each member. A restarted member still has one vote.
     received: BTreeMap<MemberId, Vote>,
 }
 
 /// This node's promise to grant the VIP to no other node.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Promise {
     to: MemberId,
     /// After a restart the same node has to wait like any other, because its guard may still hold the VIP.
@@ -38,7 +42,8 @@ struct Request {
 }
 
 /// A member's vote for this node.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Vote {
     /// When it expires, by this node's clock.
     pub(super) until: Time,
@@ -139,41 +144,5 @@ impl Votes {
     /// The largest number of nodes in the configurations of these members.
     pub(super) fn expected_nodes(&self, now: Time) -> Option<u16> {
         self.received.values().filter(|vote| now < vote.until).map(|vote| vote.expected_nodes).max()
-    }
-}
-
-impl Votes {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        if let Some(promise) = self.promise {
-            let incarnation = u128::from_be_bytes(promise.incarnation.0);
-            to.time("promised_until", promise.until);
-            to.number("promised_to", promise.to.0);
-            to.number("incarnation_high", (incarnation >> 64) as u64);
-            to.number("incarnation_low", incarnation as u64);
-            to.number("term", promise.term);
-            to.number("requested_at", promise.requested_at);
-        }
-        for (member, vote) in &self.received {
-            let mut to = to.part(member.0);
-            to.time("until", vote.until);
-            to.number("expected_nodes", vote.expected_nodes);
-        }
-    }
-
-    pub(super) fn restore(&mut self, from: &Reader<'_>) {
-        let incarnation =
-            from.number::<u128>("incarnation_high") << 64 | from.number::<u128>("incarnation_low");
-        self.promise = from.time("promised_until").map(|until| Promise {
-            to: MemberId(from.number("promised_to")),
-            incarnation: Incarnation(incarnation.to_be_bytes()),
-            term: from.number("term"),
-            requested_at: from.number("requested_at"),
-            until,
-        });
-        for (member, from) in from.parts() {
-            let until = from.time("until").unwrap_or_default();
-            self.received
-                .insert(MemberId(member), Vote { until, expected_nodes: from.number("expected_nodes") });
-        }
     }
 }

@@ -3,17 +3,19 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::endpoint::{Advice, Endpoint, ResolvedAddress};
 use crate::ids::{BackendId, MemberId};
 use crate::members::Views;
 use crate::overrides::AdminState;
-use crate::saved::{Reader, Writer};
 use crate::settings::{BackendAddress, BackendSettings};
 use crate::time::Time;
 use crate::transition::Verdict;
 
 /// The state of one backend on this node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Backend {
     settings: BackendSettings,
     /// Never empty.
@@ -22,6 +24,7 @@ pub struct Backend {
     /// the earlier ones. Otherwise empty.
     next_endpoints: Vec<Endpoint>,
     /// The verdicts of all members, including this node's.
+    #[serde(skip)]
     pub(super) views: Views,
     /// The state and the weight that operators have set.
     admin: AdminState,
@@ -39,7 +42,7 @@ pub struct VerdictChange {
 
 /// What an operator override changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdminChange {
+pub(super) enum AdminChange {
     /// The distribution of new connections.
     Pools,
     /// The distribution of new connections, and the health checks stop.
@@ -51,14 +54,7 @@ pub enum AdminChange {
 impl Backend {
     /// An unchecked backend.
     pub(super) fn new(settings: &BackendSettings) -> Self {
-        Self {
-            endpoints: vec![Endpoint::new(settings)],
-            next_endpoints: Vec::new(),
-            settings: settings.clone(),
-            views: Views::default(),
-            admin: AdminState::Ready,
-            weight: None,
-        }
+        Self { endpoints: vec![Endpoint::new(settings)], settings: settings.clone(), ..Self::default() }
     }
 
     /// Applies new settings. The health stays unless the configured address is another one.
@@ -247,7 +243,7 @@ impl Backend {
         &self.endpoints
     }
 
-    /// Whether its addresses follow from a name.
+    /// Whether the backend's addresses follow from a name.
     pub fn has_name(&self) -> bool {
         matches!(self.settings.address, BackendAddress::Name(_))
     }
@@ -335,33 +331,6 @@ impl Backend {
 fn verdict(endpoints: &[Endpoint]) -> Verdict {
     let is_one = |verdict| endpoints.iter().any(|endpoint| endpoint.verdict() == verdict);
     [Verdict::Up, Verdict::Unknown].into_iter().find(|verdict| is_one(*verdict)).unwrap_or(Verdict::Down)
-}
-
-impl Backend {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        for endpoint in &self.endpoints {
-            if let Some(address) = endpoint.address() {
-                endpoint.save(&mut to.part(self.saved_name()).part(address));
-            }
-        }
-    }
-
-    pub(super) fn restore(&mut self, from: &Reader<'_>, me: MemberId) {
-        let (saved, settings) = (from.part(self.saved_name()).parts(), self.settings.clone());
-        if !saved.is_empty() {
-            self.endpoints =
-                saved.iter().map(|(address, from)| Endpoint::restored(&settings, *address, from)).collect();
-            self.reload(&settings, me);
-        }
-    }
-
-    /// With another configured address it is a new backend.
-    fn saved_name(&self) -> String {
-        match &self.settings.address {
-            BackendAddress::Fixed(address) => format!("{} {address}", self.name()),
-            BackendAddress::Name(name) => format!("{} {name}", self.name()),
-        }
-    }
 }
 
 #[cfg(test)]

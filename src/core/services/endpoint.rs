@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::Health;
-use crate::saved::{Reader, Writer};
 use crate::settings::{BackendAddress, BackendSettings};
 use crate::time::Time;
 use crate::transition::Verdict;
@@ -17,16 +18,17 @@ pub struct ResolvedAddress {
     pub priority: u16,
     /// The address.
     pub address: SocketAddr,
-    /// Its part of the backend's connections, relative to the other addresses (SRV weight). At least 1.
+    /// The address's part of the backend's connections, relative to the other addresses (SRV weight). At least 1.
     pub share: u16,
 }
 
-/// What the agent of an endpoint says: a program beside the backend.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The report of an endpoint's agent, which is a program beside the backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Advice {
     /// The endpoint is down, also if its health checks succeed.
     pub is_down: bool,
-    /// How much of its share of new connections it wants. 0 for none.
+    /// How much of its share of new connections the endpoint gets. 0 for none.
     pub percent: u16,
 }
 
@@ -37,7 +39,8 @@ impl Default for Advice {
 }
 
 /// One address of a backend.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Endpoint {
     /// `None` until the backend's name has been resolved.
     address: Option<SocketAddr>,
@@ -51,9 +54,9 @@ pub struct Endpoint {
     pub(super) last_check_failed: bool,
     /// A health check has ended since the current round started.
     pub(super) checked_in_round: bool,
-    /// It begins with a small share when it is up the next time.
+    /// The endpoint begins with a small share when it is up the next time.
     is_cold: bool,
-    /// How many of the [`STEPS`] of its slow start it has reached.
+    /// How many of the [`STEPS`] of its slow start the endpoint has reached.
     step: u32,
     /// When the next step is due.
     next_step_at: Option<Time>,
@@ -62,18 +65,13 @@ pub struct Endpoint {
 /// The share of an endpoint grows to its full size in this many equal steps.
 const STEPS: u32 = 10;
 
-impl Endpoint {
-    /// The first endpoint of a backend.
-    pub(super) fn new(settings: &BackendSettings) -> Self {
-        let address = match settings.address {
-            BackendAddress::Fixed(address) => Some(address),
-            BackendAddress::Name(_) => None,
-        };
+impl Default for Endpoint {
+    fn default() -> Self {
         Self {
-            address,
+            address: None,
             priority: 0,
             share: 1,
-            health: Health::new(settings.rise, settings.fall),
+            health: Health::default(),
             advice: Advice::default(),
             ejected: false,
             last_check_failed: false,
@@ -83,8 +81,19 @@ impl Endpoint {
             next_step_at: None,
         }
     }
+}
 
-    /// The same endpoint with the latest result of the lookup.
+impl Endpoint {
+    /// The first endpoint of a backend.
+    pub(super) fn new(settings: &BackendSettings) -> Self {
+        let address = match settings.address {
+            BackendAddress::Fixed(address) => Some(address),
+            BackendAddress::Name(_) => None,
+        };
+        Self { address, health: Health::new(settings.rise, settings.fall), ..Self::default() }
+    }
+
+    /// This endpoint with the latest result of the lookup.
     pub(super) fn resolved(self, ResolvedAddress { address, priority, share }: ResolvedAddress) -> Self {
         Self { address: Some(address), priority, share: share.max(1), ..self }
     }
@@ -141,17 +150,17 @@ impl Endpoint {
         self.is_cold = true;
     }
 
-    /// How much of its share it gets. This depends on its slow start and on its agent.
+    /// How much of its share the endpoint gets. This depends on its slow start and on its agent.
     pub(super) fn part(&self) -> f64 {
         f64::from(self.step) / f64::from(STEPS) * f64::from(self.advice.percent) / 100.0
     }
 
-    /// Whether it is reached and accepts new connections.
+    /// Whether the endpoint is reached and accepts new connections.
     pub(super) fn is_used(&self) -> bool {
         self.is_reached() && self.accepts_connections()
     }
 
-    /// Whether its agent allows new connections. Without an agent they are allowed.
+    /// Whether the endpoint's agent allows new connections. Without an agent they are allowed.
     pub(super) fn accepts_connections(&self) -> bool {
         self.advice.percent > 0
     }
@@ -169,44 +178,13 @@ impl Endpoint {
         }
     }
 
-    /// Whether this node reaches it: it is up and not ejected.
+    /// Whether this node reaches the endpoint: it is up and not ejected.
     pub fn is_reached(&self) -> bool {
         self.verdict() == Verdict::Up && !self.ejected
     }
 
-    /// Whether it is down or ejected.
+    /// Whether the endpoint is down or ejected.
     pub(super) fn has_failed(&self) -> bool {
         self.verdict() == Verdict::Down || self.ejected
-    }
-}
-
-impl Endpoint {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        self.health.save(to);
-        to.number("priority", self.priority);
-        to.number("share", self.share);
-        to.number("is_down_by_agent", self.advice.is_down);
-        to.number("percent", self.advice.percent);
-        to.number("ejected", self.ejected);
-        to.number("last_check_failed", self.last_check_failed);
-        to.number("is_cold", self.is_cold);
-        to.number("step", self.step);
-        to.time("next_step_at", self.next_step_at);
-    }
-
-    pub(super) fn restored(settings: &BackendSettings, address: SocketAddr, from: &Reader<'_>) -> Self {
-        let resolved =
-            ResolvedAddress { address, priority: from.number("priority"), share: from.number("share") };
-        let mut endpoint = Self {
-            advice: Advice { is_down: from.is_set("is_down_by_agent"), percent: from.number("percent") },
-            ejected: from.is_set("ejected"),
-            last_check_failed: from.is_set("last_check_failed"),
-            is_cold: from.is_set("is_cold"),
-            step: from.number("step"),
-            next_step_at: from.time("next_step_at"),
-            ..Self::new(settings).resolved(resolved)
-        };
-        endpoint.health.restore(from);
-        endpoint
     }
 }

@@ -1,7 +1,8 @@
 //! The health of a backend or of a `[[check]]`: single results become a verdict by `rise` and `fall`, as in HAProxy and
 //! keepalived.
 
-use crate::saved::{Reader, Writer};
+use serde::{Deserialize, Serialize};
+
 use crate::transition::Verdict;
 
 /// The health of one backend or check.
@@ -15,7 +16,8 @@ use crate::transition::Verdict;
 /// ```
 ///
 /// The first result decides alone. `rise` and `fall` apply from the second one.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Health {
     rise: u32,
     fall: u32,
@@ -24,11 +26,16 @@ pub struct Health {
     pub(crate) number: Option<i16>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 enum State {
+    #[default]
     Unknown,
-    Up { failures: u32 },
-    Down { successes: u32 },
+    Up {
+        failures: u32,
+    },
+    Down {
+        successes: u32,
+    },
 }
 
 impl Health {
@@ -71,26 +78,20 @@ impl Health {
     }
 }
 
-impl Health {
-    pub(crate) fn save(&self, to: &mut Writer<'_>) {
-        let (verdict, run) = match self.state {
-            State::Unknown => return,
-            State::Up { failures } => ("is_up", failures),
-            State::Down { successes } => ("is_down", successes),
-        };
-        to.number(verdict, true);
-        to.number("other_results", run);
-        to.number("has_number", self.number.is_some());
-        to.number("number", self.number.unwrap_or(0).cast_unsigned());
-    }
+/// The state of a tracked service or of a `[[check]]` on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct CheckResult {
+    /// Up if the check succeeds, or the service is healthy.
+    pub verdict: Verdict,
+    /// The number in the check's file, if it reads one.
+    pub number: Option<i16>,
+}
 
-    pub(crate) fn restore(&mut self, from: &Reader<'_>) {
-        self.number = from.is_set("has_number").then(|| from.number::<u16>("number").cast_signed());
-        if from.is_set("is_up") {
-            self.state = State::Up { failures: from.number("other_results") };
-        } else if from.is_set("is_down") {
-            self.state = State::Down { successes: from.number("other_results") };
-        }
+impl From<Option<bool>> for CheckResult {
+    fn from(is_healthy: Option<bool>) -> Self {
+        let verdict =
+            is_healthy.map_or(Verdict::Unknown, |is_up| if is_up { Verdict::Up } else { Verdict::Down });
+        Self { verdict, number: None }
     }
 }
 

@@ -7,32 +7,36 @@
 mod backend;
 mod endpoint;
 mod health;
+mod set;
 
-pub use self::backend::{AdminChange, Backend, VerdictChange};
+pub use self::backend::{Backend, VerdictChange};
 pub use self::endpoint::{Advice, Endpoint, ResolvedAddress};
-pub use self::health::Health;
+pub use self::health::{CheckResult, Health};
+pub(crate) use self::set::Services;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::ids::{BackendId, MemberId, ServiceId};
-use super::overrides::{AdminState, Overrides};
-use super::saved::{Reader, Writer};
+use super::overrides::AdminState;
 use super::settings::ServiceSettings;
 use super::time::Time;
 use super::transition::Verdict;
 
 /// The state of one service on this node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Service {
     id: ServiceId,
     name: String,
     listening: bool,
-    /// It has listened since the start of the node.
+    /// The service has listened since the start of the node.
     has_listened: bool,
     /// Open client connections.
-    connections: u64,
-    /// Whether it was healthy before the last reload. This counts until the new backends have been checked.
+    pub(super) connections: u64,
+    /// Whether the service was healthy before the last reload. This counts until the new backends have been checked.
     healthy_before_reload: Option<bool>,
     /// When a health check last reached a usable backend.
     reached_at: Option<Time>,
@@ -41,8 +45,8 @@ pub struct Service {
 
 /// Whether a node has lost all backends of a service, the worst last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Loss {
-    /// It has a usable backend, or no results yet.
+pub(crate) enum Loss {
+    /// The node has a usable backend, or no results yet.
     None,
     /// Operators have taken all backends out of use, for all nodes.
     ByOperator,
@@ -55,16 +59,8 @@ pub enum Loss {
 impl Service {
     /// A service that does not listen yet, with unchecked backends.
     pub fn new(settings: &ServiceSettings) -> Self {
-        Self {
-            id: settings.id,
-            name: settings.name.clone(),
-            listening: false,
-            has_listened: false,
-            connections: 0,
-            healthy_before_reload: None,
-            reached_at: None,
-            backends: settings.backends.iter().map(Backend::new).collect(),
-        }
+        let backends = settings.backends.iter().map(Backend::new).collect();
+        Self { id: settings.id, name: settings.name.clone(), backends, ..Self::default() }
     }
 
     /// A service that a reload adds to a running node. With `round_complete` the node does not wait for its checks.
@@ -76,7 +72,7 @@ impl Service {
 
     /// Applies new settings. Backends keep their state, except those that have another address. A complete round of health
     /// checks stays complete.
-    pub fn reload(&mut self, settings: &ServiceSettings, me: MemberId) {
+    fn reloaded(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
         let (healthy, round_complete) = (self.is_healthy(), self.is_round_complete());
         let before = std::mem::take(&mut self.backends);
         for new in &settings.backends {
@@ -89,7 +85,7 @@ impl Service {
             backend.reload(new, me);
             self.backends.push(backend);
         }
-        self.healthy_before_reload = healthy;
+        Self { healthy_before_reload: healthy, ..self }
     }
 
     /// The id.
@@ -107,11 +103,6 @@ impl Service {
         self.backends.iter().map(Backend::check_interval).max().unwrap_or_default()
     }
 
-    /// Sets the number of open client connections.
-    pub fn set_connections(&mut self, connections: u64) {
-        self.connections = connections;
-    }
-
     /// Open client connections.
     pub fn connections(&self) -> u64 {
         self.connections
@@ -126,21 +117,6 @@ impl Service {
     /// Whether the proxy accepts connections for the service.
     pub fn is_listening(&self) -> bool {
         self.listening
-    }
-
-    /// Applies the operator overrides. Returns what changes, by backend.
-    pub fn apply_overrides(
-        &mut self,
-        overrides: &Overrides,
-        me: MemberId,
-        now: Time,
-    ) -> Vec<(BackendId, AdminChange)> {
-        let mut changes = Vec::new();
-        for backend in &mut self.backends {
-            let (admin, weight) = overrides.backend(&self.name, backend.name(), now);
-            changes.extend(backend.apply_override(admin, weight, me).map(|change| (backend.id(), change)));
-        }
-        changes
     }
 
     /// Records another member's verdicts, in the file's order. Returns the backends with a new verdict that differs from
@@ -200,7 +176,7 @@ impl Service {
     }
 
     /// Whether this node has lost all backends of the service.
-    pub fn loss(&self) -> Loss {
+    pub(crate) fn loss(&self) -> Loss {
         let mut failed = self.backends.iter().filter(|b| b.admin() == AdminState::Ready && b.has_failed());
         if self.is_healthy() != Some(false) || !self.has_listened {
             Loss::None
@@ -238,43 +214,14 @@ impl Service {
         self.reached_at
     }
 
-    /// Whether it is a backend of this service.
-    pub fn has_backend(&self, id: BackendId) -> bool {
-        self.backends.iter().any(|backend| backend.id() == id)
+    /// A backend of this service.
+    pub fn backend(&self, id: BackendId) -> Option<&Backend> {
+        self.backends.iter().find(|backend| backend.id() == id)
     }
 
     /// The backends, in the file's order.
     pub fn backends(&self) -> &[Backend] {
         &self.backends
-    }
-
-    /// The backends, in the file's order.
-    pub fn backends_mut(&mut self) -> &mut [Backend] {
-        &mut self.backends
-    }
-}
-
-impl Service {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        to.number("is_not_listening", !self.listening);
-        to.number("is_in_round", !self.is_round_complete());
-        to.number("has_results", self.is_healthy().is_some());
-        to.number("is_healthy", self.is_healthy() == Some(true));
-        to.number("connections", self.connections);
-        to.time("reached_at", self.reached_at);
-        self.backends.iter().for_each(|backend| backend.save(to));
-    }
-
-    /// Without saved numbers this is a service that a reload adds.
-    pub(super) fn restore(&mut self, from: &Reader<'_>, me: MemberId) {
-        self.set_listening(self.listening || !from.is_set("is_not_listening"));
-        self.healthy_before_reload = from.is_set("has_results").then(|| from.is_set("is_healthy"));
-        self.connections = from.number("connections");
-        self.reached_at = from.time("reached_at");
-        for backend in &mut self.backends {
-            backend.restore(from, me);
-            backend.set_round_complete(!from.is_set("is_in_round"));
-        }
     }
 }
 
@@ -282,6 +229,7 @@ impl Service {
 mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
+    use super::backend::AdminChange;
     use super::*;
     use crate::settings::{BackendAddress, BackendSettings};
 

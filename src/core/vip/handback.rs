@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::MemberId;
-use crate::saved::{Reader, Writer};
 use crate::time::Time;
 
 /// Hand-backs without a delay.
@@ -22,13 +23,15 @@ const LONGEST_DELAY: Duration = Duration::from_secs(600);
 const RESET_AFTER: Duration = Duration::from_secs(2 * 600);
 
 /// A holder's record of its hand-backs of one VIP.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Damping {
     /// All members that have held the VIP.
     members: BTreeMap<MemberId, HandBacks>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct HandBacks {
     count: u32,
     latest: Time,
@@ -67,27 +70,6 @@ impl Damping {
             if taken { (FIRST_DELAY, count.checked_sub(UNDAMPED)?) } else { (FIRST_RETRY, count - 1) };
         let delay = first.saturating_mul(1 << doublings.min(16)).min(LONGEST_DELAY);
         Some(latest + delay).filter(|until| now < *until)
-    }
-}
-
-impl Damping {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        for (member, known) in &self.members {
-            let mut to = to.part(member.0);
-            to.number("count", known.count);
-            to.time("latest", known.latest);
-            to.number("taken", known.taken);
-        }
-    }
-
-    pub(super) fn restore(&mut self, from: &Reader<'_>) {
-        for (member, from) in from.parts() {
-            let latest = from.time("latest").unwrap_or_default();
-            self.members.insert(
-                MemberId(member),
-                HandBacks { count: from.number("count"), latest, taken: from.is_set("taken") },
-            );
-        }
     }
 }
 

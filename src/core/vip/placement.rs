@@ -4,8 +4,8 @@
 //! no other VIP moves. While a VIP has a holder, only the number of VIPs per node matters: the node with the most gives
 //! one at a time to the node with the fewest, until the numbers differ by at most one.
 
-use crate::Core;
 use crate::ids::{MemberId, VipId};
+use crate::node::NodeState;
 use crate::settings::Placement;
 use crate::time::Time;
 use crate::transition::VipState;
@@ -46,55 +46,58 @@ fn hash(bits: u64) -> u64 {
     bits ^ (bits >> 31)
 }
 
-impl Core {
-    /// The member that should receive a VIP from this node, so that nodes of equal priority hold equally many.
-    pub(crate) fn rebalance_target(&self, vip: usize, now: Time) -> Option<MemberId> {
-        let vip = self.vips.get(vip)?;
-        if vip.placement() != Placement::Spread || !vip.is_holding() {
-            return None;
-        }
-        let spread = || self.vips.iter().filter(|vip| vip.placement() == Placement::Spread);
-        let held = spread().filter(|vip| vip.state() == VipState::Active).count();
-        let is_releasing = spread().any(|vip| vip.state() == VipState::Active && !vip.is_holding());
-        // A member's advertisements have to show the last VIP that it received before it can receive another one.
-        let released_lately = self.released_at.is_some_and(|at| now.since(at) < self.interval * 2);
-        if held < 2 || is_releasing || released_lately {
-            return None;
-        }
-        let priority = vip.candidacy().effective_priority;
-        let mut equals = Vec::new();
-        for (id, member, advertised) in self.members.candidates(vip.id(), now) {
-            if member.is_alive(now) && advertised.effective_priority == priority {
-                let has = |vip: &&VipInstance| {
-                    member.advertised(vip.id()).is_some_and(|advertised| {
-                        advertised.state == VipState::Active || advertised.acquiring
-                    })
-                };
-                equals.push(Share {
-                    member: id,
-                    held: spread().filter(has).count(),
-                    preempts: advertised.preempt,
-                });
-            }
-        }
-        let target = receiver(Share { member: self.settings.me, held, preempts: true }, &equals)?;
-        // Of all VIPs that can move there, the one goes that has the target highest in its order.
-        let best = spread()
-            .filter(|vip| self.can_move_to(vip, target, now))
-            .max_by_key(|vip| position(Placement::Spread, vip.id(), target))?;
-        (best.id() == vip.id()).then_some(target)
+/// The member that should receive a VIP from this node, so that nodes of equal priority hold equally many.
+pub(crate) fn rebalance_target(
+    vips: &[VipInstance],
+    index: usize,
+    node: &NodeState,
+    now: Time,
+) -> Option<MemberId> {
+    let vip = &vips[index];
+    let is_spread = |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
+    if !is_spread(&vip) || !vip.is_holding() {
+        return None;
     }
+    let spread = || vips.iter().filter(is_spread);
+    let held = spread().filter(|vip| vip.state() == VipState::Active).count();
+    let is_releasing = spread().any(|vip| vip.state() == VipState::Active && !vip.is_holding());
+    // A member's advertisements have to show the last VIP that it received before it can receive another one.
+    let released_lately = node.released_at.is_some_and(|at| now.since(at) < node.interval * 2);
+    if held < 2 || is_releasing || released_lately {
+        return None;
+    }
+    let priority = vip.candidacy().effective_priority;
+    let mut equals = Vec::new();
+    for (id, member, advertised) in node.members.candidates(vip.id(), now) {
+        if member.is_alive(now) && advertised.effective_priority == priority {
+            let has = |vip: &&VipInstance| {
+                member
+                    .advertised(vip.id())
+                    .is_some_and(|advertised| advertised.state == VipState::Active || advertised.acquiring)
+            };
+            equals.push(Share {
+                member: id,
+                held: spread().filter(has).count(),
+                preempts: advertised.preempt,
+            });
+        }
+    }
+    let target = receiver(Share { member: node.settings.me, held, preempts: true }, &equals)?;
+    // Of all VIPs that can move there, the one goes that has the target highest in its order.
+    let best = spread()
+        .filter(|vip| can_move_to(vip, target, node))
+        .max_by_key(|vip| position(Placement::Spread, vip.id(), target))?;
+    (best.id() == vip.id()).then_some(target)
+}
 
-    fn can_move_to(&self, vip: &VipInstance, target: MemberId, now: Time) -> bool {
-        let pinned_to = self.overrides.pin(vip.name(), now);
-        let advertised = self.members.get(target).and_then(|member| member.advertised(vip.id()));
-        let is_equal_backup = advertised.is_some_and(|advertised| {
-            advertised.state == VipState::Backup
-                && advertised.preempt
-                && advertised.effective_priority == vip.candidacy().effective_priority
-        });
-        vip.is_holding() && pinned_to != Some(self.settings.me) && is_equal_backup
-    }
+fn can_move_to(vip: &VipInstance, target: MemberId, node: &NodeState) -> bool {
+    let advertised = node.members.advertised(target, vip.id());
+    let is_equal_backup = advertised.is_some_and(|advertised| {
+        advertised.state == VipState::Backup
+            && advertised.preempt
+            && advertised.effective_priority == vip.candidacy().effective_priority
+    });
+    vip.is_holding() && vip.candidate.moved_to != Some(node.settings.me) && is_equal_backup
 }
 
 #[cfg(test)]

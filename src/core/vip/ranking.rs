@@ -1,17 +1,38 @@
-//! The order of the candidates for a VIP, and which of them a holder chooses as its successor.
+//! Which node goes first when several could acquire or keep a VIP.
+//!
+//! All nodes order the candidates by [`Rank`]. The other rules decide between nodes that don't receive each other's advertisements.
+//!
+//! | situation | first is | method of [`Ranking`] |
+//! |---|---|---|
+//! | the holder chooses a successor | the highest rank that is suitable (`standing`) | `best` |
+//! | the holder has resigned | its successor, then by rank; the higher address if two don't receive each other | `turn`, `wait_for` |
+//! | the holder is silent | by rank: each better candidate has the time of one vacancy check | `check_conditions` |
+//! | the whole cluster starts | by rank, also among the nodes that are not ready yet | `waits_for_starting_node` |
+//! | two nodes claim the VIP | by rank | `other_claims` |
+//! | two machines without contact probe the address | the lower link-layer address | `first_competitor` |
+//! | two nodes hold the VIP | the higher priority, then the higher address | `outranks_holder`, `unreachable_holder` |
+//!
+//! Where a majority has to agree, its votes overrule the last two: see `agreement`.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
+use super::ElectionContext;
 use super::placement::position;
-use super::{ElectionContext, VipInstance};
-use crate::ids::MemberId;
-use crate::members::{Member, MemberState};
-use crate::message::{DelayedHandBack, VipAdvertisement};
+use super::standing::Candidate;
+use super::vacancy::Conditions;
+use crate::ids::{MemberId, VipId};
+use crate::members::{Member, Members};
+use crate::message::{Mac, VipAdvertisement};
+use crate::time::Time;
+
+/// How long each candidate has to acquire a released VIP before the next one tries.
+pub(super) const TURN_TIME: Duration = Duration::from_millis(20);
 
 /// What decides between two candidates, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank {
-    /// Operators want the VIP on this node.
+struct Rank {
+    /// An operator or the VIP's group wants the VIP on this node.
     is_pinned: bool,
     effective_priority: u8,
     /// The position in the VIP's own order of the nodes, if VIPs are spread.
@@ -19,171 +40,147 @@ pub(super) struct Rank {
     address: IpAddr,
 }
 
-impl VipInstance {
-    pub(super) fn own_rank(&self, context: &ElectionContext<'_>) -> Rank {
-        Rank {
-            is_pinned: self.pinned_to(context) == Some(context.me),
-            effective_priority: self.candidacy.effective_priority,
-            position: position(self.placement(), self.id, context.me),
-            address: context.address,
-        }
+/// Which node acquires a VIP after a resignation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// This node: the old holder named it as its successor.
+    Successor,
+    /// This node: it is the best candidate that it knows.
+    BestCandidate,
+    /// A better candidate. This node only acts if that one fails.
+    Other,
+}
+
+/// Which other nodes are about to acquire the VIP.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct OtherClaims {
+    pub(super) by_better: bool,
+    pub(super) by_worse: bool,
+}
+
+/// A member with what it advertises about the VIP.
+type Advertising<'a> = (MemberId, &'a Member, &'a VipAdvertisement);
+
+/// The order of the nodes for one VIP at one moment, as this node sees it.
+pub(super) struct Ranking<'a> {
+    vip: VipId,
+    own: &'a Candidate,
+    members: &'a Members,
+    now: Time,
+    context: &'a ElectionContext<'a>,
+}
+
+impl<'a> Ranking<'a> {
+    pub(super) fn new(own: &'a Candidate, context: &'a ElectionContext<'a>) -> Self {
+        Self { vip: own.settings.id, own, members: context.members, now: context.now, context }
     }
 
-    pub(super) fn rank_of(
-        &self,
-        id: MemberId,
-        member: &Member,
-        advertised: &VipAdvertisement,
-        context: &ElectionContext<'_>,
-    ) -> Rank {
-        Rank {
-            is_pinned: self.pinned_to(context) == Some(id),
-            effective_priority: advertised.effective_priority,
-            position: position(self.placement(), self.id, id),
-            address: member.address(),
-        }
+    fn rank(&self, id: MemberId, effective_priority: u8, address: IpAddr) -> Rank {
+        let position = position(self.own.settings.preempt_policy.placement, self.vip, id);
+        Rank { is_pinned: self.own.pinned_to() == Some(id), effective_priority, position, address }
+    }
+
+    fn rank_of(&self, (id, member, advertised): &Advertising<'_>) -> Rank {
+        self.rank(*id, advertised.effective_priority, member.address())
+    }
+
+    /// Whether a member ranks above this node.
+    fn is_better(&self, other: &Advertising<'_>) -> bool {
+        self.rank_of(other) > self.rank(self.context.me, self.own.priority(), self.own_address())
+    }
+
+    fn own_address(&self) -> IpAddr {
+        self.context.node.settings.address
     }
 
     /// The number of candidates that rank above this node.
-    pub(super) fn better_candidates(&self, context: &ElectionContext<'_>) -> u32 {
-        let own_rank = self.own_rank(context);
-        let better = context
-            .members
-            .candidates(self.id, context.now)
-            .filter(|(id, member, advertised)| self.rank_of(*id, member, advertised, context) > own_rank);
+    pub(super) fn better_candidates(&self) -> u32 {
+        let better = self.members.candidates(self.vip, self.now).filter(|other| self.is_better(other));
         u32::try_from(better.count()).unwrap_or(u32::MAX)
     }
 
-    /// The highest-ranking candidate among those that are alive and that `is_suitable` accepts.
-    fn best_candidate(
-        &self,
-        context: &ElectionContext<'_>,
-        is_suitable: impl Fn(MemberId, &VipAdvertisement) -> bool,
-    ) -> Option<MemberId> {
-        context
-            .members
-            .candidates(self.id, context.now)
-            .filter(|(id, member, advertised)| member.is_alive(context.now) && is_suitable(*id, advertised))
-            .max_by_key(|(id, member, advertised)| self.rank_of(*id, member, advertised, context))
+    /// The highest-ranking other candidate among those that are alive and that `is_suitable` accepts.
+    pub(super) fn best(&self, is_suitable: impl Fn(MemberId, &VipAdvertisement) -> bool) -> Option<MemberId> {
+        self.members
+            .candidates(self.vip, self.now)
+            .filter(|(id, member, advertised)| member.is_alive(self.now) && is_suitable(*id, advertised))
+            .max_by_key(|other| self.rank_of(other))
             .map(|(id, _, _)| id)
+    }
+
+    /// Whose turn it is after a resignation that names this successor.
+    pub(super) fn turn(&self, successor: Option<MemberId>) -> Turn {
+        // Two nodes that don't receive each other both seem to be the best candidate. The one with the lower address waits.
+        let is_best = || {
+            self.better_candidates() == 0
+                && !self.members.has_unreachable_node_above(self.context.me, self.own_address(), self.now)
+        };
+        match successor {
+            Some(named) if named == self.context.me => Turn::Successor,
+            None if is_best() => Turn::BestCandidate,
+            Some(_) | None => Turn::Other,
+        }
+    }
+
+    /// How long this node waits for the other candidates, if it can't act at once after a resignation.
+    pub(super) fn wait_for(&self, turn: Turn) -> Duration {
+        let each =
+            if turn == Turn::Other { TURN_TIME.max(self.context.node.acquisition_time) } else { TURN_TIME };
+        each * self.better_candidates().max(1)
+    }
+
+    /// What the length of a vacancy check depends on.
+    pub(super) fn check_conditions(&self) -> Conditions {
+        let node = self.context.node;
+        Conditions {
+            packet_loss: node.packet_loss(self.now),
+            members_missing: self.members.alive(self.now).count() < node.settings.expected_peers,
+            better_candidates: self.better_candidates(),
+            acquisition_time: node.acquisition_time,
+        }
     }
 
     /// Whether a better node is starting together with this one. When a whole cluster starts, its best node then
     /// becomes the first holder. The wait ends soon after this node's start.
-    pub(super) fn waits_for_starting_node(&self, context: &ElectionContext<'_>) -> bool {
-        if !context.just_started {
-            return false;
-        }
-        let own_rank = self.own_rank(context);
-        let mut starting = context.members.initializing(self.id, context.now);
-        starting.any(|(id, member, advertised)| self.rank_of(id, member, advertised, context) > own_rank)
-            || context.members.has_unseen_node(context.me, context.now)
+    pub(super) fn waits_for_starting_node(&self) -> bool {
+        self.context.node.readiness.has_just_started(self.now)
+            && (self.members.initializing(self.vip, self.now).any(|other| self.is_better(&other))
+                || self.members.has_unseen_node(self.context.me, self.now))
     }
 
-    /// The member that advertises that it holds the VIP, if it is alive.
-    pub(super) fn alive_holder(&self, context: &ElectionContext<'_>) -> Option<MemberId> {
-        let holder = context.members.holder(self.id, context.now)?;
-        context.members.get(holder).is_some_and(|member| member.is_alive(context.now)).then_some(holder)
-    }
-
-    /// Whether this node keeps the VIP when `other` holds it as well.
-    ///
-    /// Of two holders the one with the majority's grants keeps it, then the one with the higher effective priority, then
-    /// the one with the higher address (RFC 9568 section 6.4.3).
-    pub(crate) fn outranks(&self, other: MemberId, context: &ElectionContext<'_>) -> bool {
-        let Some(member) = context.members.get(other) else { return true };
-        if context.grants.is_some_and(|grants| grants.have_expired(context.now)) {
-            return false;
-        }
-        let advertised = member.advertised(self.id);
-        // Both can believe that they have the grants if one node's clock stood still. The later term is right.
-        if context.grants.is_some() && advertised.is_some_and(|advertised| advertised.term > self.term) {
-            return false;
-        }
-        let other_priority = advertised.map_or(0, |advertised| advertised.effective_priority);
-        (self.candidacy.effective_priority, context.address) > (other_priority, member.address())
-    }
-
-    /// The successor of a holder that has to release the VIP: a node that can acquire it at once, if there is one.
-    pub(super) fn successor(&self, context: &ElectionContext<'_>) -> Option<MemberId> {
-        self.best_candidate(context, |id, advertised| self.can_succeed(id, advertised, context))
-            .or_else(|| self.best_candidate(context, |_, _| true))
-    }
-
-    /// The node to which this holder hands the VIP although it could keep it.
-    ///
-    /// In this order: the node that operators want, a node of higher priority, a node that holds too few spread VIPs.
-    pub(super) fn hand_over_to(&mut self, context: &ElectionContext<'_>) -> Option<MemberId> {
-        let now = context.now;
-        self.damping.retain(|id| context.members.get(id).is_some_and(|m| m.state(now) != MemberState::Left));
-        if let Some(pinned_to) = self.pinned_to(context) {
-            // That node has to know the operator's override, or it would hand the VIP back at once.
-            let target = self.best_candidate(context, |id, advertised| {
-                id == pinned_to && advertised.pinned && self.can_succeed(id, advertised, context)
-            });
-            if target.is_some() || pinned_to == context.me {
-                return target;
+    pub(super) fn other_claims(&self) -> OtherClaims {
+        let mut claims = OtherClaims::default();
+        for (id, member) in self.members.alive_or_suspect(self.now) {
+            if let Some(advertised) = member.advertised(self.vip).filter(|vip| vip.acquiring) {
+                let is_better = self.is_better(&(id, member, advertised));
+                claims.by_better |= is_better;
+                claims.by_worse |= !is_better;
             }
         }
-        if self.group.is_led {
-            return None;
-        }
-        let priority = context.priority_to_exceed;
-        let preempts = |id, advertised: &VipAdvertisement| {
-            advertised.preempt && self.can_succeed(id, advertised, context)
-        };
-        let better = self.best_candidate(context, |id, advertised| {
-            advertised.effective_priority > priority && preempts(id, advertised)
-        });
-        if better.is_some() && priority < self.peak_priority {
-            // This node's own priority has dropped. The policy only limits moves to a node that has recovered.
-            return better;
-        }
-        let target = better.or_else(|| {
-            self.best_candidate(context, |id, advertised| {
-                Some(id) == context.rebalance_target && preempts(id, advertised)
-            })
-        })?;
-        let policy = &self.preempt_policy;
-        let is_damped = policy.damped && self.damping.delayed_until(target, now).is_some();
-        let is_busy = policy.connections_below.is_some_and(|limit| context.connections >= limit);
-        if is_damped || is_busy {
-            return None;
-        }
-        self.damping.record_hand_over(target, now);
-        Some(target)
+        claims
     }
 
-    /// The better candidate to which this holder hands the VIP back only later, because that has happened too often.
-    pub(super) fn delayed_hand_back(&self, context: &ElectionContext<'_>) -> Option<DelayedHandBack> {
-        if !self.is_holding() || !self.preempt_policy.damped {
-            return None;
-        }
-        let priority = self.candidacy.effective_priority;
-        let to = self.best_candidate(context, |_, advertised| {
-            advertised.preempt && advertised.effective_priority > priority
-        })?;
-        let left = self.damping.delayed_until(to, context.now)?.since(context.now);
-        Some(DelayedHandBack { to, seconds: u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX) })
+    /// Of the machines that probe the address, the one that goes before this node. The rank decides between members that exchange
+    /// messages, so they don't count here.
+    pub(super) fn first_competitor(&self, senders: &[Mac]) -> Option<Mac> {
+        let competitors =
+            senders.iter().filter(|mac| !self.members.is_connected_mac(self.vip, **mac, self.now));
+        competitors.copied().min().filter(|mac| *mac < self.own.mac)
     }
 
-    /// Whether a node would acquire the VIP at once if this holder named it as its successor. It has to report this
-    /// node as the holder, and to have its forwarded connections. If a majority has to agree, it also has to reach enough voters.
-    fn can_succeed(
-        &self,
-        id: MemberId,
-        advertised: &VipAdvertisement,
-        context: &ElectionContext<'_>,
-    ) -> bool {
-        let knows_holder = advertised
-            .reported_holder
-            .is_some_and(|holder| (holder.member, holder.term) == (context.me, self.term));
-        // The node itself and this one vote as well.
-        let voters = || context.members.count_connected_members(id, context.now) + 2;
-        let lacks_connections =
-            context.members.get(id).is_some_and(|member| context.transfers.is_sending_to(member));
-        knows_holder
-            && !lacks_connections
-            && context.grants.is_none_or(|grants| voters() >= usize::from(grants.needed))
+    /// Whether this node keeps the VIP when `other` holds it as well (RFC 9568 section 6.4.3).
+    pub(super) fn outranks_holder(&self, other: &Member) -> bool {
+        let other_priority = other.advertised(self.vip).map_or(0, |advertised| advertised.effective_priority);
+        (self.own.priority(), self.own_address()) > (other_priority, other.address())
+    }
+
+    /// A second holder that this node doesn't receive. A member that receives both holders reports it as the better one.
+    pub(super) fn unreachable_holder(&self, last_backup_sequence: u64) -> Option<MemberId> {
+        self.members.alive(self.now).find_map(|(_, member)| {
+            let holder = self.members.holder_reported_by(member, self.vip, self.context.me, self.now)?;
+            // A member that doesn't know yet that this node holds the VIP hasn't compared the two.
+            let sequence = member.recent_sequence_of(self.context.me, self.now)?;
+            (sequence > last_backup_sequence).then_some(holder)
+        })
     }
 }

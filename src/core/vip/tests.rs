@@ -92,8 +92,12 @@ impl Node {
     fn advertise(&mut self) {
         let Some(vip) = self.other else { return };
         self.sequence += 1;
-        let last_seen =
-            LastSeen { member: ME, address: address(ME), sequence: self.core.sequence, age: Duration::ZERO };
+        let last_seen = LastSeen {
+            member: ME,
+            address: address(ME),
+            sequence: self.core.node.sequence,
+            age: Duration::ZERO,
+        };
         let advertisement = Advertisement {
             sequence: self.sequence,
             broadcast_sequence: Some(self.sequence),

@@ -6,26 +6,20 @@ use std::time::Duration;
 use super::State::{
     self, Acquiring, AwaitingTurn, Claiming, Following, Holding, Initialize, Releasing, Suspecting,
 };
-use super::acquire::Takeover;
+use super::agreement::{Claim, Consent};
+use super::ranking::{TURN_TIME, Turn};
 use super::vacancy::{Step, VacancyCheck};
-use super::{ElectionContext, EndedHold, RELEASE_MARGIN, Turn, VipInstance};
+use super::{ElectionContext, Takeover, VipInstance};
 use crate::event::{Claimant, Output};
 use crate::ids::MemberId;
-use crate::members::{Member, MemberState};
-use crate::message::Mac;
+use crate::members::Member;
+use crate::message::{Mac, Resignation};
 use crate::quorum::Intent;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
 use crate::timing::GUARD_TIMEOUT;
-use crate::transition::{Cause, Phases, VipState};
+use crate::transition::{Cause, Phases, Transition, VipState};
 
-/// How long each candidate has to acquire a released VIP before the next one tries.
-const TURN_TIME: Duration = Duration::from_millis(20);
-/// How long a node isn't a candidate after the kernel has refused the address, or another program has removed it repeatedly.
-const BARRED: Duration = Duration::from_secs(30);
-/// Another program that removes the address this often within this time will do so again.
-const MAX_REMOVALS: usize = 3;
-const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 /// The number of best candidates that query all other members during a vacancy check.
 const QUERYING_CANDIDATES: u32 = 3;
 
@@ -41,15 +35,15 @@ impl VipInstance {
                     elect: decided_at.since(takeover.started_at),
                     assign: context.now.since(*decided_at),
                 };
-                self.peak_priority = self.candidacy.effective_priority;
-                self.state = Holding { until: end, last_backup_sequence: context.sequence };
+                self.candidate.peak_priority = self.candidate.priority();
+                self.state = Holding { until: end, last_backup_sequence: context.node.sequence };
                 self.report_transition(VipState::Backup, cause, Some(phases), context.now);
             }
             // The new end can be earlier: the driver extends a hold while it replaces a lost guard.
             Holding { until, .. } => *until = end,
             Releasing { .. } => {}
             // The guard confirms an acquisition that this node has given up.
-            Initialize | Following { .. } | Suspecting(_) | AwaitingTurn { .. } | Claiming(_) => {
+            Initialize | Following { .. } | Suspecting(_) | AwaitingTurn { .. } | Claiming(..) => {
                 self.request_release();
             }
         }
@@ -68,41 +62,33 @@ impl VipInstance {
         match self.state {
             Releasing { successor, cause, .. } => self.resign(successor, cause, context),
             Holding { .. } if reason == Cause::AddressRemoved => {
-                self.removals.retain(|at| context.now.since(*at) <= REMOVAL_PERIOD);
-                self.removals.push(context.now);
-                let is_repeated = self.removals.len() >= MAX_REMOVALS;
-                if is_repeated {
-                    self.barred = Some((context.now + BARRED, reason));
-                }
-                // Otherwise this node acquires the VIP again at once, unless another one has done so while this node was late.
+                let is_repeated = self.candidate.record_removal(context.now);
+                // After a single removal this node acquires the VIP again at once, unless another one has done so while this node was late.
                 self.resign((!is_repeated).then_some(context.me), reason, context);
             }
             Holding { .. } => self.resign(None, reason, context),
             Acquiring { .. } => {
                 if reason == Cause::AddressRefused {
-                    self.barred = Some((context.now + BARRED, reason));
+                    self.candidate.bar(reason, context.now);
                 }
                 self.state = self.give_up_acquisition(context);
             }
-            Initialize | Following { .. } | Suspecting(_) | AwaitingTurn { .. } | Claiming(_) => {}
+            Initialize | Following { .. } | Suspecting(_) | AwaitingTurn { .. } | Claiming(..) => {}
         }
     }
 
     /// The guard has read all replies and sent one more ARP or ND probe. The machines `senders` have just probed the address
     /// themselves.
     pub(crate) fn address_probed(&mut self, senders: &[Mac], context: &ElectionContext<'_>) {
-        let conditions = self.check_conditions(context);
-        // The election decides between members that exchange messages, and a majority's votes decide between all nodes.
-        let is_competitor = |mac: &Mac| {
-            context.grants.is_none() && !context.members.is_connected_mac(self.id, *mac, context.now)
-        };
-        let first = senders.iter().copied().filter(is_competitor).min().filter(|mac| *mac < self.mac);
+        let conditions = self.ranking(context).check_conditions();
+        let first =
+            self.ranking(context).first_competitor(senders).filter(|_| !self.agreement.is_exclusive());
         if let Suspecting(check) = &mut self.state {
             check.probe_confirmed(conditions, context.now);
             if let Some(mac) = first
                 && check.competitor_probed(context.now)
             {
-                self.outputs.push(Output::Conflict { vip: self.id, by: Claimant::Address(mac) });
+                self.outputs.push(Output::Conflict { vip: self.id(), by: Claimant::Address(mac) });
             }
         }
     }
@@ -110,8 +96,8 @@ impl VipInstance {
     /// Another machine answered a probe for the address, or announced the address. `by_ip`: the address has answered an
     /// ICMP echo request as well.
     pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &ElectionContext<'_>) {
-        let is_member = context.members.is_member_mac(self.id, mac);
-        let conflict = Output::Conflict { vip: self.id, by: Claimant::Address(mac) };
+        let is_member = context.members.is_member_mac(self.id(), mac);
+        let conflict = Output::Conflict { vip: self.id(), by: Claimant::Address(mac) };
         match &mut self.state {
             Suspecting(check) => {
                 check.address_answered(mac, is_member, by_ip, context.now);
@@ -120,21 +106,24 @@ impl VipInstance {
                 }
             }
             // A late reply to the last probe.
-            Claiming(claim) => {
-                if let Some(check) = &mut claim.check {
-                    check.address_answered(mac, is_member, by_ip, context.now);
-                    if is_member {
-                        let check = claim.check.take();
-                        self.state = self.withdraw_claim(check, context);
-                    }
+            Claiming(Claim { check: Some(check), .. }, _) => {
+                check.address_answered(mac, is_member, by_ip, context.now);
+                if is_member {
+                    check.restart(context.now);
+                    self.state = Suspecting(check.clone());
                 }
             }
             Holding { .. } if self.is_offered => self.state = self.release(None, Cause::Moved, context.now),
             Holding { .. } => {
                 self.outputs.push(conflict);
-                self.outputs.push(Output::Announce { vip: self.id, anew: false });
+                self.outputs.push(Output::Announce { vip: self.id(), anew: false });
             }
-            Initialize | Following { .. } | AwaitingTurn { .. } | Acquiring { .. } | Releasing { .. } => {}
+            Initialize
+            | Following { .. }
+            | AwaitingTurn { .. }
+            | Claiming(..)
+            | Acquiring { .. }
+            | Releasing { .. } => {}
         }
     }
 
@@ -147,8 +136,7 @@ impl VipInstance {
         mac: Option<Mac>,
         context: &ElectionContext<'_>,
     ) {
-        let is_doubtful = self.stalled_at.is_some_and(|at| context.now.since(at) < TURN_TIME)
-            && self.needs_check_after_stall(successor == Some(context.me), context);
+        let is_doubtful = self.doubts_resignation(successor == Some(context.me), context);
         match &self.state {
             Following { .. } | Suspecting(_) | AwaitingTurn { .. } if was_holder && is_doubtful => {
                 self.state = self.follow_or_suspect(None, context);
@@ -157,17 +145,17 @@ impl VipInstance {
             // If the address still answers, a second node has it. Replies by the node that resigned don't count:
             // they can be older than its resignation.
             Suspecting(check) if was_holder => {
-                if !check.is_answered_except_by(mac, self.check_conditions(context)) {
+                if !check.is_answered_except_by(mac, self.ranking(context).check_conditions()) {
                     self.state = self.after_resignation(successor, context);
                 }
             }
             // Both nodes held the VIP. Clients may still send to the other one.
-            Holding { .. } => self.outputs.push(Output::Announce { vip: self.id, anew: true }),
+            Holding { .. } => self.outputs.push(Output::Announce { vip: self.id(), anew: true }),
             Initialize
             | Following { .. }
             | Suspecting(_)
             | AwaitingTurn { .. }
-            | Claiming(_)
+            | Claiming(..)
             | Acquiring { .. }
             | Releasing { .. } => {}
         }
@@ -177,41 +165,28 @@ impl VipInstance {
     /// it. A vacancy check in between would be a gap for clients.
     pub(crate) fn adopt(&mut self, context: &ElectionContext<'_>) {
         let is_outside = matches!(&self.state, Suspecting(check) if check.holder.is_none());
-        if is_outside && context.grants.is_none() && !self.waits_for_claim(context) {
+        if is_outside && !self.agreement.is_exclusive() && !self.waits_for_claim(context) {
             let takeover = Takeover { cause: Cause::Moved, detect: Duration::ZERO, started_at: context.now };
             self.state = self.acquire(takeover, context);
         }
     }
 
-    /// After a stall a resignation can be old. Its sender can have restarted and hold the VIP again, even with the same term, so that
-    /// the members' reports of it seem outdated. Only a vacancy check shows that. Without ARP it takes seconds: then a named
-    /// successor relies on the members.
-    fn needs_check_after_stall(&self, is_successor: bool, context: &ElectionContext<'_>) -> bool {
-        let relies_on_members =
-            context.grants.is_some() || is_successor && self.probe_method == ProbeMethod::Timeout;
-        !relies_on_members || context.members.alive(context.now).next().is_none()
-    }
-
-    /// This node ran late. Another node may have acquired the VIP since, and its silence proves nothing.
+    /// This node ran late, so what it has observed is out of date: another node may have acquired the VIP since, and silence proves
+    /// nothing. Every wait begins again, and every attempt to acquire the VIP ends.
     pub(crate) fn stalled(&mut self, context: &ElectionContext<'_>) {
         let now = context.now;
         self.stalled_at = Some(now);
-        if let AwaitingTurn { turn, .. } = self.state
-            && self.needs_check_after_stall(turn == Turn::Successor, context)
-        {
-            self.state = self.follow_or_suspect(None, context);
-        }
-        let turns = self.better_candidates(context).max(1);
         match &mut self.state {
-            Following { suspect_at, .. } => *suspect_at = now + context.interval * 3 / 2,
+            Following { suspect_at, .. } => *suspect_at = now + context.node.interval * 3 / 2,
             Suspecting(check) => check.stalled(now),
-            AwaitingTurn { turn_at, turn, .. } => {
-                *turn_at = now + TURN_TIME * turns;
-                if *turn == Turn::Successor {
-                    *turn = Turn::BestCandidate;
+            &mut AwaitingTurn { resigned_at, turn, .. } => {
+                if self.doubts_resignation(turn == Turn::Successor, context) {
+                    self.state = self.follow_or_suspect(None, context);
+                    return self.stalled(context);
                 }
+                self.state = self.wait_for_turn(resigned_at, turn, context);
             }
-            Claiming(claim) => {
+            Claiming(claim, _) => {
                 let check = claim.check.take();
                 self.state = self.withdraw_claim(check, context);
             }
@@ -221,10 +196,25 @@ impl VipInstance {
         }
     }
 
+    fn has_just_stalled(&self, now: Time) -> bool {
+        self.stalled_at.is_some_and(|at| now.since(at) < TURN_TIME)
+    }
+
+    /// Whether a resignation that was read just before or after a stall needs a vacancy check. Its sender can have restarted and hold the
+    /// VIP again, even with the same term, so that the members' reports of it seem outdated. Without ARP the check takes seconds: then
+    /// a named successor relies on the members.
+    fn doubts_resignation(&self, is_successor: bool, context: &ElectionContext<'_>) -> bool {
+        let relies_on_members = self.agreement.is_exclusive()
+            || is_successor && self.settings().probe_method == ProbeMethod::Timeout;
+        self.has_just_stalled(context.now)
+            && (!relies_on_members || context.members.alive(context.now).next().is_none())
+    }
+
     /// The guard has removed the addresses. The members learn of it only now: the next holder acquires the VIP at once.
     fn resign(&mut self, successor: Option<MemberId>, cause: Cause, context: &ElectionContext<'_>) {
-        self.ended_hold = Some(EndedHold { term: self.term, successor });
-        self.state = if self.obstacle(context).is_some() {
+        self.resignation = Some(Resignation { id: 0, vip: self.id(), term: self.term, successor });
+        // The reason of the loss may have arrived since the last update.
+        self.state = if self.candidate.obstacle(self.candidacy().eligible, context).is_some() {
             Initialize
         } else if successor.is_some() {
             self.after_resignation(successor, context)
@@ -240,7 +230,21 @@ impl VipInstance {
     }
 
     fn request_release(&mut self) {
-        self.outputs.push(Output::Release { vip: self.id, planned: false });
+        self.outputs.push(Output::Release { vip: self.id(), planned: false });
+    }
+
+    fn report_transition(&mut self, from: VipState, cause: Cause, phases: Option<Phases>, at: Time) {
+        let (vip, to, priority, term) = (self.id(), self.state(), self.candidate.priority(), self.term);
+        self.outputs.push(Output::Transition(Transition {
+            vip,
+            from,
+            to,
+            cause,
+            at,
+            priority,
+            term,
+            phases,
+        }));
     }
 }
 
@@ -250,11 +254,11 @@ impl VipInstance {
     pub(crate) fn update(&mut self, context: &ElectionContext<'_>) {
         // A hold keeps its term.
         if self.intent() != Intent::Hold {
-            self.term = self.term.max(context.members.highest_term(self.id));
+            self.term = self.term.max(context.members.highest_term(self.id()));
         }
-        self.update_eligibility(context);
+        self.update_standing(context);
         if self.state() == VipState::Backup
-            && let Some(holder) = self.alive_holder(context)
+            && let Some(holder) = context.members.alive_holder(self.id(), context.now)
         {
             return self.follow(holder, context);
         }
@@ -265,11 +269,11 @@ impl VipInstance {
             AwaitingTurn { resigned_at, turn_at, turn } => {
                 self.await_turn(resigned_at, turn_at, turn, context)
             }
-            Claiming(claim) => self.continue_claim(claim, context),
+            Claiming(claim, takeover) => self.continue_claim(claim, takeover, context),
             Acquiring { give_up_at, .. } if context.now >= give_up_at => self.give_up_acquisition(context),
             acquiring @ Acquiring { .. } => acquiring,
             Holding { until, last_backup_sequence } => {
-                self.peak_priority = self.peak_priority.max(self.candidacy.effective_priority);
+                self.candidate.peak_priority = self.candidate.peak_priority.max(self.candidate.priority());
                 match self.reason_to_release(until, last_backup_sequence, context) {
                     Some((cause, successor)) => self.release(successor, cause, context.now),
                     None => Holding { until, last_backup_sequence },
@@ -283,11 +287,15 @@ impl VipInstance {
     }
 
     /// Makes this node a candidate, or ends its candidacy. A holder that isn't eligible any more releases the VIP first.
-    fn update_eligibility(&mut self, context: &ElectionContext<'_>) {
+    fn update_standing(&mut self, context: &ElectionContext<'_>) {
         let now = context.now;
-        match (self.state(), self.obstacle(context)) {
+        if self.state() == VipState::Initialize {
+            self.candidate.since = now;
+        }
+        self.outputs.extend(self.candidate.reach.update(&self.candidate.settings, context));
+        self.candidate.standing = self.candidate.calculate_standing(self.is_holding(), context);
+        match (self.state(), self.standing().obstacle) {
             (VipState::Initialize, None) => {
-                self.candidate_since = now;
                 self.state = self.follow_or_suspect(None, context);
                 self.report_transition(VipState::Initialize, Cause::Ready, None, now);
             }
@@ -295,7 +303,7 @@ impl VipInstance {
                 if let Acquiring { .. } = self.state {
                     self.request_release();
                 }
-                self.vote_attempt = None;
+                self.agreement.end_attempt();
                 self.state = Initialize;
                 self.report_transition(VipState::Backup, cause, None, now);
             }
@@ -305,8 +313,8 @@ impl VipInstance {
 
     /// Another node holds the VIP. An acquisition continues only if that node will yield to this one.
     fn follow(&mut self, holder: MemberId, context: &ElectionContext<'_>) {
-        self.damping.record_holder(holder, context.now);
-        self.vote_attempt = None;
+        self.candidate.damping.record_holder(holder, context.now);
+        self.agreement.end_attempt();
         if let Acquiring { give_up_at, .. } = self.state {
             if context.now < give_up_at && self.outranks(holder, context) {
                 return;
@@ -316,22 +324,35 @@ impl VipInstance {
         self.state = following(holder, context);
     }
 
+    /// Whether this node keeps the VIP when `other` holds it as well.
+    pub(crate) fn outranks(&self, other: MemberId, context: &ElectionContext<'_>) -> bool {
+        let Some(member) = context.members.get(other) else { return true };
+        let other_term = member.advertised(self.id()).map_or(0, |advertised| advertised.term);
+        !self.agreement.is_outvoted(self.term, other_term, context)
+            && self.ranking(context).outranks_holder(member)
+    }
+
     /// Follows the holder if it is alive. Otherwise starts a vacancy check, with `suspect` as the dead holder if known.
     pub(super) fn follow_or_suspect(
         &self,
         suspect: Option<MemberId>,
         context: &ElectionContext<'_>,
     ) -> State {
-        if let Some(holder) = self.alive_holder(context) {
+        if let Some(holder) = context.members.alive_holder(self.id(), context.now) {
             return following(holder, context);
         }
-        let suspect = suspect.or_else(|| context.members.holder(self.id, context.now));
-        Suspecting(VacancyCheck::new(suspect, self.probe_method, context.interval, context.now))
+        let suspect = suspect.or_else(|| context.members.holder(self.id(), context.now));
+        Suspecting(VacancyCheck::new(
+            suspect,
+            self.settings().probe_method,
+            context.node.interval,
+            context.now,
+        ))
     }
 
     /// The holder doesn't advertise the VIP any more, or it is silent.
     fn check_silence(&self, holder: MemberId, suspect_at: Time, context: &ElectionContext<'_>) -> State {
-        let advertised = context.members.get(holder).and_then(|member| member.advertised(self.id));
+        let advertised = context.members.advertised(holder, self.id());
         let is_active = advertised.is_some_and(|advertised| advertised.state == VipState::Active);
         if is_active && context.now < suspect_at {
             return Following { holder, suspect_at };
@@ -341,24 +362,31 @@ impl VipInstance {
 
     fn check_vacancy(&mut self, mut check: VacancyCheck, context: &ElectionContext<'_>) -> State {
         // A slow check takes seconds. A better candidate would give up before this node returned the votes.
-        if self.is_requesting_votes() && self.waits_for_claim(context) {
-            self.vote_attempt = None;
+        if self.agreement.is_requesting_votes() && self.waits_for_claim(context) {
+            self.agreement.end_attempt();
         }
-        match check.step(self.check_conditions(context), context.now) {
+        match check.step(self.ranking(context).check_conditions(), context.now) {
             Step::Wait => {}
             Step::Probe => self.probe(&check, context),
             Step::Acquire => {
-                let waits_for_starting_node = check.holder.is_none() && self.waits_for_starting_node(context);
-                if self.members_report_holder(context) {
-                    self.vote_attempt = None;
+                let waits_for_starting_node =
+                    check.holder.is_none() && self.ranking(context).waits_for_starting_node();
+                if context.members.report_holder(self.id(), context.me, context.now) {
+                    self.agreement.end_attempt();
                     check.restart(context.now);
                 } else if waits_for_starting_node || self.waits_for_claim(context) {
-                    self.vote_attempt = None;
+                    self.agreement.end_attempt();
                     check.repeat_probes(context.now);
-                } else if !self.obtain_votes(context) {
+                } else if !self.agreement.obtain_votes(context) {
                     check.repeat_probes(context.now);
                 } else {
-                    let takeover = Takeover::after_vacancy_check(&check, context);
+                    let holder = check.holder.and_then(|id| context.members.get(id));
+                    let takeover = Takeover {
+                        cause: if holder.is_some() { Cause::HolderSilent } else { Cause::Vacant },
+                        detect: holder
+                            .map_or(Duration::ZERO, |holder| check.started_at.since(holder.last_seen_at())),
+                        started_at: check.started_at,
+                    };
                     return self.claim(takeover, Some(check), context);
                 }
             }
@@ -368,14 +396,14 @@ impl VipInstance {
 
     fn probe(&mut self, check: &VacancyCheck, context: &ElectionContext<'_>) {
         let holder = check.holder;
-        if self.probe_method == ProbeMethod::Arp {
-            let advertised = holder.and_then(|id| context.members.get(id)?.advertised(self.id));
+        if self.settings().probe_method == ProbeMethod::Arp {
+            let advertised = holder.and_then(|id| context.members.advertised(id, self.id()));
             let mac = advertised.map(|advertised| advertised.mac).filter(|mac| *mac != Mac::default());
-            self.outputs.push(Output::ProbeAddress { vip: self.id, mac });
+            self.outputs.push(Output::ProbeAddress { vip: self.id(), mac });
         }
         self.outputs.extend(holder.map(|to| Output::QueryPeer { to }));
         // The other candidates act later, and by then the regular advertisements have arrived.
-        if check.probes % 4 == 1 && self.better_candidates(context) < QUERYING_CANDIDATES {
+        if check.probes % 4 == 1 && self.ranking(context).better_candidates() < QUERYING_CANDIDATES {
             let silent = context.members.alive_or_suspect(context.now).filter(|(id, member)| {
                 Some(*id) != holder && !member.has_advertised_since(check.silent_since)
             });
@@ -385,31 +413,23 @@ impl VipInstance {
 
     /// The holder has resigned: its successor acquires the VIP at once, the others wait for their turn.
     fn after_resignation(&self, successor: Option<MemberId>, context: &ElectionContext<'_>) -> State {
-        let now = context.now;
         // The member that resigned may not have been the only holder.
-        let other_holder = context.members.holder(self.id, now).and_then(|id| context.members.get(id));
-        if other_holder.is_some_and(|member| member.state(now) <= MemberState::Suspect) {
+        if context.members.present_holder(self.id(), context.now).is_some() {
             return self.follow_or_suspect(None, context);
         }
-        let better_candidates = self.better_candidates(context);
-        // Two nodes that don't receive each other both seem to be the best candidate. The one with the lower address waits.
-        let is_best = better_candidates == 0
-            && !context.members.has_unreachable_node_above(context.me, context.address, now);
-        let turn = match successor {
-            Some(named) if named == context.me => Turn::Successor,
-            None if is_best => Turn::BestCandidate,
-            Some(_) | None => Turn::Other,
+        self.wait_for_turn(context.now, self.ranking(context).turn(successor), context)
+    }
+
+    fn wait_for_turn(&self, resigned_at: Time, turn: Turn, context: &ElectionContext<'_>) -> State {
+        // After a stall the advertisement of a new holder may be unread. So this node waits, and even a successor needs a claim.
+        let has_stalled = self.has_just_stalled(context.now);
+        let turn = if has_stalled && turn == Turn::Successor { Turn::BestCandidate } else { turn };
+        let wait = if has_stalled || turn == Turn::Other {
+            self.ranking(context).wait_for(turn)
+        } else {
+            Duration::ZERO
         };
-        // After a stall this resignation can be old, and the new holder's advertisement still unread.
-        let has_stalled = self.stalled_at.is_some_and(|at| now.since(at) < TURN_TIME);
-        let (turn, wait) = match turn {
-            Turn::Other => (turn, TURN_TIME.max(context.acquisition_time) * better_candidates.max(1)),
-            Turn::Successor | Turn::BestCandidate if has_stalled => {
-                (Turn::BestCandidate, TURN_TIME * better_candidates.max(1))
-            }
-            Turn::Successor | Turn::BestCandidate => (turn, Duration::ZERO),
-        };
-        AwaitingTurn { resigned_at: now, turn_at: now + wait, turn }
+        AwaitingTurn { resigned_at, turn_at: context.now + wait, turn }
     }
 
     fn await_turn(
@@ -426,15 +446,15 @@ impl VipInstance {
             // The better candidate should hold the VIP by now. Its advertisement may be lost, so a check follows.
             return if is_due { self.follow_or_suspect(None, context) } else { wait_until(turn_at) };
         }
-        let is_first_attempt = self.vote_attempt.is_none();
+        let is_first_attempt = !self.agreement.has_attempt();
         if is_first_attempt {
-            // An unread message may be the advertisement of a new holder. A majority's votes exclude this.
-            let may_act = context.caught_up || context.grants.is_some();
+            // An unread message may be the advertisement of a new holder.
+            let may_act = context.node.caught_up || self.agreement.is_exclusive();
             if !is_due || !may_act {
                 return wait_until(turn_at);
             }
         }
-        if !self.obtain_votes(context) {
+        if !self.agreement.obtain_votes(context) {
             return if is_first_attempt {
                 // The members vote for this node as soon as they have received the resignation as well.
                 wait_until(now + TURN_TIME * 5)
@@ -445,15 +465,61 @@ impl VipInstance {
             };
         }
         if self.waits_for_claim(context) {
-            self.vote_attempt = None;
+            self.agreement.end_attempt();
             return wait_until(now + TURN_TIME);
         }
-        let takeover = Takeover::after_resignation(resigned_at);
+        let takeover =
+            Takeover { cause: Cause::Resignation, detect: Duration::ZERO, started_at: resigned_at };
         if turn == Turn::Successor {
             self.acquire(takeover, context)
         } else {
             self.claim(takeover, None, context)
         }
+    }
+
+    fn waits_for_claim(&self, context: &ElectionContext<'_>) -> bool {
+        self.agreement.waits_for(self.ranking(context).other_claims())
+    }
+
+    /// Starts a claim, if one is needed. `check` is the vacancy check that has shown that the address is free, if there was one.
+    fn claim(
+        &mut self,
+        takeover: Takeover,
+        check: Option<VacancyCheck>,
+        context: &ElectionContext<'_>,
+    ) -> State {
+        if self.agreement.is_exclusive() {
+            return self.acquire(takeover, context);
+        }
+        self.continue_claim(Claim::new(check, context), takeover, context)
+    }
+
+    fn continue_claim(
+        &mut self,
+        mut claim: Claim,
+        takeover: Takeover,
+        context: &ElectionContext<'_>,
+    ) -> State {
+        match claim.poll(&self.candidate, context, &mut self.outputs) {
+            Consent::Given => self.acquire(takeover, context),
+            Consent::Pending => Claiming(claim, takeover),
+            Consent::Refused => self.withdraw_claim(claim.check, context),
+        }
+    }
+
+    /// Another node holds the VIP or is about to acquire it. The vacancy check before the claim starts again.
+    fn withdraw_claim(&self, check: Option<VacancyCheck>, context: &ElectionContext<'_>) -> State {
+        let Some(mut check) = check else { return self.follow_or_suspect(None, context) };
+        check.restart(context.now);
+        Suspecting(check)
+    }
+
+    /// Asks the guard to add the addresses.
+    fn acquire(&mut self, takeover: Takeover, context: &ElectionContext<'_>) -> State {
+        self.agreement.end_attempt();
+        self.term = self.term.saturating_add(1);
+        self.outputs.push(self.hold_order(context));
+        Acquiring { takeover, decided_at: context.now, give_up_at: context.now + GUARD_TIMEOUT }
     }
 
     /// Why this node has to release the VIP, and to which successor. The most urgent reason comes first.
@@ -463,38 +529,29 @@ impl VipInstance {
         last_backup_sequence: u64,
         context: &ElectionContext<'_>,
     ) -> Option<(Cause, Option<MemberId>)> {
-        let now = context.now;
-        if let Some(cause) = self.obstacle(context) {
-            return Some((cause, self.successor(context)));
+        if let Some(cause) = self.standing().obstacle {
+            return Some((cause, self.candidate.successor(self.term, self.agreement, context)));
         }
-        let loses_votes = context.grants.is_some_and(|grants| grants.have_expired(now + RELEASE_MARGIN));
-        if loses_votes || context.is_fenced {
-            let cause = if context.grants.is_some() { Cause::NoMajority } else { Cause::HoldExpired };
+        if let Some(cause) =
+            self.agreement.expiry(context).or((context.now >= until).then_some(Cause::HoldExpired))
+        {
             return Some((cause, None));
         }
-        if now >= until {
-            return Some((Cause::HoldExpired, None));
-        }
-        if let Some(other) = self.alive_holder(context) {
+        if let Some(other) = context.members.alive_holder(self.id(), context.now) {
             return (!self.outranks(other, context)).then_some((Cause::Conflict, Some(other)));
         }
-        if let Some(other) = self.unreachable_holder(last_backup_sequence, context) {
+        if !self.agreement.is_exclusive()
+            && let Some(other) = self.ranking(context).unreachable_holder(last_backup_sequence)
+        {
             return Some((Cause::Conflict, Some(other)));
         }
-        let better = self.hand_over_to(context)?;
-        let cause = if self.group.is_led {
-            Cause::Group
-        } else if context.pinned_to == Some(better) {
-            Cause::Moved
-        } else {
-            Cause::Priority
-        };
+        let (cause, better) = self.candidate.hand_over_to(self.term, self.agreement, context)?;
         Some((cause, Some(better)))
     }
 
     fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) -> State {
         let planned = successor.is_some() && cause.leaves_holder_working();
-        self.outputs.push(Output::Release { vip: self.id, planned });
+        self.outputs.push(Output::Release { vip: self.id(), planned });
         Releasing { successor, cause, repeat_at: now + GUARD_TIMEOUT }
     }
 }

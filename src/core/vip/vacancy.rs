@@ -36,8 +36,8 @@ const FAST_PROBES: u32 = 200;
 const SLOW_INTERVAL: Duration = Duration::from_millis(20);
 /// When an address stops answering a slow check, the required probes are sent within this time if possible.
 const SLOW_CHECK: Duration = Duration::from_millis(200);
-/// How long a slow check hurries after the last answer.
-const HURRY: Duration = Duration::from_secs(1);
+/// For this long after the last answer, a check that has slowed down sends its probes faster.
+const FAST_PROBE_WINDOW: Duration = Duration::from_secs(1);
 /// Gives the candidate before this one time to advertise that it has acquired the VIP.
 const ADVERTISEMENT_TIME: Duration = Duration::from_millis(10);
 /// A competitor that has sent no probe for this long has acquired the address, or has stopped. In a check that has slowed
@@ -215,7 +215,7 @@ impl VacancyCheck {
         let first_answer =
             if is_member { &mut self.member_answered_at } else { &mut self.stranger_answered_at };
         let answered_since = *first_answer.get_or_insert(now);
-        // A dead node's kernel answers ARP requests until the address has expired. Who answers for longer has to prove by an
+        // A dead node's kernel answers ARP requests until the address has expired. A machine that answers for longer has to prove by an
         // ICMP reply that it really uses the address.
         let is_credible = by_ip || now.since(answered_since) < LONGEST_LEASE;
         // If the holder is a known member, the answer of a machine outside the cluster says nothing about it.
@@ -283,7 +283,7 @@ impl VacancyCheck {
         // The latest probe may still be answered.
         let has_fallen_silent = self.responders != Responders::None
             && self.unanswered > 1
-            && now.since(self.silent_since) < HURRY;
+            && now.since(self.silent_since) < FAST_PROBE_WINDOW;
         if self.probes <= FAST_PROBES {
             self.probe_interval
         } else if has_fallen_silent {
@@ -371,7 +371,7 @@ mod tests {
         rest(check(holder, ProbeMethod::Arp), conditions, answer)
     }
 
-    /// The same for a check that goes on.
+    /// Runs the rest of a check, as `duration` does.
     fn rest(
         mut check: VacancyCheck,
         conditions: Conditions,

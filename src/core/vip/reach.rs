@@ -10,21 +10,18 @@
 //!
 //! * **Proof**: a holder that loses its backends advertises that at once. The other nodes then check theirs at once and
 //!   advertise the result, and the holder hands over after milliseconds.
-//! * **Time**: without a proof, the other node has to reach more for a while. The nodes notice the same failure at different times.
+//! * **Time**: without a proof, the other node has to reach more for a while.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::Core;
-use super::event::Output;
-use super::ids::{MemberId, ServiceId, VipId};
-use super::message::Advertisement;
-use super::saved::{Reader, Writer};
-use super::services::{Loss, Service};
-use super::settings::{ProbeMethod, Tracked};
-use super::time::Time;
-use super::transition::VipState;
+use serde::{Deserialize, Serialize};
+
+use super::ElectionContext;
+use crate::event::Output;
+use crate::services::{Loss, Service};
+use crate::settings::{ProbeMethod, VipSettings};
+use crate::time::Time;
 
 /// How long a node can need to receive another one's result, packet loss included.
 const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);
@@ -38,26 +35,32 @@ const PROOF_TIME: Duration = Duration::from_millis(250);
 const NEIGHBOURS_DELAY: Duration = Duration::from_secs(1);
 
 /// What this node and the others reach for one VIP.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Reach {
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reach {
     /// Another candidate reaches more of the backends.
-    pub(super) backends: Comparison,
+    backends: Comparison,
+    /// The priority of the candidate that reaches the most backends, while this node yields to it.
+    #[serde(skip)]
+    pub(super) better_priority: Option<u8>,
     /// This node has lost all backends of a service.
-    pub(super) loss: BackendLoss,
+    loss: BackendLoss,
+    /// How far apart the nodes can notice the same failure of a backend.
+    #[serde(skip)]
+    delay: Duration,
     /// Another candidate reaches machines on the VIP's network, and this node reaches none.
-    pub(super) neighbours: Comparison,
+    neighbours: Comparison,
     /// A machine on the VIP's network that this node reaches. Members don't count.
-    neighbour: Option<IpAddr>,
+    pub(crate) neighbour: Option<IpAddr>,
     /// The machine that the guard was last asked to try, because another node reaches it.
+    #[serde(skip)]
     tried_neighbour: Option<IpAddr>,
-    /// Another node's effective priority has to be higher than this to get the VIP from this holder. Lost backends don't
-    /// lower it before it is known that another node reaches them.
-    pub(super) priority_to_exceed: u8,
 }
 
 /// Whether another node is better off than this one. The result follows a comparison after a delay.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Comparison {
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Comparison {
     yields: bool,
     /// Since when the comparison has contradicted `yields`.
     contradicted_since: Option<Time>,
@@ -65,7 +68,7 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// Takes in the current comparison. The result changes after the comparison has contradicted it for `delay`.
-    pub(super) fn update(&mut self, is_other_better: bool, delay: Duration, now: Time) {
+    fn update(&mut self, is_other_better: bool, delay: Duration, now: Time) {
         if is_other_better == self.yields {
             self.contradicted_since = None;
             return;
@@ -78,13 +81,13 @@ impl Comparison {
     }
 
     /// Whether this node yields.
-    pub(super) fn yields(&self) -> bool {
+    fn yields(&self) -> bool {
         self.yields
     }
 
     /// Whether the other node is better off now.
     fn is_other_better(&self) -> bool {
-        self.yields != self.contradicted_since.is_some()
+        if self.contradicted_since.is_some() { !self.yields } else { self.yields }
     }
 
     /// When the result changes if the comparison stays the same.
@@ -94,8 +97,9 @@ impl Comparison {
 }
 
 /// The loss of all backends of a service that a VIP tracks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct BackendLoss {
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct BackendLoss {
     since: Option<Time>,
     /// When the last loss ended.
     ended_at: Option<Time>,
@@ -104,6 +108,7 @@ pub(super) struct BackendLoss {
     /// Another candidate still has backends, as far as it has noticed.
     others_have_backends: bool,
     /// When `update` is due even if nothing happens.
+    #[serde(skip)]
     deadline: Option<Time>,
 }
 
@@ -144,13 +149,8 @@ impl BackendLoss {
         self.deadline = times.into_iter().flatten().filter(|at| *at > now).min();
     }
 
-    /// The VIP's interface has its link again, which proves nothing about the backends yet. The node waits as after a loss.
-    pub(super) fn suspect(&mut self, now: Time) {
-        self.ended_at = Some(now);
-    }
-
     /// True while this node can't tell yet whether the others have lost the backends, too. A holder keeps the VIP meanwhile.
-    pub(super) fn is_undecided(&self, delay: Duration, now: Time) -> bool {
+    fn is_undecided(&self, delay: Duration, now: Time) -> bool {
         let is_new = self.since.is_some_and(|since| now < since + delay);
         !self.others.yields() && (is_new || self.others_have_backends)
     }
@@ -161,157 +161,101 @@ impl BackendLoss {
     }
 }
 
-impl Core {
-    /// Compares this node with the others.
-    pub(super) fn update_reach(&mut self, vip: usize, now: Time) {
-        let delay = self.reach_delay(vip);
-        let loss = self.tracked_services(vip).map(Service::loss).max().unwrap_or(Loss::None);
-        let by_others = match loss {
-            Loss::None => ReachedByOthers::default(),
-            Loss::ByOperator | Loss::Suspected | Loss::Certain => self.backends_reached_by_others(vip, now),
-        };
-        self.reach[vip].loss.update(loss, by_others, delay, now);
+impl Reach {
+    /// Compares this node with the others. Returns an order for the guard, if there is one.
+    pub(super) fn update(&mut self, vip: &VipSettings, context: &ElectionContext<'_>) -> Option<Output> {
+        let now = context.now;
+        let services = || context.node.services.tracked_by(vip);
+        let others = || context.members.holders_and_candidates(vip.id, now);
+        // Up to one health check interval, and some time for the advertisement.
+        let longest = services().map(Service::check_interval).max();
+        self.delay = longest.map_or(Duration::ZERO, |interval| interval * 5 / 4 + ADVERTISEMENT_DELAY);
+
+        let loss = services().map(Service::loss).max().unwrap_or(Loss::None);
+        let mut by_others = ReachedByOthers::default();
+        if loss != Loss::None {
+            for (_, member, advertised) in others() {
+                let reached_at = advertised.backends_reached_ago.map(|age| member.advertised_at() - age);
+                by_others.latest = by_others.latest.max(reached_at);
+                by_others.by_successor =
+                    by_others.by_successor.max(reached_at.filter(|_| advertised.preempt));
+            }
+        }
+        self.loss.update(loss, by_others, self.delay, now);
+
+        let better_priority = better_connected_priority(vip, context);
+        self.backends.update(better_priority.is_some(), self.delay, now);
+        self.better_priority = better_priority.filter(|_| self.backends.yields());
 
         // On networks that don't answer probes, a silent neighbour shows nothing.
-        let answers_probes = self.settings.vips[vip].probe_method == ProbeMethod::Arp;
-        let neighbour_of_others = match self.reach[vip].neighbour {
-            None if answers_probes => self.neighbour_of_others(vip, now),
-            None | Some(_) => None,
-        };
-        let reach = &mut self.reach[vip];
-        reach.neighbours.update(neighbour_of_others.is_some(), NEIGHBOURS_DELAY, now);
-        let tried_before = std::mem::replace(&mut reach.tried_neighbour, neighbour_of_others);
-        if let Some(address) = neighbour_of_others.filter(|_| tried_before != neighbour_of_others) {
-            self.outputs.push_back(Output::TryNeighbour { vip: self.vips[vip].id(), address });
-        }
+        let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
+        let of_others = if is_missing { others().find_map(|(_, _, vip)| vip.neighbour) } else { None };
+        self.neighbours.update(of_others.is_some(), NEIGHBOURS_DELAY, now);
+        let is_new = std::mem::replace(&mut self.tried_neighbour, of_others) != of_others;
+        of_others.filter(|_| is_new).map(|address| Output::TryNeighbour { vip: vip.id, address })
     }
 
-    /// When [`Core::update_reach`] is due even if nothing happens.
-    pub(super) fn reach_deadline(&self, vip: usize) -> Option<Time> {
-        let reach = &self.reach[vip];
+    /// When [`update`](Self::update) is due even if nothing happens.
+    pub(super) fn deadline(&self) -> Option<Time> {
         let times = [
-            reach.backends.deadline(self.reach_delay(vip)),
-            reach.loss.deadline,
-            reach.neighbours.deadline(NEIGHBOURS_DELAY),
+            self.backends.deadline(self.delay),
+            self.loss.deadline,
+            self.neighbours.deadline(NEIGHBOURS_DELAY),
         ];
         times.into_iter().flatten().min()
     }
 
-    /// How far apart the nodes can notice the same failure of a backend: up to one health check interval, and some time for
-    /// the advertisement.
-    pub(super) fn reach_delay(&self, vip: usize) -> Duration {
-        let longest = self.tracked_services(vip).map(Service::check_interval).max();
-        longest.map_or(Duration::ZERO, |interval| interval * 5 / 4 + ADVERTISEMENT_DELAY)
+    /// The VIP's interface has its link again, which proves nothing about the backends yet. The node waits as after a loss.
+    pub(crate) fn suspect_loss(&mut self, now: Time) {
+        self.loss.ended_at = Some(now);
     }
 
-    fn backends_reached_by_others(&self, vip: usize, now: Time) -> ReachedByOthers {
-        let mut others = ReachedByOthers::default();
-        for (_, member, advertised) in self.members.holders_and_candidates(self.vips[vip].id(), now) {
-            let reached_at = advertised.backends_reached_ago.map(|age| member.advertised_at() - age);
-            others.latest = others.latest.max(reached_at);
-            if advertised.preempt {
-                others.by_successor = others.by_successor.max(reached_at);
-            }
-        }
-        others
+    /// Whether this node has lost its backends, and can't tell yet whether the others have, too.
+    pub(super) fn is_loss_undecided(&self, now: Time) -> bool {
+        self.loss.is_undecided(self.delay, now)
     }
 
-    /// A machine on the VIP's network that another candidate reaches.
-    fn neighbour_of_others(&self, vip: usize, now: Time) -> Option<IpAddr> {
-        let mut others = self.members.holders_and_candidates(self.vips[vip].id(), now);
-        others.find_map(|(_, _, vip)| vip.neighbour)
+    /// Whether this node has reached no machine on the VIP's network for a while, although another node does.
+    pub(super) fn misses_clients(&self) -> bool {
+        self.neighbours.yields()
     }
 
-    /// How long ago this node last reached a backend of each tracked service, for its advertisement. `None` if one of them
-    /// has no usable backend.
-    pub(super) fn backends_reached_ago(&self, vip: usize, now: Time) -> Option<Duration> {
-        let mut ages = self.tracked_services(vip).map(|service| {
-            let reached_at = service.reached_at().filter(|_| service.is_healthy() == Some(true));
-            reached_at.map(|at| now.since(at))
-        });
-        ages.try_fold(Duration::ZERO, |longest, age| Some(longest.max(age?)))
-    }
-
-    /// How many backends of the tracked services this node reaches.
-    pub(super) fn count_reached_backends(&self, vip: usize) -> u16 {
-        let reached: usize = self.tracked_services(vip).map(Service::count_reached).sum();
-        u16::try_from(reached).unwrap_or(u16::MAX)
-    }
-
-    /// Whether this node reaches everything that it needs to replace a living holder.
-    pub(super) fn reaches_enough(&self, vip: usize, now: Time) -> bool {
-        let reach = &self.reach[vip];
-        !reach.neighbours.is_other_better()
-            && !reach.loss.is_recovering(self.reach_delay(vip), now)
-            && !self.awaits_first_results(vip)
-    }
-
-    /// The machine on the VIP's network that this node reaches, for its advertisement.
-    pub(super) fn neighbour(&self, vip: usize) -> Option<IpAddr> {
-        self.reach[vip].neighbour
-    }
-
-    pub(super) fn record_neighbour(&mut self, vip: VipId, neighbour: Option<IpAddr>) {
-        let Some(vip) = self.vip_index(vip) else { return };
-        let before = std::mem::replace(&mut self.reach[vip].neighbour, neighbour);
-        if before.is_some() != neighbour.is_some() {
-            self.revision += 1;
-            self.advertise_now = true;
-        }
-    }
-
-    /// The services behind the VIPs that `from` holds and whose backends it has lost since its last advertisement.
-    pub(super) fn services_lost_by(&self, from: MemberId, new: &Advertisement) -> BTreeSet<ServiceId> {
-        let Some(member) = self.members.get(from) else { return BTreeSet::new() };
-        let is_lost = |vip: usize| {
-            let id = self.vips[vip].id();
-            let (before, now) = (member.advertised(id), new.vips.iter().find(|vip| vip.vip == id));
-            before.is_some_and(|before| before.backends_reached_ago.is_some())
-                && now.is_some_and(|now| now.state == VipState::Active && now.backends_reached_ago.is_none())
-        };
-        let lost = (0..self.vips.len()).filter(|vip| is_lost(*vip));
-        lost.flat_map(|vip| self.tracked_services(vip).map(Service::id)).collect()
-    }
-
-    /// Whether the holder of a VIP has lost the backends of a service, and so needs this node's results at once.
-    pub(super) fn is_lost_by_holder(&self, service: ServiceId, now: Time) -> bool {
-        self.settings.vips.iter().any(|vip| {
-            let tracks = vip.track.iter().any(|(tracked, _)| *tracked == Tracked::Service(service));
-            let mut others = self.members.holders_and_candidates(vip.id, now);
-            tracks
-                && others
-                    .any(|(_, _, vip)| vip.state == VipState::Active && vip.backends_reached_ago.is_none())
-        })
-    }
-
-    pub(super) fn tracked_services(&self, vip: usize) -> impl Iterator<Item = &Service> {
-        self.settings.vips[vip].track.iter().filter_map(|(tracked, _)| match tracked {
-            Tracked::Service(id) => self.service(*id),
-            Tracked::Check(_) => None,
-        })
+    /// Whether this node may be losing its clients, or has had its backends again only for a short time.
+    pub(super) fn is_unsteady(&self, now: Time) -> bool {
+        self.neighbours.is_other_better() || self.loss.is_recovering(self.delay, now)
     }
 }
 
-impl Reach {
-    pub(super) fn save(&self, to: &mut Writer<'_>) {
-        to.number("has_fewer_backends", self.backends.yields);
-        to.number("has_no_neighbours", self.neighbours.yields);
-        to.number("has_lost_backends_alone", self.loss.others.yields);
-        to.time("backends_lost_at", self.loss.since);
-        to.time("backends_returned_at", self.loss.ended_at);
-        if let Some(neighbour) = self.neighbour {
-            to.part("neighbour").part(neighbour).number("reached", true);
-        }
+/// The priority of the candidate that reaches the most backends, if it reaches more than this node.
+fn better_connected_priority(vip: &VipSettings, context: &ElectionContext<'_>) -> Option<u8> {
+    let reached_here = count_reached_backends(vip, context);
+    let backends: usize = context.node.services.tracked_by(vip).map(|service| service.backends().len()).sum();
+    if usize::from(reached_here) == backends {
+        // No member reaches more. This is the usual case, and it saves the search through the members.
+        return None;
     }
+    let others = context.members.holders_and_candidates(vip.id, context.now);
+    others
+        // Members with another configuration may have other backends.
+        .filter(|(_, member, _)| member.advertisement().config == context.node.settings.config)
+        .map(|(_, _, advertised)| (advertised.reached_backends, advertised.effective_priority))
+        .filter(|(reached, _)| *reached > reached_here)
+        .max()
+        .map(|(_, priority)| priority)
+}
 
-    pub(super) fn restore(&mut self, from: &Reader<'_>) {
-        self.backends.yields = from.is_set("has_fewer_backends");
-        self.neighbours.yields = from.is_set("has_no_neighbours");
-        self.loss.others.yields = from.is_set("has_lost_backends_alone");
-        self.loss.since = from.time("backends_lost_at");
-        self.loss.ended_at = from.time("backends_returned_at");
-        self.neighbour = from.part("neighbour").parts().pop().map(|(address, _)| address);
-    }
+/// How many backends of the tracked services this node reaches.
+pub(super) fn count_reached_backends(vip: &VipSettings, context: &ElectionContext<'_>) -> u16 {
+    let reached: usize = context.node.services.tracked_by(vip).map(Service::count_reached).sum();
+    u16::try_from(reached).unwrap_or(u16::MAX)
+}
+
+/// How long ago this node last reached a backend of each tracked service. `None` if one of them has no usable backend.
+pub(super) fn backends_reached_ago(vip: &VipSettings, context: &ElectionContext<'_>) -> Option<Duration> {
+    context.node.services.tracked_by(vip).try_fold(Duration::ZERO, |longest, service| {
+        let reached_at = service.reached_at().filter(|_| service.is_healthy() == Some(true))?;
+        Some(longest.max(context.now.since(reached_at)))
+    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,238 @@
+//! All services and checks of a node: the effects of their results, of other nodes' views and of operator overrides.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::backend::AdminChange;
+use super::{Advice, Backend, CheckResult, Health, ResolvedAddress, Service, VerdictChange};
+use crate::event::{Effects, Output};
+use crate::ids::{BackendId, CheckId, MemberId, ServiceId};
+use crate::overrides::Overrides;
+use crate::settings::{CheckSettings, Settings, Tracked, VipSettings};
+use crate::time::Time;
+use crate::transition::Verdict;
+
+/// The services and the checks of this node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Services {
+    #[serde(skip)]
+    me: MemberId,
+    /// In the file's order.
+    pub(crate) list: Vec<Service>,
+    pub(crate) checks: BTreeMap<CheckId, Health>,
+    /// Tracked services and checks that a reload has added.
+    added: Vec<Tracked>,
+}
+
+impl Services {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let checks = settings.checks.iter().map(|check| (check.id, Health::new(check.rise, check.fall)));
+        let list = settings.services.iter().map(Service::new).collect();
+        Self { me: settings.me, list, checks: checks.collect(), added: Vec::new() }
+    }
+
+    /// Applies new settings. Services and checks keep their state by id.
+    pub(crate) fn reload(&mut self, settings: &Settings) {
+        self.me = settings.me;
+        let tracked = settings.vips.iter().flat_map(|vip| &vip.track).map(|(tracked, _)| *tracked);
+        let is_new = |tracked: &Tracked| match tracked {
+            Tracked::Service(id) => self.get(*id).is_none(),
+            Tracked::Check(id) => !self.checks.contains_key(id),
+        };
+        self.added = tracked.filter(|tracked| is_new(tracked) || self.added.contains(tracked)).collect();
+        // The driver opens the listeners of a new service before the reload.
+        let (listening, round_complete) = (self.are_listening(), self.is_round_complete());
+        let mut before: BTreeMap<_, _> = self.list.drain(..).map(|service| (service.id(), service)).collect();
+        for settings in &settings.services {
+            self.list.push(match before.remove(&settings.id) {
+                Some(service) => service.reloaded(settings, self.me),
+                None => Service::added(settings, listening, round_complete),
+            });
+        }
+        let mut before = std::mem::take(&mut self.checks);
+        for CheckSettings { id, rise, fall } in &settings.checks {
+            let mut check = before.remove(id).unwrap_or_default();
+            check.set_thresholds(*rise, *fall);
+            self.checks.insert(*id, check);
+        }
+    }
+
+    pub(crate) fn record_addresses(
+        &mut self,
+        id: BackendId,
+        name: &str,
+        addresses: &[ResolvedAddress],
+        effects: &mut Effects,
+    ) {
+        let me = self.me;
+        report(id, self.backend_mut(id).and_then(|backend| backend.resolve(name, addresses, me)), effects);
+    }
+
+    pub(crate) fn record_health_check(
+        &mut self,
+        id: BackendId,
+        address: Option<SocketAddr>,
+        success: bool,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        let mut services = self.list.iter_mut();
+        report(
+            id,
+            services.find_map(|service| service.record_check(id, address, success, self.me, now)),
+            effects,
+        );
+    }
+
+    pub(crate) fn record_advice(
+        &mut self,
+        id: BackendId,
+        address: SocketAddr,
+        advice: Advice,
+        effects: &mut Effects,
+    ) {
+        let me = self.me;
+        report(id, self.backend_mut(id).and_then(|backend| backend.advise(address, advice, me)), effects);
+    }
+
+    /// Ejects an address after a failed connection. A health check at once shows whether it is down.
+    pub(crate) fn eject(&mut self, id: BackendId, address: SocketAddr, effects: &mut Effects) {
+        if self.backend_mut(id).is_some_and(|backend| backend.eject(address)) {
+            effects.push(Output::PoolsChanged);
+            effects.push(Output::CheckBackend { backend: id });
+        }
+    }
+
+    /// Records another member's verdicts. Where they differ from this node's, the backend is checked at once.
+    pub(crate) fn record_views(
+        &mut self,
+        member: MemberId,
+        id: ServiceId,
+        verdicts: &[Verdict],
+        effects: &mut Effects,
+    ) {
+        let Some(service) = self.get_mut(id) else { return };
+        let differing = service.record_views(member, verdicts);
+        effects.revision += 1;
+        effects.outputs.extend(differing.into_iter().map(|backend| Output::CheckBackend { backend }));
+    }
+
+    /// Records the result of a `[[check]]`, with the number in its file if it reads one.
+    pub(crate) fn record_check(
+        &mut self,
+        id: CheckId,
+        success: bool,
+        number: Option<i16>,
+        effects: &mut Effects,
+    ) {
+        if let Some(check) = self.checks.get_mut(&id) {
+            check.record(success);
+            effects.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
+        }
+    }
+
+    /// Continues the slow starts of addresses that are up again.
+    pub(crate) fn continue_slow_starts(&mut self, now: Time, effects: &mut Effects) {
+        // All of them continue, also after the first change.
+        if self.backends_mut().fold(false, |changed, backend| backend.continue_slow_start(now) | changed) {
+            effects.push(Output::PoolsChanged);
+        }
+    }
+
+    pub(crate) fn slow_start_deadline(&self) -> Option<Time> {
+        self.backends().filter_map(Backend::slow_start_deadline).min()
+    }
+
+    /// Checks the backends of the selected services at once.
+    pub(crate) fn check_now(&self, is_selected: impl Fn(ServiceId) -> bool, effects: &mut Effects) {
+        let backends =
+            self.list.iter().filter(|service| is_selected(service.id())).flat_map(Service::backends);
+        effects.outputs.extend(backends.map(|backend| Output::CheckBackend { backend: backend.id() }));
+    }
+
+    /// Checks every backend at once. This node isn't ready before all results are there.
+    pub(crate) fn start_round(&mut self, effects: &mut Effects) {
+        self.list.iter_mut().for_each(Service::start_round);
+        self.check_now(|_| true, effects);
+    }
+
+    pub(crate) fn apply_overrides(&mut self, overrides: &Overrides, now: Time, effects: &mut Effects) {
+        for Service { name, backends, .. } in &mut self.list {
+            for backend in backends {
+                let (admin, weight) = overrides.backend(name, backend.name(), now);
+                let Some(change) = backend.apply_override(admin, weight, self.me) else { continue };
+                effects.push(Output::PoolsChanged);
+                if change != AdminChange::Pools {
+                    let pause = change == AdminChange::PauseChecks;
+                    effects.push(Output::PauseHealthChecks { backend: backend.id(), pause });
+                }
+            }
+        }
+    }
+
+    pub(crate) fn are_listening(&self) -> bool {
+        self.list.iter().all(Service::is_listening)
+    }
+
+    pub(crate) fn is_round_complete(&self) -> bool {
+        self.list.iter().all(Service::is_round_complete)
+    }
+
+    pub(crate) fn check_result(&self, id: CheckId) -> CheckResult {
+        let result = |check: &Health| CheckResult { verdict: check.verdict(), number: check.number };
+        self.checks.get(&id).map(result).unwrap_or_default()
+    }
+
+    /// The state of a tracked service or check. A service is up while it is healthy.
+    pub(crate) fn result(&self, tracked: Tracked) -> CheckResult {
+        match tracked {
+            Tracked::Service(id) => self.get(id).and_then(Service::is_healthy).into(),
+            Tracked::Check(id) => self.check_result(id),
+        }
+    }
+
+    /// Whether a reload has added a service or check, and it has no result yet.
+    pub(crate) fn awaits_first_result(&self, tracked: Tracked) -> bool {
+        self.added.contains(&tracked) && self.result(tracked).verdict == Verdict::Unknown
+    }
+
+    /// The services that a VIP tracks.
+    pub(crate) fn tracked_by(&self, vip: &VipSettings) -> impl Iterator<Item = &Service> {
+        vip.track.iter().filter_map(|(tracked, _)| match tracked {
+            Tracked::Service(id) => self.get(*id),
+            Tracked::Check(_) => None,
+        })
+    }
+
+    pub(crate) fn get(&self, id: ServiceId) -> Option<&Service> {
+        self.list.iter().find(|service| service.id() == id)
+    }
+
+    pub(crate) fn get_mut(&mut self, id: ServiceId) -> Option<&mut Service> {
+        self.list.iter_mut().find(|service| service.id() == id)
+    }
+
+    pub(crate) fn backends(&self) -> impl Iterator<Item = &Backend> {
+        self.list.iter().flat_map(Service::backends)
+    }
+
+    fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
+        self.list.iter_mut().flat_map(|service| &mut service.backends)
+    }
+
+    fn backend_mut(&mut self, id: BackendId) -> Option<&mut Backend> {
+        self.backends_mut().find(|backend| backend.id() == id)
+    }
+}
+
+fn report(backend: BackendId, change: Option<VerdictChange>, effects: &mut Effects) {
+    let Some(change) = change else { return };
+    effects.advertise_now = true;
+    effects.push(Output::PoolsChanged);
+    if change.from != change.to {
+        effects.push(Output::BackendChanged { backend, change });
+    }
+}

@@ -1,0 +1,379 @@
+//! Reloads and new daemons, on a node without peers.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use super::*;
+
+const VIP: VipId = VipId(1);
+const WEB: ServiceId = ServiceId(1);
+
+fn backend(name: &str) -> BackendId {
+    BackendId(name.bytes().fold(0, |id, byte| id << 8 | u64::from(byte)))
+}
+
+fn check(name: &str) -> CheckId {
+    CheckId(backend(name).0)
+}
+
+fn address(host: u8) -> SocketAddr {
+    ([192, 0, 2, host], 80).into()
+}
+
+fn backend_settings(name: &str) -> BackendSettings {
+    BackendSettings {
+        id: backend(name),
+        name: name.into(),
+        address: BackendAddress::Fixed(address(1)),
+        check_interval: Duration::from_secs(2),
+        rise: 2,
+        fall: 3,
+        slow_start: Duration::ZERO,
+        has_agent: false,
+    }
+}
+
+/// A VIP that tracks one service with weight 2 and each check with weight -10.
+fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
+    let weight = |weight| Weight { weight, reverse: false };
+    let mut track = vec![(Tracked::Service(WEB), weight(2))];
+    track.extend(checks.iter().map(|name| (Tracked::Check(check(name)), weight(-10))));
+    Settings {
+        me: MemberId(1),
+        name: "ha1".into(),
+        address: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+        version: String::new(),
+        sync_timeout: Duration::ZERO,
+        config: [0; 8],
+        majority_of: None,
+        witness: false,
+        small_cluster_peers: 10,
+        expected_peers: 0,
+        vips: vec![VipSettings {
+            id: VIP,
+            name: "vi_1".into(),
+            base_priority: priority,
+            advertisement_interval: Duration::from_millis(100),
+            preempt_policy: PreemptPolicy::default(),
+            probe_method: ProbeMethod::Arp,
+            leader: None,
+            track,
+        }],
+        services: vec![ServiceSettings {
+            id: WEB,
+            name: "web".into(),
+            backends: backends.iter().map(|name| backend_settings(name)).collect(),
+        }],
+        checks: checks.iter().map(|name| CheckSettings { id: check(name), rise: 1, fall: 1 }).collect(),
+    }
+}
+
+/// A node without peers, whose guard does at once what it is asked to do.
+struct Node {
+    core: Core,
+    now: Time,
+    /// The outputs since the last reload.
+    outputs: Vec<Output>,
+}
+
+impl Node {
+    /// A node that holds its VIP. Its backends are up, and its checks succeed.
+    fn holding(settings: Settings) -> Self {
+        let (backends, checks) = (settings.services[0].backends.clone(), settings.checks.clone());
+        let mut node = Self { core: Core::new(settings, Time::ZERO), now: Time::ZERO, outputs: Vec::new() };
+        node.handle(Input::GuardIncarnation(Incarnation([1; 16])));
+        node.handle(Input::Listening { service: WEB, listening: true });
+        node.handle(Input::Link { vip: VIP, state: LinkState::Up, mac: Mac([2; 6]) });
+        for backend in backends {
+            node.check_backend(&backend.name, true);
+        }
+        for check in checks {
+            node.handle(Input::CommandChecked { check: check.id, success: true });
+        }
+        node.run_for(Duration::from_secs(5));
+        assert_eq!(node.core.vips()[0].state(), VipState::Active);
+        node
+    }
+
+    fn handle(&mut self, input: Input) {
+        self.core.handle(input, self.now);
+        self.carry_out_outputs();
+    }
+
+    fn reload(&mut self, settings: Settings) {
+        self.outputs.clear();
+        self.core.reload(settings, self.now);
+        self.carry_out_outputs();
+    }
+
+    fn carry_out_outputs(&mut self) {
+        while let Some(output) = self.core.poll_output() {
+            self.outputs.push(output.clone());
+            match output {
+                Output::Hold { vip, until, .. } => self.core.handle(Input::Held { vip, until }, self.now),
+                Output::Release { vip, .. } => self.core.handle(Input::Released { vip }, self.now),
+                Output::ProbeAddress { vip, .. } => {
+                    self.core.handle(Input::AddressProbed { vip, competitors: Vec::new() }, self.now);
+                }
+                _other => {}
+            }
+        }
+    }
+
+    fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now = self.core.next_deadline(self.now).max(self.now + Duration::from_millis(1));
+            self.handle(Input::Deadline);
+        }
+    }
+
+    fn check_backend(&mut self, name: &str, success: bool) {
+        self.handle(Input::HealthChecked { backend: backend(name), address: Some(address(1)), success });
+    }
+
+    fn verdicts(&self) -> Vec<Verdict> {
+        self.core.services()[0].backends().iter().map(Backend::verdict).collect()
+    }
+
+    fn priority(&self) -> u8 {
+        self.core.vips()[0].candidacy().effective_priority
+    }
+
+    /// Whether it holds the VIP and has not released it since the last reload.
+    fn has_kept_vip(&self) -> bool {
+        self.core.vips()[0].state() == VipState::Active
+            && !self.outputs.iter().any(|output| matches!(output, Output::Release { .. }))
+    }
+}
+
+#[test]
+fn a_reload_of_the_same_settings_changes_nothing() {
+    let same = || settings(101, &["web1", "web2"], &["disk"]);
+    let mut node = Node::holding(same());
+    let (term, priority) = (node.core.vips()[0].term(), node.priority());
+    for _ in 0..3 {
+        node.reload(same());
+        node.run_for(Duration::from_secs(1));
+        assert!(node.has_kept_vip() && node.core.is_ready());
+    }
+    assert_eq!((node.core.vips()[0].term(), node.priority()), (term, priority));
+    assert_eq!(node.verdicts(), [Verdict::Up; 2]);
+}
+
+#[test]
+fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    node.reload(settings(90, &["web1"], &[]));
+    assert_eq!(node.priority(), 92);
+    node.run_for(Duration::from_secs(1));
+    assert!(node.has_kept_vip());
+}
+
+#[test]
+fn backends_keep_their_health_and_new_ones_are_unknown() {
+    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    (0..3).for_each(|_| node.check_backend("web1", false));
+    node.reload(settings(101, &["web3", "web2", "web1"], &[]));
+    assert_eq!(node.verdicts(), [Verdict::Unknown, Verdict::Up, Verdict::Down]);
+    assert!(node.core.is_ready(), "a complete round stays complete");
+    assert!(node.has_kept_vip());
+    node.check_backend("web3", true);
+    assert_eq!(node.verdicts()[0], Verdict::Up);
+    node.check_backend("web1", true);
+    assert_eq!(node.verdicts()[2], Verdict::Down, "one success of two");
+}
+
+#[test]
+fn the_health_of_a_backend_with_a_new_address_is_unknown() {
+    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut moved = settings(101, &["web1", "web2"], &[]);
+    moved.services[0].backends[1].address = BackendAddress::Fixed(address(2));
+    node.reload(moved);
+    assert_eq!(node.verdicts(), [Verdict::Up, Verdict::Unknown]);
+}
+
+#[test]
+fn a_service_with_only_new_backends_stays_healthy_until_they_have_been_checked() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    node.reload(settings(101, &["web2", "web3"], &[]));
+    assert_eq!(node.priority(), 103);
+    node.check_backend("web2", false);
+    assert_eq!(node.priority(), 103, "the other one may be up");
+    node.check_backend("web3", false);
+    assert_eq!(node.priority(), 101);
+}
+
+#[test]
+fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut with_mail = settings(101, &["web1"], &[]);
+    let mail = backend_settings("mail1");
+    with_mail
+        .services
+        .insert(0, ServiceSettings { id: ServiceId(2), name: "mail".into(), backends: vec![mail] });
+    node.reload(with_mail);
+    assert!(node.has_kept_vip() && node.core.is_ready());
+    assert_eq!((node.priority(), node.core.services().len()), (103, 2));
+    assert_eq!(node.verdicts(), [Verdict::Unknown], "the backend of the new service");
+    assert_eq!(node.core.services()[1].backends()[0].verdict(), Verdict::Up);
+    node.reload(settings(101, &["web1"], &[]));
+    assert!(node.has_kept_vip());
+    assert_eq!((node.priority(), node.verdicts()), (103, vec![Verdict::Up]));
+}
+
+#[test]
+fn an_incomplete_round_waits_for_new_backends_too() {
+    let mut core = Core::new(settings(101, &["web1", "web2"], &[]), Time::ZERO);
+    let checked = Input::HealthChecked { backend: backend("web1"), address: Some(address(1)), success: true };
+    core.handle(checked, Time::ZERO);
+    core.reload(settings(101, &["web1", "web3"], &[]), Time::ZERO);
+    assert!(!core.services()[0].is_round_complete());
+}
+
+#[test]
+fn checks_keep_their_verdicts() {
+    let mut node = Node::holding(settings(101, &["web1"], &["disk", "link"]));
+    node.handle(Input::CommandChecked { check: check("link"), success: false });
+    assert_eq!(node.priority(), 93);
+    node.reload(settings(101, &["web1"], &["link", "new", "disk"]));
+    let verdicts = ["link", "new", "disk"].map(|name| node.core.checks()[&check(name)].verdict());
+    assert_eq!(verdicts, [Verdict::Down, Verdict::Unknown, Verdict::Up]);
+    assert_eq!(node.priority(), 93);
+    node.reload(settings(101, &["web1"], &["disk"]));
+    assert_eq!(node.priority(), 103);
+}
+
+#[test]
+fn a_new_check_releases_no_vip_before_its_first_result() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    for _ in 0..2 {
+        let mut tracked = settings(101, &["web1"], &["disk"]);
+        tracked.vips[0].track[1].1.weight = 0;
+        node.reload(tracked);
+        node.run_for(Duration::from_secs(1));
+        assert!(node.has_kept_vip());
+    }
+    node.handle(Input::CommandChecked { check: check("disk"), success: false });
+    assert!(!node.has_kept_vip());
+}
+
+#[test]
+fn the_link_of_another_vip_does_not_matter() {
+    let mut two = settings(101, &["web1"], &[]);
+    let other = VipSettings { id: VipId(2), name: "vi_2".into(), ..two.vips[0].clone() };
+    two.vips.push(other);
+    let mut node = Node::holding(two);
+    for state in [LinkState::Up, LinkState::Down, LinkState::Up] {
+        node.handle(Input::Link { vip: VipId(2), state, mac: Mac([3; 6]) });
+        assert!(node.has_kept_vip() && node.core.is_ready(), "{state:?}");
+    }
+}
+
+#[test]
+fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
+    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let set = |state, milliseconds| Input::Override {
+        target: OverrideTarget::Backend { service: "web".into(), backend: "web1".into() },
+        entry: Override {
+            value: OverrideValue::State(state),
+            stamp: Stamp { milliseconds, writer: MemberId(1) },
+            expires_unix_ms: None,
+            expires_at: None,
+        },
+    };
+    node.handle(set(AdminState::Maint, 1));
+    for state in [LinkState::Down, LinkState::Up] {
+        node.handle(Input::Link { vip: VIP, state, mac: Mac([2; 6]) });
+    }
+    node.check_backend("web2", true);
+    assert!(node.core.is_ready());
+    node.handle(set(AdminState::Ready, 2));
+    assert!(node.core.is_ready());
+}
+
+#[test]
+fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
+    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let drain = |backend: &str, milliseconds| Input::Override {
+        target: OverrideTarget::Backend { service: "web".into(), backend: backend.into() },
+        entry: Override {
+            value: OverrideValue::State(AdminState::Drain),
+            stamp: Stamp { milliseconds, writer: MemberId(1) },
+            expires_unix_ms: None,
+            expires_at: None,
+        },
+    };
+    node.handle(drain("web2", 1));
+    node.handle(drain("web3", 2));
+    node.reload(settings(101, &["web3", "web2"], &[]));
+    let states: Vec<_> = node.core.services()[0].backends().iter().map(Backend::admin).collect();
+    assert_eq!(states, [AdminState::Drain; 2]);
+}
+
+/// The settings of the node that has written the files in `saved/`. It is its own majority.
+fn saved_settings() -> Settings {
+    Settings { majority_of: Some(1), ..settings(101, &["web1", "web2"], &["disk"]) }
+}
+
+/// A holder with a failed backend and a failed check.
+fn old_daemon() -> Node {
+    let mut old = Node::holding(saved_settings());
+    (0..3).for_each(|_| old.check_backend("web2", false));
+    old.handle(Input::FileChecked { check: check("disk"), number: 1 });
+    old
+}
+
+fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
+    let mut core = Core::new(settings, now);
+    core.restore(&serde_json::from_str(json).expect("a saved state"), Vec::new(), now);
+    let mut node = Node { core, now, outputs: Vec::new() };
+    node.carry_out_outputs();
+    node.run_for(Duration::from_secs(2));
+    let is_transition = |output: &Output| matches!(output, Output::Transition(_));
+    assert!(node.has_kept_vip() && !node.outputs.iter().any(is_transition), "{:?}", node.outputs);
+    node
+}
+
+#[test]
+fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
+    let mut old = old_daemon();
+    let json = serde_json::to_string_pretty(&old.core.save(old.now)).expect("JSON has all types");
+    let changed = Settings { majority_of: Some(1), ..settings(50, &["web3", "web2", "web1"], &["disk"]) };
+    let new = new_daemon(&json, changed, old.now);
+    assert_eq!(new.verdicts(), [Verdict::Unknown, Verdict::Down, Verdict::Up]);
+    assert_eq!((new.priority(), new.core.vips()[0].term()), (42, old.core.vips()[0].term()));
+}
+
+/// The JSON pointers of the values in `old` that `new` doesn't have.
+fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> Vec<String> {
+    let below = |key: &dyn ToString, old| lost_values(&format!("{path}/{}", key.to_string()), old, new);
+    match old {
+        serde_json::Value::Object(fields) => fields.iter().flat_map(|(key, old)| below(key, old)).collect(),
+        serde_json::Value::Array(items) => {
+            items.iter().enumerate().flat_map(|(n, old)| below(&n, old)).collect()
+        }
+        value if new.pointer(path) == Some(value) => Vec::new(),
+        _lost => vec![path.to_owned()],
+    }
+}
+
+/// A field that was renamed would silently get its default. `#[serde(rename)]` keeps the old name.
+#[test]
+fn the_saved_state_of_version_0_1_0_is_read_without_loss() {
+    let json = include_str!("saved/0.1.0.json");
+    let state: SavedState = serde_json::from_str(json).expect("a saved state");
+    let (old, read) = (json.parse().expect("JSON"), serde_json::to_value(state).expect("JSON has all types"));
+    assert_eq!(lost_values("", &old, &read), [""; 0]);
+    let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
+    assert_eq!((new.verdicts(), new.priority()), (vec![Verdict::Up, Verdict::Down], 93));
+}
+
+#[test]
+fn a_saved_state_can_lack_fields_and_have_unknown_ones() {
+    let json = r#"{"later":1,"vips":{"1":{"later":{},"reach":{"loss":{}}}},"readiness":{},
+        "votes":{"vips":[[1,{"promise":{},"received":{"2":{}}}]]},
+        "services":{"list":[{"backends":[{"settings":{},"endpoints":[{"health":{},"advice":{}}]}]}]}}"#;
+    let mut core = Core::new(saved_settings(), Time::ZERO);
+    core.restore(&serde_json::from_str(json).expect("a saved state"), Vec::new(), Time::ZERO);
+    assert_eq!(core.services()[0].backends().len(), 2);
+}

@@ -1,0 +1,294 @@
+//! Why this node gets a VIP, or doesn't.
+//!
+//! 1. [`Candidate::calculate_standing`] decides whether this node is a candidate, and with which priority. The node advertises
+//!    this [`Standing`], and whether it [`preempts`](Candidate::preempts). `chinthe explain` shows the advertisements.
+//! 2. A VIP without a holder goes to the candidate that comes first: see `ranking`.
+//! 3. No node takes a VIP from a living holder. The holder compares the advertised standings in [`Candidate::hand_over_to`], and resigns.
+
+use std::time::Duration;
+
+use super::ElectionContext;
+use super::agreement::Agreement;
+use super::candidacy::{ADDRESS_OWNER, Candidacy, Contribution};
+use super::group::Group;
+use super::handback::Damping;
+use super::ranking::Ranking;
+use super::reach::Reach;
+use crate::event::LinkState;
+use crate::ids::MemberId;
+use crate::members::MemberState;
+use crate::message::{DelayedHandBack, Mac, VipAdvertisement};
+use crate::overrides::AdminState;
+use crate::services::{Service, Services};
+use crate::settings::{Tracked, VipSettings};
+use crate::time::Time;
+use crate::transition::{Cause, VipState};
+
+/// The priority of a node that can have only some of the addresses.
+const LOWEST_PRIORITY: u8 = 1;
+/// How long a node isn't a candidate after the kernel has refused the address, or another program has removed it repeatedly.
+const BARRED: Duration = Duration::from_secs(30);
+/// Another program that removes the address this often within this time will do so again.
+const MAX_REMOVALS: usize = 3;
+const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// This node's chances in the election of one VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Standing {
+    /// Why this node is no candidate; `None` if it is one.
+    pub obstacle: Option<Cause>,
+    /// The effective priority, and whether everything tracked with weight 0 is healthy.
+    pub candidacy: Candidacy,
+    /// Another node's effective priority has to be higher than this to get the VIP from this node.
+    priority_to_exceed: u8,
+}
+
+/// This node as a candidate for one VIP: its standing, and the facts from which the standing follows.
+#[derive(Debug, Clone)]
+pub(crate) struct Candidate {
+    pub(super) settings: VipSettings,
+    pub(super) standing: Standing,
+    /// The state of the VIP's interface; `None` until the guard has reported it.
+    pub(crate) link: Option<LinkState>,
+    /// The link-layer address of that interface.
+    pub(crate) mac: Mac,
+    pub(crate) reach: Reach,
+    pub(super) group: Group,
+    /// The node to which an operator has moved the VIP.
+    pub(crate) moved_to: Option<MemberId>,
+    /// Since when this node has been a candidate.
+    pub(super) since: Time,
+    /// Until when this node isn't a candidate, and why: it could not keep the addresses.
+    barred: Option<(Time, Cause)>,
+    /// When other programs lately removed the address from this node.
+    removals: Vec<Time>,
+    /// The highest effective priority during the current hold.
+    pub(super) peak_priority: u8,
+    pub(super) damping: Damping,
+}
+
+/// This node's own standing.
+impl Candidate {
+    pub(super) fn new(settings: VipSettings) -> Self {
+        let candidacy = Candidacy { effective_priority: LOWEST_PRIORITY, eligible: false };
+        Self {
+            settings,
+            standing: Standing { obstacle: Some(Cause::Ineligible), candidacy, priority_to_exceed: 0 },
+            link: None,
+            mac: Mac::default(),
+            reach: Reach::default(),
+            group: Group::default(),
+            moved_to: None,
+            since: Time::ZERO,
+            barred: None,
+            removals: Vec::new(),
+            peak_priority: 0,
+            damping: Damping::default(),
+        }
+    }
+
+    pub(super) fn calculate_standing(&self, is_holding: bool, context: &ElectionContext<'_>) -> Standing {
+        let (now, services) = (context.now, &context.node.services);
+        let base_priority = self.settings.base_priority;
+        let measured = Candidacy::new(base_priority, self.contributions(services, false));
+        // Lost backends move no VIP before it is known that another node reaches them.
+        let is_undecided = is_holding && self.reach.is_loss_undecided(now);
+        let defended = if is_undecided {
+            Candidacy::new(base_priority, self.contributions(services, true))
+        } else {
+            measured
+        };
+        let limit = match self.reach.better_priority {
+            _ if self.link == Some(LinkState::Partial) || self.group.is_partial => LOWEST_PRIORITY,
+            // A node that reaches fewer backends than another candidate ranks below it.
+            Some(theirs) => theirs.saturating_sub(1).max(LOWEST_PRIORITY),
+            None => ADDRESS_OWNER,
+        };
+        let effective_priority = measured.effective_priority.min(limit);
+        Standing {
+            obstacle: self.obstacle(defended.eligible, context),
+            candidacy: Candidacy { effective_priority, eligible: defended.eligible },
+            priority_to_exceed: defended.effective_priority.min(limit),
+        }
+    }
+
+    /// Why this node is no candidate. `is_eligible`: everything that the VIP tracks with weight 0 is healthy.
+    pub(super) fn obstacle(&self, is_eligible: bool, context: &ElectionContext<'_>) -> Option<Cause> {
+        self.host_obstacle(context)
+            .or((!is_eligible).then_some(Cause::Ineligible))
+            .or(self.barred_at(context.now).map(|(_, cause)| cause))
+            .or(self.group.has_obstacle.then_some(Cause::Group))
+    }
+
+    /// Why the node or its interface can't have the VIP, whatever the VIP tracks. The first reason that applies counts.
+    pub(super) fn host_obstacle(&self, context: &ElectionContext<'_>) -> Option<Cause> {
+        let (node, link) = (context.node, self.link.unwrap_or_default());
+        if node.settings.witness {
+            Some(Cause::Ineligible)
+        } else if node.leaving {
+            Some(Cause::Shutdown)
+        } else if node.admin_state != AdminState::Ready {
+            Some(Cause::Drain)
+        } else if let Some(cause) = link.obstacle() {
+            Some(cause)
+        } else if link == LinkState::Partial && self.can_another_have_all(context) {
+            // Without such a node, some of the addresses are better than none.
+            Some(Cause::AddressRefused)
+        } else if self.reach.misses_clients() {
+            Some(Cause::ClientsUnreachable)
+        } else {
+            // The node is starting, doesn't listen, is checking its backends again, or has lost all peers and backends.
+            node.readiness.obstacle()
+        }
+    }
+
+    /// Whether this node may replace a living holder of lower priority.
+    pub(super) fn preempts(&self, context: &ElectionContext<'_>) -> bool {
+        let VipSettings { preempt_policy, track, .. } = &self.settings;
+        self.priority() == ADDRESS_OWNER
+            || preempt_policy.preempt
+                && context.now.since(self.since) >= preempt_policy.preempt_delay
+                && !self.reach.is_unsteady(context.now)
+                && !track.iter().any(|(tracked, _)| context.node.services.awaits_first_result(*tracked))
+    }
+
+    /// Whether another node can have all addresses. Those that can have only some advertise the lowest priority.
+    fn can_another_have_all(&self, context: &ElectionContext<'_>) -> bool {
+        let present = context.members.alive_or_suspect(context.now);
+        present
+            .filter_map(|(_, member)| member.advertised(self.settings.id))
+            .any(|vip| vip.state != VipState::Initialize && vip.effective_priority > LOWEST_PRIORITY)
+    }
+
+    /// What each tracked service and check contributes. With `ignore_lost_backends`, services count as healthy.
+    pub(crate) fn contributions(
+        &self,
+        services: &Services,
+        ignore_lost_backends: bool,
+    ) -> impl Iterator<Item = Contribution> {
+        self.settings.track.iter().map(move |(tracked, weight)| match tracked {
+            Tracked::Service(_) if ignore_lost_backends => weight.contribution(Some(true)),
+            // A reload must not make all nodes ineligible until the first result of what it has added.
+            _ if services.awaits_first_result(*tracked) => Contribution::Points(0),
+            _ => weight.apply(services.result(*tracked)),
+        })
+    }
+
+    /// Records that another program has removed the address. Bars this node and returns `true` if that has happened repeatedly.
+    pub(super) fn record_removal(&mut self, now: Time) -> bool {
+        self.removals.retain(|at| now.since(*at) <= REMOVAL_PERIOD);
+        self.removals.push(now);
+        let is_repeated = self.removals.len() >= MAX_REMOVALS;
+        if is_repeated {
+            self.bar(Cause::AddressRemoved, now);
+        }
+        is_repeated
+    }
+
+    pub(super) fn bar(&mut self, cause: Cause, now: Time) {
+        self.barred = Some((now + BARRED, cause));
+    }
+
+    pub(super) fn barred_at(&self, now: Time) -> Option<(Time, Cause)> {
+        self.barred.filter(|(until, _)| now < *until)
+    }
+
+    pub(super) fn priority(&self) -> u8 {
+        self.standing.candidacy.effective_priority
+    }
+
+    /// Whether the VIP is in a group that another VIP leads.
+    fn follows_leader(&self) -> bool {
+        self.settings.leader.is_some_and(|leader| leader != self.settings.id)
+    }
+
+    /// The node that should hold this VIP whenever it can: the leader's holder, or the choice of an operator.
+    pub(super) fn pinned_to(&self) -> Option<MemberId> {
+        if self.follows_leader() { self.group.holder } else { self.moved_to }
+    }
+}
+
+/// The choice of a holder, whose hold has the number `term`.
+impl Candidate {
+    /// The node to which this holder hands the VIP although it could keep it, and why.
+    ///
+    /// In this order: the node that the VIP is pinned to, a node of higher priority, a node that holds too few spread VIPs.
+    pub(super) fn hand_over_to(
+        &mut self,
+        term: u32,
+        agreement: Agreement,
+        context: &ElectionContext<'_>,
+    ) -> Option<(Cause, MemberId)> {
+        let now = context.now;
+        self.damping.retain(|id| context.members.get(id).is_some_and(|m| m.state(now) != MemberState::Left));
+        let ranking = Ranking::new(self, context);
+        let can_succeed = |id, advertised: &_| can_succeed(id, advertised, term, agreement, context);
+        // The pinned node has to know the pin, or it would hand the VIP back at once.
+        let pinned = self
+            .pinned_to()
+            .and_then(|to| ranking.best(|id, vip| id == to && vip.pinned && can_succeed(id, vip)));
+        if self.follows_leader() {
+            return Some((Cause::Group, pinned?));
+        }
+        if pinned.is_some() || self.moved_to == Some(context.me) {
+            return Some((Cause::Moved, pinned?));
+        }
+        let priority = self.standing.priority_to_exceed;
+        let better =
+            ranking.best(|id, vip| vip.effective_priority > priority && vip.preempt && can_succeed(id, vip));
+        let target = better.or_else(|| {
+            let target = context.rebalance_target?;
+            ranking.best(|id, vip| id == target && vip.preempt && can_succeed(id, vip))
+        })?;
+        // The policy only limits moves to a node that has recovered, and not those after this node's own priority has dropped.
+        if better.is_none() || priority >= self.peak_priority {
+            let policy = &self.settings.preempt_policy;
+            let connections: u64 =
+                context.node.services.tracked_by(&self.settings).map(Service::connections).sum();
+            let is_damped = policy.damped && self.damping.delayed_until(target, now).is_some();
+            if is_damped || policy.connections_below.is_some_and(|limit| connections >= limit) {
+                return None;
+            }
+            self.damping.record_hand_over(target, now);
+        }
+        Some((if self.moved_to == Some(target) { Cause::Moved } else { Cause::Priority }, target))
+    }
+
+    /// The successor of a holder that has to release the VIP: a node that can acquire it at once, if there is one.
+    pub(super) fn successor(
+        &self,
+        term: u32,
+        agreement: Agreement,
+        context: &ElectionContext<'_>,
+    ) -> Option<MemberId> {
+        let ranking = Ranking::new(self, context);
+        ranking
+            .best(|id, vip| can_succeed(id, vip, term, agreement, context))
+            .or_else(|| ranking.best(|_, _| true))
+    }
+
+    /// The better candidate to which this holder hands the VIP back only later, because that has happened too often.
+    pub(super) fn delayed_hand_back(&self, context: &ElectionContext<'_>) -> Option<DelayedHandBack> {
+        if !self.settings.preempt_policy.damped {
+            return None;
+        }
+        let to = Ranking::new(self, context)
+            .best(|_, vip| vip.preempt && vip.effective_priority > self.priority())?;
+        let left = self.damping.delayed_until(to, context.now)?.since(context.now);
+        Some(DelayedHandBack { to, seconds: u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX) })
+    }
+}
+
+/// Whether a node would acquire the VIP at once if this holder named it as its successor. It has to report this node as the holder,
+/// to have its forwarded connections, and to reach enough voters.
+fn can_succeed(
+    id: MemberId,
+    advertised: &VipAdvertisement,
+    term: u32,
+    agreement: Agreement,
+    context: &ElectionContext<'_>,
+) -> bool {
+    advertised.reported_holder.is_some_and(|holder| (holder.member, holder.term) == (context.me, term))
+        && !context.members.get(id).is_some_and(|member| context.node.transfers.is_sending_to(member))
+        && agreement.is_within_reach_of(id, context)
+}
