@@ -22,31 +22,18 @@ pub struct Overrides {
     entries: BTreeMap<(OverrideTarget, OverrideKind), Override>,
 }
 
-/// What an override applies to.
+/// What an override applies to, by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "all fields are names")]
 pub enum OverrideTarget {
     /// One backend of one service.
-    Backend {
-        /// The service's name.
-        service: String,
-        /// The backend's name.
-        backend: String,
-    },
+    Backend { service: String, backend: String },
     /// The backends with this name in all services.
-    Everywhere {
-        /// The backends' name.
-        backend: String,
-    },
+    Everywhere { backend: String },
     /// A node.
-    Node {
-        /// The node's name.
-        node: String,
-    },
+    Node { node: String },
     /// A VIP.
-    Vip {
-        /// The VIP's name.
-        vip: String,
-    },
+    Vip { vip: String },
 }
 
 impl OverrideTarget {
@@ -143,9 +130,9 @@ pub struct Override {
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: Stamp,
-    /// When it expires, in milliseconds since the Unix epoch, for nodes that receive it later.
+    /// When the override expires, in milliseconds since the Unix epoch, for nodes that receive it later.
     pub expires_unix_ms: Option<u64>,
-    /// The same moment on this node's monotonic clock, which does not jump when the wall clock is set.
+    /// That moment on this node's monotonic clock, which does not jump when the wall clock is set.
     pub expires_at: Option<Time>,
 }
 
@@ -154,7 +141,7 @@ pub struct Override {
 pub struct OverridesFull;
 
 impl Overrides {
-    /// Stores an override. Returns `false` if a later one is stored already. Fails if all stored ones are in force.
+    /// Stores an override. Returns `false` if a later one is stored already. There is no room if all stored ones are in force.
     pub fn apply(&mut self, target: OverrideTarget, entry: Override) -> Result<bool, OverridesFull> {
         let key = (target, entry.value.kind());
         match self.entries.get(&key) {
