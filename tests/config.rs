@@ -7,8 +7,9 @@ use std::time::Duration;
 use chinthe_config::options::{Absent, SETTINGS, Setting};
 use chinthe_config::{
     self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode,
-    Quorum, Track, Tracked, example, parse, warnings,
+    Quorum, Track, example, parse, warnings,
 };
+use chinthe_core::Tracked;
 use proptest::prelude::*;
 
 /// A valid configuration. The tables of mistakes and warnings replace one part of it.
@@ -211,9 +212,16 @@ fn nodes_without_a_value_of_their_own_have_the_default() {
 
 #[test]
 fn track_refers_to_services_and_checks() {
-    let track = &good().vips[0].track;
-    assert_eq!(track[0], Track { what: Tracked::Service(0), weight: 2, reverse: false });
-    assert_eq!(track[1], Track { what: Tracked::Check(0), weight: -10, reverse: false });
+    let Config { vips, services, checks, .. } = good();
+    let (track, service, check) = (&vips[0].track, &services[0], &checks[0]);
+    assert_eq!(
+        track[0],
+        Track { what: Tracked::Service(service.id), name: service.name.clone(), weight: 2, reverse: false }
+    );
+    assert_eq!(
+        track[1],
+        Track { what: Tracked::Check(check.id), name: check.name.clone(), weight: -10, reverse: false }
+    );
 }
 
 #[test]

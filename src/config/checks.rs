@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use chinthe_core::CheckId;
+use chinthe_wire::check_id;
+
 use super::file::Section;
 use super::report::Findings;
 
@@ -12,6 +15,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// `[[check]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
+    /// The hash of the name.
+    pub id: CheckId,
     /// The name that `track` refers to.
     pub name: String,
     /// What is checked.
@@ -38,7 +43,7 @@ pub enum CheckKind {
 }
 
 pub(super) fn check(section: &Section, findings: &mut Findings<'_>) -> Check {
-    let name = section.get("name").unwrap_or_default();
+    let name: String = section.get("name").unwrap_or_default();
     let (key, kind) = if section.mentions("file") {
         ("file", CheckKind::File(section.get::<String>("file").unwrap_or_default().into()))
     } else if section.mentions("interface") {
@@ -57,7 +62,15 @@ pub(super) fn check(section: &Section, findings: &mut Findings<'_>) -> Check {
             );
         }
     }
-    Check { name, kind, interval: WATCH_INTERVAL, timeout: WATCH_INTERVAL, rise: 1, fall: 1 }
+    Check {
+        id: check_id(&name),
+        name,
+        kind,
+        interval: WATCH_INTERVAL,
+        timeout: WATCH_INTERVAL,
+        rise: 1,
+        fall: 1,
+    }
 }
 
 fn command_check(name: String, section: &Section, findings: &mut Findings<'_>) -> Check {
@@ -68,6 +81,7 @@ fn command_check(name: String, section: &Section, findings: &mut Findings<'_>) -
     let count = |key| section.get::<i64>(key).and_then(|count| u32::try_from(count).ok()).unwrap_or_default();
     let interval = section.get("interval").unwrap_or_default();
     Check {
+        id: check_id(&name),
         name,
         kind: CheckKind::Command(section.list("command").into_iter().map(|at| at.value).collect()),
         interval,

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use chinthe_core::Placement;
+
 use super::file::Section;
 use super::report::{Findings, shown};
-use super::{ADDRESS_OWNER, Placement, Track, Vip};
+use super::{ADDRESS_OWNER, Track, Vip};
 
 impl Vip {
     /// The name of the VIP whose election decides where this one is: its own, or that of its group's leader.

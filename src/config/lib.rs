@@ -13,6 +13,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use chinthe_core::{Placement, ProbeMethod, Tracked, VipId};
+
 mod admin;
 mod changes;
 mod checks;
@@ -127,6 +129,16 @@ pub struct Config {
     pub(crate) values: changes::Values,
 }
 
+impl Config {
+    /// The position of a tracked service in `services`, or of a tracked check in `checks`.
+    pub fn position(&self, tracked: Tracked) -> Option<usize> {
+        match tracked {
+            Tracked::Service(id) => self.services.iter().position(|service| service.id == id),
+            Tracked::Check(id) => self.checks.iter().position(|check| check.id == id),
+        }
+    }
+}
+
 /// `[cluster]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
@@ -217,6 +229,8 @@ pub struct Proxy {
 /// `[[vip]]`: one or more addresses that move together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vip {
+    /// The hash of the name.
+    pub id: VipId,
     /// The name in logs, metrics and commands.
     pub name: String,
     /// At least one.
@@ -238,7 +252,7 @@ pub struct Vip {
     /// Which of several nodes with equal priority holds the VIP.
     pub placement: Placement,
     /// How a node makes sure that a silent holder's address is free.
-    pub probe: VipProbe,
+    pub probe: ProbeMethod,
     /// Services and checks that change the priority.
     pub track: Vec<Track>,
     /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without a group.
@@ -271,24 +285,6 @@ impl Notify {
     pub fn is_empty(&self) -> bool {
         [&self.always, &self.master, &self.backup, &self.fault, &self.stop].into_iter().all(Vec::is_empty)
     }
-}
-
-/// `vip.placement`
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Placement {
-    /// The node with the highest address.
-    Address,
-    /// VIPs are distributed evenly.
-    Spread,
-}
-
-/// `vip.probe`
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum VipProbe {
-    /// By ARP or neighbour discovery.
-    Address,
-    /// By waiting until every lease has expired.
-    None,
 }
 
 /// One address of a VIP.
@@ -334,19 +330,12 @@ impl<T> PerNode<T> {
 pub struct Track {
     /// What is tracked.
     pub what: Tracked,
+    /// The name of the service or check.
+    pub name: String,
     /// Above 0: added while healthy. Below 0: subtracted while not healthy. 0: required.
     pub weight: i16,
     /// Swaps healthy and not healthy.
     pub reverse: bool,
-}
-
-/// A tracked service or check, as an index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tracked {
-    /// Index into [`Config::services`].
-    Service(usize),
-    /// Index into [`Config::checks`].
-    Check(usize),
 }
 
 /// A host and port.

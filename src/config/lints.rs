@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use chinthe_core::Tracked;
+
 use super::file::Section;
 use super::report::{Findings, did_you_mean, shown};
 use super::resolve::enabled_services;
-use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Quorum, Track, Tracked, Vip};
+use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Quorum, Track, Vip};
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check tries all combinations of
 /// healthy and not healthy.
@@ -62,10 +64,10 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
             }
         }
     }
-    for (index, section) in file.sections("check").iter().enumerate() {
-        let tracked = |vip: &Vip| vip.track.iter().any(|track| track.what == Tracked::Check(index));
+    for (check, section) in config.checks.iter().zip(file.sections("check")) {
+        let tracked = |vip: &Vip| vip.track.iter().any(|track| track.what == Tracked::Check(check.id));
         if !config.vips.iter().any(tracked) {
-            let message = format!("no VIP tracks check {}", shown(&config.checks[index].name));
+            let message = format!("no VIP tracks check {}", shown(&check.name));
             findings.lint(&section.span, message, "add it to `track` of a VIP, or remove it".to_owned());
         }
     }
@@ -191,8 +193,8 @@ fn has_no_effect(vip: &Vip, index: usize, config: &Config) -> bool {
     // Weight 0 decides who is eligible, not who has the higher priority.
     let weighs = vip.track[index].weight != 0;
     // The number in a file can close any gap between priorities.
-    let is_file = |check: usize| matches!(config.checks[check].kind, CheckKind::File(_));
-    if vip.track.iter().any(|track| matches!(track.what, Tracked::Check(check) if is_file(check))) {
+    let mut files = config.checks.iter().filter(|check| matches!(check.kind, CheckKind::File(_)));
+    if files.any(|file| vip.track.iter().any(|track| track.what == Tracked::Check(file.id))) {
         return false;
     }
     if !weighs || nodes.len() < 2 || nodes.len() > MOST_NODES || vip.track.len() > MOST_TRACKED {

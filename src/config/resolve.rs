@@ -3,9 +3,12 @@
 //! If a section lacks a value, its mistake is already recorded and the file will be refused. The placeholder used here is
 //! then never visible.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
+
+use chinthe_core::{Placement, ProbeMethod, Tracked};
+use chinthe_wire::{check_id, service_id, vip_id};
 
 use super::admin::admin;
 use super::changes::Values;
@@ -17,7 +20,7 @@ use super::services::{check_forwarding, service, unique_listeners};
 use super::vrrp::vrrp;
 use super::{
     ADDRESS_OWNER, Check, Cluster, Config, Detail, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, Notify,
-    PerNode, Placement, Proxy, Quorum, Track, Tracked, Vip, VipAddress, VipProbe,
+    PerNode, Proxy, Quorum, Track, Vip, VipAddress,
 };
 
 /// Builds the configuration and records mistakes.
@@ -141,8 +144,10 @@ fn proxy(section: &Section) -> Proxy {
 }
 
 fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
+    let name: String = section.get("name").unwrap_or_default();
     Vip {
-        name: section.get("name").unwrap_or_default(),
+        id: vip_id(&name),
+        name,
         addresses: vip_addresses(section, findings),
         interface: per_node(section, "interface"),
         priority: narrow(per_node(section, "priority")),
@@ -158,8 +163,8 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
             Some(_) | None => Placement::Address,
         },
         probe: match section.get::<String>("probe").as_deref() {
-            Some("none") => VipProbe::None,
-            Some(_) | None => VipProbe::Address,
+            Some("none") => ProbeMethod::Timeout,
+            Some(_) | None => ProbeMethod::Arp,
         },
         track: tracks(section, known, findings),
         leader: None,
@@ -218,15 +223,20 @@ fn tracks(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vec<
             if known.disabled_services.contains(&name.value) {
                 return None;
             }
-            known.find(&name, &known.services, "service", findings).map(Tracked::Service)
+            known
+                .has(&name, &known.services, "service", findings)
+                .then(|| (Tracked::Service(service_id(&name.value)), name.value))
         });
         let check = check.and_then(|name| {
             seen.see(format!("check {}", name.value), &name.span, findings);
-            known.find(&name, &known.checks, "check", findings).map(Tracked::Check)
+            known
+                .has(&name, &known.checks, "check", findings)
+                .then(|| (Tracked::Check(check_id(&name.value)), name.value))
         });
-        if let Some(what) = service.or(check) {
+        if let Some((what, name)) = service.or(check) {
             tracks.push(Track {
                 what,
+                name,
                 weight: row.get::<i64>("weight").and_then(|w| i16::try_from(w).ok()).unwrap_or_default(),
                 reverse: row.get("reverse").unwrap_or_default(),
             });
@@ -262,16 +272,15 @@ fn narrow(priority: PerNode<i64>) -> PerNode<u8> {
 
 /// The services and checks that `track` can refer to.
 struct Known {
-    services: BTreeMap<String, usize>,
+    services: BTreeSet<String>,
     disabled_services: BTreeSet<String>,
-    checks: BTreeMap<String, usize>,
+    checks: BTreeSet<String>,
 }
 
 impl Known {
     fn new(file: &Section) -> Self {
-        fn by_name<'s>(sections: impl Iterator<Item = &'s Section>) -> BTreeMap<String, usize> {
-            let named = sections.enumerate();
-            named.filter_map(|(index, section)| Some((section.get("name")?, index))).collect()
+        fn by_name<'s>(sections: impl Iterator<Item = &'s Section>) -> BTreeSet<String> {
+            sections.filter_map(|section| section.get("name")).collect()
         }
         let disabled = file.sections("service").iter().filter(|section| !is_enabled(section));
         Self {
@@ -281,21 +290,21 @@ impl Known {
         }
     }
 
-    fn find(
+    fn has(
         &self,
         name: &At<String>,
-        among: &BTreeMap<String, usize>,
+        among: &BTreeSet<String>,
         what: &str,
         findings: &mut Findings<'_>,
-    ) -> Option<usize> {
-        let found = among.get(&name.value).copied();
-        if found.is_none() {
-            let hint = match did_you_mean(&name.value, among.keys().map(String::as_str)) {
+    ) -> bool {
+        let found = among.contains(&name.value);
+        if !found {
+            let hint = match did_you_mean(&name.value, among.iter().map(String::as_str)) {
                 Some(meant) => format!("did you mean `{meant}`?"),
-                None if self.services.contains_key(&name.value) => {
+                None if self.services.contains(&name.value) => {
                     "this is a service: write `service = …`".into()
                 }
-                None if self.checks.contains_key(&name.value) => "this is a check: write `check = …`".into(),
+                None if self.checks.contains(&name.value) => "this is a check: write `check = …`".into(),
                 None => format!("add a `[[{what}]]` with this name"),
             };
             findings.absence(&name.span, format!("there is no {what} {}", shown(&name.value)), hint);

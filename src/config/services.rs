@@ -4,6 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use chinthe_core::{BackendId, ServiceId};
+use chinthe_wire::{backend_id, service_id};
 use serde::{Deserialize, Serialize};
 
 use super::file::{At, Section};
@@ -16,6 +18,8 @@ use super::{Admin, Endpoint, HealthCheck};
 /// `[[service]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
+    /// The hash of the name.
+    pub id: ServiceId,
     /// The name in `track`, metrics and commands.
     pub name: String,
     /// At least one address with its port.
@@ -192,6 +196,8 @@ pub struct Timeouts {
 /// `[[service.backend]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
+    /// The hash of the service's name and the backend's.
+    pub id: BackendId,
     /// The name, unique within the service.
     pub name: String,
     /// Host and port.
@@ -218,8 +224,10 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
             backends.see(name.value, &name.span, findings);
         }
     }
+    let name: String = section.get("name").unwrap_or_default();
     Service {
-        name: section.get("name").unwrap_or_default(),
+        id: service_id(&name),
+        name,
         listen: listeners(section).map(|at| at.value).collect(),
         keep_port: section.get("keep_port").unwrap_or_default(),
         transport: match section.get::<String>("protocol").as_deref() {
@@ -271,6 +279,7 @@ fn backend(
     shared_header: Option<ProxyHeader>,
     findings: &mut Findings<'_>,
 ) -> Backend {
+    let service: String = check.0.get("name").unwrap_or_default();
     let mut check = match section.section("check") {
         Some(own) => health_check(check.0, Some(own), findings),
         None => check.1.clone(),
@@ -278,8 +287,10 @@ fn backend(
     let proxy_header = proxy_header(section).or(shared_header);
     check.proxy_header = proxy_header.filter(|_| check.port.is_none());
     let nowhere = Endpoint::Address(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
+    let name: String = section.get("name").unwrap_or_default();
     Backend {
-        name: section.get("name").unwrap_or_default(),
+        id: backend_id(&service, &name),
+        name,
         address: section.get("address").unwrap_or(nowhere),
         weight: section.get::<i64>("weight").and_then(|w| u16::try_from(w).ok()).unwrap_or_default(),
         backup: section.get("backup").unwrap_or_default(),

@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::{Case, Finding};
 use chinthe_config::Vip;
 use chinthe_core::{Mac, VipState};
-use chinthe_wire::vip_id;
 
 /// Nothing listens on the discard port (RFC 863), but a machine with the address refuses the connection.
 const DISCARD: u16 = 9;
@@ -114,7 +113,7 @@ fn advertised<'a>(
     case: &'a Case,
     vip: &Vip,
 ) -> impl Iterator<Item = (&'a str, &'a chinthe_core::VipAdvertisement)> {
-    let id = vip_id(&vip.name);
+    let id = vip.id;
     let all = case.peers.iter().filter_map(|peer| peer.advertisement.as_ref());
     all.flat_map(move |sent| {
         sent.vips.iter().filter(move |part| part.vip == id).map(|part| (sent.name.as_str(), part))

@@ -17,7 +17,6 @@ use super::{
 };
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
 use chinthe_core::{BackendId, Health, Verdict};
-use chinthe_wire::backend_id;
 
 /// The shortest time between the starts of two checks of an address, however often the driver requests one.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,7 +39,7 @@ pub(super) fn targets(services: &[Service]) -> Vec<Target> {
     for service in services {
         for backend in &service.backends {
             targets.push(Target {
-                id: backend_id(&service.name, &backend.name),
+                id: backend.id,
                 name: [service.name.clone(), backend.name.clone()],
                 endpoint: backend.address.clone(),
                 check: backend.check.clone(),

@@ -390,6 +390,7 @@ mod tests {
     async fn commands_run_repeatedly_and_are_killed_when_the_health_checks_are_dropped() {
         let pid = PidFile::new("dropped");
         let check = |name: &str, words: Vec<String>| Check {
+            id: check_id(name),
             name: name.into(),
             kind: CheckKind::Command(words),
             interval: Duration::from_millis(1),

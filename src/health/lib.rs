@@ -46,7 +46,6 @@ pub use self::service_records::look_up_blocking;
 use self::backends::{BackendCheck, Target};
 use chinthe_config::{Check, Service};
 use chinthe_core::{BackendId, CheckId};
-use chinthe_wire::check_id;
 
 /// The result of one check or lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -164,7 +163,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                 }
                 let mut before = std::mem::take(&mut commands);
                 for check in checks {
-                    let id = check_id(&check.name);
+                    let id = check.id;
                     let unchanged = before.remove(&id).filter(|(running, _)| *running == check);
                     let command = unchanged.unwrap_or_else(|| {
                         let task =

@@ -11,6 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use chinthe_config as config;
+use chinthe_core::Tracked;
 
 use super::LabError;
 use super::arp_monitor::ArpMonitor;
@@ -139,11 +140,10 @@ fn first_target(path: &Path, text: &str) -> Result<SocketAddr, StartError> {
         config::parse(text, &path.display().to_string()).map_err(|e| StartError::Config(e.to_string()))?;
     let of = |vip: &config::Vip| {
         let ip = vip.addresses.first()?.ip;
-        let tracked = vip.track.iter().find_map(|track| match track.what {
-            config::Tracked::Service(service) => Some(service),
-            config::Tracked::Check(_) => None,
+        let tracked = vip.track.iter().find_map(|track| {
+            config.services.iter().find(|service| track.what == Tracked::Service(service.id))
         });
-        let service = config.services.get(tracked.unwrap_or(0))?;
+        let service = tracked.or(config.services.first())?;
         Some(SocketAddr::new(ip, service.listen.first()?.port()))
     };
     config.vips.iter().find_map(of).ok_or_else(|| StartError::NoTarget(path.to_owned()))

@@ -75,7 +75,6 @@ pub use sources::{Source, SourceLimits};
 use backend_selection::PoolTable;
 use chinthe_config::{self as config, ConnectionLog, Network, Service, Timeouts};
 use chinthe_core::{BackendId, ServiceId, Time};
-use chinthe_wire as wire;
 use counters::Count;
 use service_table::{ServiceIndex, ServiceTable, WorkerPlan};
 use worker::Worker;
@@ -116,7 +115,7 @@ impl Plan {
     /// The plan for the `services` of a configuration.
     pub fn new(services: &[Service]) -> Self {
         let plan = |service: &Service| ServicePlan {
-            id: wire::service_id(&service.name),
+            id: service.id,
             max_connections: service.max_connections,
             source_limits: SourceLimits {
                 open: service.max_connections_per_source,
@@ -129,7 +128,7 @@ impl Plan {
                 .filter(|time| *time < service.timeout.client.max(service.timeout.server)),
             logged: (service.log != ConnectionLog::None).then(|| Arc::new(service.clone())),
             timeouts: service.timeout,
-            backends: service.backends.iter().map(|b| wire::backend_id(&service.name, &b.name)).collect(),
+            backends: service.backends.iter().map(|b| b.id).collect(),
         };
         Self { services: services.iter().map(plan).collect() }
     }

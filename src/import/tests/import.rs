@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use chinthe_config::options::SETTINGS;
 use chinthe_config::{
     self as config, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Protocol, Service,
-    Step, Tracked,
+    Step,
 };
+use chinthe_core::Tracked;
 use chinthe_import::{ImportError, Imported, Severity};
 use proptest::prelude::*;
 use toml::de::{DeTable, DeValue};
@@ -111,7 +112,7 @@ fn the_nodes_of_the_post_keep_their_priorities() {
     let config = config(&import_post());
     let vip = &config.vips[0];
     assert_eq!((vip.priority.on("ha1"), vip.priority.on("ha2")), (Some(&101), Some(&100)));
-    assert_eq!((vip.track[0].what, vip.track[0].weight), (Tracked::Service(0), 2));
+    assert_eq!((vip.track[0].what, vip.track[0].weight), (Tracked::Service(config.services[0].id), 2));
 }
 
 #[test]
@@ -174,7 +175,10 @@ fn scripts_that_do_not_check_haproxy_become_checks() {
     let check = &config.checks[0];
     assert_eq!(check.kind, CheckKind::Command(vec!["/usr/local/bin/check".into(), "arg".into()]));
     assert_eq!((check.interval.as_secs(), check.timeout.as_secs(), check.fall, check.rise), (3, 2, 10, 2));
-    assert_eq!((config.vips[0].track[0].what, config.vips[0].track[0].weight), (Tracked::Check(0), -20));
+    assert_eq!(
+        (config.vips[0].track[0].what, config.vips[0].track[0].weight),
+        (Tracked::Check(check.id), -20)
+    );
     assert_reported(
         &imported,
         "repaired: keepalived-n1.conf:19: removed `missing`: there is no such script, so keepalived ignores it, too",
@@ -796,7 +800,7 @@ fn everything_that_keepalived_can_track_becomes_a_check() {
         .track
         .iter()
         .map(|track| {
-            let Tracked::Check(index) = track.what else { panic!("there is no service") };
+            let index = config.position(track.what).expect("a check");
             format!("{:?} {} {}", config.checks[index].kind, track.weight, track.reverse)
         })
         .collect();

@@ -19,7 +19,6 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_proxy::Listeners;
 use chinthe_report::admin::{ReloadRefused, ReloadResult};
-use chinthe_wire::service_id;
 
 /// A configuration that the running node can apply.
 #[derive(Debug)]
@@ -181,7 +180,7 @@ fn listeners_only_in(before: &Config, after: &Config) -> Vec<(ServiceId, SocketA
         let after = after.services.iter().find(|after| after.name == service.name);
         for address in service.listeners() {
             if after.is_none_or(|after| !after.has_listener(service.transport, address)) {
-                closed.push((service_id(&service.name), *address));
+                closed.push((service.id, *address));
             }
         }
     }
@@ -217,7 +216,7 @@ mod tests {
         let Ok(Checked { method: Method::InPlace(listeners), .. }) = check(&before, after, identity) else {
             panic!("it is not applied in place")
         };
-        let service = service_id(&before.services[0].name);
+        let service = before.services[0].id;
         assert_eq!(listeners.closed, [(service, "0.0.0.0:81".parse().expect("an address"))]);
         assert!(listeners.opened.iter().all(Vec::is_empty));
     }

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use chinthe_config::{Config, Vip, VipProbe};
-use chinthe_core::{Core, Input, Time, VipId};
+use chinthe_config::{Config, Vip};
+use chinthe_core::{Core, Input, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
@@ -157,7 +157,7 @@ impl Adoption {
                 "`chinthe import` writes this line as a comment: remove its `#`, then `chinthe reload`";
             return refusal(&format!("`{name}` has no `vrrp`"), hint);
         }
-        if vip.probe == VipProbe::None {
+        if vip.probe == ProbeMethod::Timeout {
             let hint = "this node can't see whether keepalived has the address: stop one program, then start the other";
             return refusal(&format!("`{name}` has `probe = \"none\"`"), hint);
         }
@@ -188,7 +188,7 @@ impl Adoption {
             );
         }
         let group = config.vips.iter().filter(|other| other.elected_as() == vip.elected_as());
-        Ok(group.map(|vip| vip_id(&vip.name)).collect())
+        Ok(group.map(|vip| vip.id).collect())
     }
 
     /// Opens and closes sockets as the configuration requires.
@@ -197,7 +197,7 @@ impl Adoption {
         for vip in vips {
             let Some(vrrp) = &vip.vrrp else { continue };
             let Some(interface) = vrrp.interface.as_ref().or(vip.interface.on(node)) else { continue };
-            let id = vip_id(&vip.name);
+            let id = vip.id;
             let mut router = before.remove(&id).unwrap_or_default();
             router.socket.take_if(|socket| !socket.is_for(vrrp, interface));
             let is_due = router.failure.as_ref().is_none_or(|(at, _)| now.since(*at) >= RETRY_TIME);

@@ -33,7 +33,7 @@ use chinthe_core::{
 use chinthe_peers::gossip::{MAX_VALUE_LENGTH, STATE};
 use chinthe_report::status::ProblemText;
 use chinthe_report::telemetry::FailoverTrace;
-use chinthe_wire::{check_id, member_id, vip_id};
+use chinthe_wire::member_id;
 
 const DIGEST: &str = "cfg";
 const CHECKS: &str = "chk";
@@ -92,10 +92,10 @@ pub(crate) fn node_values(
         BTreeMap::from([(STATE.to_owned(), "up".to_owned()), (DIGEST.to_owned(), digest.to_owned())]);
     values.extend(admin.map(|address| (ADMIN_ADDRESS.to_owned(), address.to_string())));
     if !config.checks.is_empty() {
-        let verdicts = config.checks.iter().map(|check| core.checks().get(&check_id(&check.name)));
+        let verdicts = config.checks.iter().map(|check| core.checks().get(&check.id));
         let letters = verdicts.map(|health| letter(health.map(Health::verdict).unwrap_or_default()));
         values.insert(CHECKS.to_owned(), letters.collect());
-        let numbers = config.checks.iter().map(|check| core.check_result(check_id(&check.name)).number);
+        let numbers = config.checks.iter().map(|check| core.check_result(check.id).number);
         let numbers: Vec<_> = numbers.map(|number| number.map_or(String::new(), |n| n.to_string())).collect();
         values.insert(NUMBERS.to_owned(), numbers.join(",").trim_end_matches(',').to_owned());
     }
@@ -123,7 +123,7 @@ pub(crate) fn failovers(
 ) -> impl Iterator<Item = (VipId, Failover)> {
     config.vips.iter().filter_map(|vip| {
         let (term, trace) = values.get(&failover_key(&vip.name))?.split_once(';')?;
-        Some((vip_id(&vip.name), Failover { term: term.parse().ok()?, trace: FailoverTrace::parse(trace)? }))
+        Some((vip.id, Failover { term: term.parse().ok()?, trace: FailoverTrace::parse(trace)? }))
     })
 }
 
@@ -437,7 +437,7 @@ mod tests {
         let name = &config.vips[0].name;
         let takeover = Failover { term: 4, trace: FailoverTrace::of("myweb", name, 4) };
         let mut values = BTreeMap::from([failover(name, takeover), failover("unknown", takeover)]);
-        assert_eq!(failovers(&values, &config).collect::<Vec<_>>(), [(vip_id(name), takeover)]);
+        assert_eq!(failovers(&values, &config).collect::<Vec<_>>(), [(chinthe_wire::vip_id(name), takeover)]);
         for value in ["", "4", "-4;00", &format!("x;{}", takeover.trace.traceparent()), "4;00-1-2-3"] {
             values.insert(failover_key(name), value.to_owned());
             assert_eq!(failovers(&values, &config).count(), 0, "{value}");

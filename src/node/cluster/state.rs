@@ -13,7 +13,7 @@ use chinthe_config::{Config, Identity};
 use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
 use chinthe_report::status::ProblemText;
-use chinthe_wire::{member_id, service_id};
+use chinthe_wire::member_id;
 
 /// What this node published, and what it made of the others' values.
 pub(crate) struct ClusterState {
@@ -148,7 +148,7 @@ impl ClusterState {
     ) -> Vec<Input> {
         let mut inputs = Vec::new();
         for configured in &config.services {
-            let service = service_id(&configured.name);
+            let service = configured.id;
             let before = self.health_views.get(&(member, service));
             let verdicts = match (gossip_keys::health_view(&entry.values, configured, digest), before) {
                 (Some(verdicts), _) => verdicts,
@@ -280,7 +280,7 @@ mod tests {
         let mut state = ClusterState::new(&config, &identity);
         let values = state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty());
         let (key, letters) = values.into_iter().find(|(key, _)| key.starts_with("h/")).expect("a view");
-        let (up, service) = ("U".repeat(letters.len()), service_id(&config.services[0].name));
+        let (up, service) = ("U".repeat(letters.len()), config.services[0].id);
         let view = |verdict| {
             let verdicts = vec![verdict; letters.len()];
             Input::HealthViews { member: member_id("ha2"), service, verdicts }

@@ -33,7 +33,7 @@ use chinthe_report::admin::{
     Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded,
 };
 use chinthe_report::telemetry::Event;
-use chinthe_wire::{check_id, seal};
+use chinthe_wire::seal;
 
 /// The number of datagrams or reports that are handled before the loop turns to its other inputs.
 const READ_LIMIT: usize = 256;
@@ -293,16 +293,15 @@ impl Driver {
         if let Err(failure) = &outcome {
             self.incidents.record_check_failure(id, failure.clone());
         }
-        let is_file = |check: &config::Check| {
-            matches!(check.kind, config::CheckKind::File(_)) && check_id(&check.name) == id
-        };
+        let is_file =
+            |check: &config::Check| matches!(check.kind, config::CheckKind::File(_)) && check.id == id;
         self.handle(match outcome {
             Ok(()) if self.config.checks.iter().any(is_file) => Input::FileChecked { check: id, number: 0 },
             Err(CommandFailure::Number(number)) => Input::FileChecked { check: id, number },
             _ => Input::CommandChecked { check: id, success: outcome.is_ok() },
         });
         let to = verdict(&self.core);
-        let Some(check) = self.config.checks.iter().find(|check| check_id(&check.name) == id) else { return };
+        let Some(check) = self.config.checks.iter().find(|check| check.id == id) else { return };
         if from == to {
             return;
         }

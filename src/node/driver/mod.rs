@@ -49,9 +49,9 @@ use crate::services::forwarding::Forwarding;
 use crate::services::worker_watch::WorkerWatch;
 use crate::setup::node_port::NodePort;
 use crate::upgrade::{OldDaemons, Replaced};
-use chinthe_config::{Config, Forward, Identity, VipProbe};
+use chinthe_config::{Config, Forward, Identity};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
-use chinthe_core::{Core, Input, ServiceId, Time, VipId};
+use chinthe_core::{Core, Input, ProbeMethod, ServiceId, Time, VipId};
 use chinthe_health::HealthChecks;
 use chinthe_peers::Peers;
 use chinthe_peers::gossip::Gossip;
@@ -59,7 +59,6 @@ use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{Forwarded, Proxy};
 use chinthe_report::telemetry::{Event, Metrics, milliseconds};
-use chinthe_wire::service_id;
 
 /// Members fall silent without an event, so the status is compared at least this often.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
@@ -256,7 +255,7 @@ impl Driver {
     /// Whether this node accepts clients of the services that are forwarded in this way.
     pub(super) fn set_listening(&mut self, by: Forward, listening: bool) {
         let services = self.config.services.iter().filter(|service| service.forward == by);
-        let services: Vec<ServiceId> = services.map(|service| service_id(&service.name)).collect();
+        let services: Vec<ServiceId> = services.map(|service| service.id).collect();
         self.handle_all(services.into_iter().map(|service| Input::Listening { service, listening }));
     }
 
@@ -350,7 +349,7 @@ impl Driver {
     fn look_for_foreign_hosts(&mut self, now: Time) {
         let vips = self.core.vips().iter().zip(&self.config.vips);
         let held = vips
-            .filter(|(vip, configured)| vip.hold_until().is_some() && configured.probe == VipProbe::Address);
+            .filter(|(vip, configured)| vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp);
         let held: Vec<VipId> = held.map(|(vip, _)| vip.id()).collect();
         if let Some(vip) = self.incidents.next_probe(&held, now) {
             self.guard.probe(vip, None);

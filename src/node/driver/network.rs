@@ -12,7 +12,6 @@ use chinthe_core::Input;
 use chinthe_peers as peers;
 use chinthe_privileged::guard::clock;
 use chinthe_report::telemetry::Event;
-use chinthe_wire::vip_id;
 
 /// How long the own address has to be missing before the node uses another one. A restart of the network or a new DHCP lease
 /// removes an address for a moment.
@@ -53,7 +52,7 @@ impl Driver {
             self.proxy.abandon_connections(None, &removed);
             self.upgrades.old_daemons.abandon_connections(&removed);
         }
-        for vip in before.vips.iter().map(|vip| vip_id(&vip.name)) {
+        for vip in before.vips.iter().map(|vip| vip.id) {
             if self.core.vip(vip).is_none() {
                 self.draining.end(vip);
             }

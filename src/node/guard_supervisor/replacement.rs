@@ -10,7 +10,6 @@ use super::{GuardSupervisor, GuardedVip};
 use chinthe_config::{ADDRESS_OWNER, Config, Identity, VipAddress};
 use chinthe_core::Core;
 use chinthe_privileged::guard::{Guard, clock};
-use chinthe_wire::vip_id;
 
 /// The progress from one guard to the next.
 #[derive(Default)]
@@ -134,7 +133,7 @@ impl GuardedVip {
 
 pub(super) fn guarded_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<GuardedVip> {
     let vips = config.vips.iter().zip(interfaces).map(|(vip, interface)| GuardedVip {
-        id: vip_id(&vip.name),
+        id: vip.id,
         name: vip.name.clone(),
         addresses: vip.addresses.iter().map(|address| address.ip).collect(),
         subnets: vip.addresses.iter().filter_map(VipAddress::subnet).collect(),

@@ -6,13 +6,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::cluster::state::CheckResults;
-use chinthe_config::{self as config, Config, Identity, Track, Tracked, duration_text};
+use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Time, Verdict, VipInstance,
-    VipState, Weight,
+    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Time, Tracked, Verdict,
+    VipInstance, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
-use chinthe_wire::{check_id, member_id, vip_id};
+use chinthe_wire::{member_id, vip_id};
 
 /// One node's part in the election of a VIP, as far as this node knows.
 struct Part<'a> {
@@ -126,8 +126,8 @@ impl Explainer<'_> {
     fn is_healthy(&self, track: &Track, id: MemberId) -> Option<bool> {
         let is_own = id == member_id(&self.identity.name);
         let verdict = match track.what {
-            Tracked::Service(index) => {
-                let service = self.core.services().get(index)?;
+            Tracked::Service(_) => {
+                let service = self.core.services().get(self.config.position(track.what)?)?;
                 if is_own {
                     return service.is_healthy();
                 }
@@ -143,18 +143,11 @@ impl Explainer<'_> {
     }
 
     fn check_result(&self, track: &Track, id: MemberId) -> Option<CheckResult> {
-        let Tracked::Check(index) = track.what else { return None };
+        let Tracked::Check(check) = track.what else { return None };
         if id == member_id(&self.identity.name) {
-            return Some(self.core.check_result(check_id(&self.config.checks.get(index)?.name)));
+            return Some(self.core.check_result(check));
         }
-        self.check_results.get(&id)?.get(index).copied()
-    }
-
-    fn tracked_name(&self, track: &Track) -> &str {
-        match track.what {
-            Tracked::Service(index) => &self.config.services[index].name,
-            Tracked::Check(index) => &self.config.checks[index].name,
-        }
+        self.check_results.get(&id)?.get(self.config.position(track.what)?).copied()
     }
 
     fn explain(
@@ -177,7 +170,7 @@ impl Explainer<'_> {
         }
         let contributions = vip.track.iter().zip(contributions).filter_map(|(track, contribution)| {
             let Contribution::Points(points @ (..=-1 | 1..)) = *contribution else { return None };
-            Some(status::Contribution { name: self.tracked_name(track).to_owned(), points })
+            Some(status::Contribution { name: track.name.clone(), points })
         });
         Explanation { base_priority: *base_priority, contributions: contributions.collect(), reason }
     }
@@ -329,7 +322,7 @@ impl Explainer<'_> {
         let (_, contributions) = part.composition.as_ref()?;
         let mut tracks = vip.track.iter().zip(contributions);
         let (track, _) = tracks.find(|(_, contribution)| **contribution == Contribution::Ineligible)?;
-        let name = self.tracked_name(track);
+        let name = &track.name;
         if let Some(number) = self.check_result(track, part.id).and_then(|result| result.number) {
             return Some(format!(
                 "the file of `{name}` has the number {number}, with weight {}",

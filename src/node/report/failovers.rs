@@ -22,7 +22,7 @@ use chinthe_config::{Config, Identity};
 use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
 use chinthe_proxy::{ConnectWatch, Proxy};
 use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
-use chinthe_wire::{member_id, service_id, vip_id};
+use chinthe_wire::member_id;
 
 /// How long a new holder waits for its first client.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,7 +117,7 @@ impl FailoverReport {
         Self {
             cluster: config.cluster.name.clone(),
             node: node.clone(),
-            vips: config.vips.iter().map(|vip| (vip_id(&vip.name), Timeline::new(&vip.name))).collect(),
+            vips: config.vips.iter().map(|vip| (vip.id, Timeline::new(&vip.name))).collect(),
             tracing,
             connects: None,
         }
@@ -127,7 +127,7 @@ impl FailoverReport {
     pub(crate) fn reload(&mut self, config: &Config) {
         let mut before = std::mem::take(&mut self.vips);
         for vip in &config.vips {
-            let id = vip_id(&vip.name);
+            let id = vip.id;
             self.vips.insert(id, before.remove(&id).unwrap_or_else(|| Timeline::new(&vip.name)));
         }
     }
@@ -250,8 +250,7 @@ impl FailoverReport {
         }
         if let Some(ConnectsAfterTakeover { trace, until, watch }) = &mut self.connects {
             for (id, duration) in watch.new_connects(proxy) {
-                if let Some(service) = config.services.iter().find(|service| service_id(&service.name) == id)
-                {
+                if let Some(service) = config.services.iter().find(|service| service.id == id) {
                     metrics.connected_after_failover(&service.name, duration, *trace);
                 }
             }

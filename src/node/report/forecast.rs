@@ -19,13 +19,13 @@ use crate::cluster::state::CheckResults;
 use crate::report::explanation::Explainer;
 use crate::setup::validation::reduce_to_witness;
 use crate::start::core_settings;
-use chinthe_config::{self as config, Config, Identity, PerNode, Tracked};
+use chinthe_config::{self as config, Config, Identity, PerNode};
 use chinthe_core::{
     AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, MemberState, Override, OverrideTarget,
-    OverrideValue, Rehearsal, Stamp, Time, Verdict, VipId,
+    OverrideValue, Placement, Rehearsal, Stamp, Time, Tracked, Verdict, VipId,
 };
 use chinthe_report::status::{self, Explanation};
-use chinthe_wire::{backend_id, check_id, member_id, service_id, vip_id};
+use chinthe_wire::{member_id, vip_id};
 
 /// The nodes take up the present situation in this time.
 const START_TIME: Duration = Duration::from_secs(8);
@@ -125,8 +125,8 @@ impl Situation {
         };
         // It has the priorities of its group already.
         let chosen = config::Vip { leader: None, ..vips.remove(index) };
-        let is_spread = chosen.placement == config::Placement::Spread;
-        vips.retain(|vip| is_spread && vip.placement == config::Placement::Spread);
+        let is_spread = chosen.placement == Placement::Spread;
+        vips.retain(|vip| is_spread && vip.placement == Placement::Spread);
         vips.insert(0, chosen);
         for vip in vips {
             vip.advertisement_interval = INTERVAL;
@@ -165,7 +165,7 @@ impl Situation {
     fn node(&self, name: &str, address: IpAddr, is_running: bool) -> Node {
         let (id, is_own) = (member_id(name), name == self.identity.name);
         let obstacles = self.config.vips.iter().filter_map(|vip| {
-            let vip = vip_id(&vip.name);
+            let vip = vip.id;
             let cause = if is_own {
                 self.core.obstacle_to(vip, self.now)
             } else {
@@ -183,7 +183,7 @@ impl Situation {
             service.backends().iter().map(reaches).collect()
         });
         let checks = self.config.checks.iter().enumerate().map(|(index, check)| {
-            let own = Some(self.core.check_result(check_id(&check.name)));
+            let own = Some(self.core.check_result(check.id));
             let other = || self.check_results.get(&id).and_then(|results| results.get(index)).copied();
             let result = if is_own { own } else { other() };
             result
@@ -233,8 +233,9 @@ impl Situation {
             return Ok(Change::Node { name: name.to_owned(), to });
         }
         let Config { services, checks, .. } = &self.config;
-        let service = services.iter().position(|service| service.name == name).map(Tracked::Service);
-        let check = || checks.iter().position(|check| check.name == name).map(Tracked::Check);
+        let service =
+            services.iter().find(|service| service.name == name).map(|service| Tracked::Service(service.id));
+        let check = || checks.iter().find(|check| check.name == name).map(|check| Tracked::Check(check.id));
         let Some(what) = service.or_else(check) else {
             let mut known: BTreeSet<&str> = services.iter().map(|service| service.name.as_str()).collect();
             known.extend(checks.iter().map(|check| check.name.as_str()));
@@ -270,13 +271,14 @@ impl Situation {
                 }
             }
             Change::Tracked { what, works, node } => {
+                let Some(index) = self.config.position(*what) else { return };
                 let affected =
                     nodes.iter_mut().filter(|(name, _)| node.as_ref().is_none_or(|node| node == *name));
                 for (_, node) in affected {
                     match what {
-                        Tracked::Service(index) => node.backends[*index].fill(*works),
-                        Tracked::Check(index) => {
-                            node.checks[*index] = assumed(&self.config.checks[*index], *works);
+                        Tracked::Service(_) => node.backends[index].fill(*works),
+                        Tracked::Check(_) => {
+                            node.checks[index] = assumed(&self.config.checks[index], *works);
                         }
                     }
                 }
@@ -307,30 +309,29 @@ impl Situation {
             || nodes.iter().filter(|(_, node)| node.is_running).map(|(name, node)| (member_id(name), node));
         for (id, node) in running() {
             for (service, reached) in self.config.services.iter().zip(&node.backends) {
-                let service_id = service_id(&service.name);
-                rehearsal.handle(id, Input::Listening { service: service_id, listening: true });
+                rehearsal.handle(id, Input::Listening { service: service.id, listening: true });
                 for (backend, success) in service.backends.iter().zip(reached.iter().copied()) {
                     // A name has no address before it is resolved, and the rehearsal resolves none.
                     let address = backend.address.known();
-                    let backend = backend_id(&service.name, &backend.name);
+                    let backend = backend.id;
                     rehearsal.handle(id, Input::HealthChecked { backend, address, success });
                 }
                 let verdict = |reached: &bool| if *reached { Verdict::Up } else { Verdict::Down };
                 let verdicts: Vec<Verdict> = reached.iter().map(verdict).collect();
                 for (other, _) in running().filter(|(other, _)| *other != id) {
                     let verdicts = verdicts.clone();
-                    rehearsal.handle(other, Input::HealthViews { member: id, service: service_id, verdicts });
+                    rehearsal.handle(other, Input::HealthViews { member: id, service: service.id, verdicts });
                 }
             }
             for (check, result) in self.config.checks.iter().zip(&node.checks) {
-                let check = check_id(&check.name);
+                let check = check.id;
                 let input = match result.number {
                     Some(number) => Input::FileChecked { check, number },
                     None => Input::CommandChecked { check, success: result.verdict == Verdict::Up },
                 };
                 rehearsal.handle(id, input);
             }
-            for vip in self.config.vips.iter().map(|vip| vip_id(&vip.name)) {
+            for vip in self.config.vips.iter().map(|vip| vip.id) {
                 let mut mac = Mac::default();
                 mac.0.copy_from_slice(&id.0.to_be_bytes()[..6]);
                 let is_up = !node.obstacles.contains_key(&vip);

@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use super::snapshot::{StatusSource, mac_text, milliseconds_ahead};
 use chinthe_config::{self as config, Config, HealthCheckKind};
 use chinthe_core::{
-    AdminState, Cause, CheckResult, Contribution, Member, MemberState, Verdict, VipId, VipState, Weight,
+    AdminState, Cause, CheckResult, Contribution, Member, MemberState, Tracked, Verdict, VipId, VipState,
+    Weight,
 };
 use chinthe_proxy::Counters;
 use chinthe_report::status::{Backend, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip};
@@ -131,7 +132,7 @@ fn of_backend<'a>(
 /// Whether all VIPs track a failing check with `reverse`, or its number only changes priorities.
 fn is_harmless(config: &Config, check: usize, result: CheckResult) -> bool {
     let tracks = config.vips.iter().flat_map(|vip| &vip.track);
-    let mut tracks = tracks.filter(|track| track.what == config::Tracked::Check(check)).peekable();
+    let mut tracks = tracks.filter(|track| track.what == Tracked::Check(config.checks[check].id)).peekable();
     tracks.peek().is_some()
         && tracks.all(|&config::Track { weight, reverse, .. }| {
             let excludes =
@@ -405,7 +406,7 @@ mod tests {
         assert_eq!(message(Problem::CheckFails { check }), "check `disk` fails on `ha1`: exit status 1");
         let (mut config, ..) = example::node();
         let failed = CheckResult { verdict: Verdict::Down, number: None };
-        config.vips[0].track[0].what = config::Tracked::Check(0);
+        config.vips[0].track[0].what = Tracked::Check(config.checks[0].id);
         assert!(!is_harmless(&config, 0, failed));
         config.vips[0].track[0].reverse = true;
         assert!(is_harmless(&config, 0, failed));

@@ -18,7 +18,7 @@ use crate::services::forwarding::Forwarding;
 use chinthe_config::{self as config, Config, Identity};
 use chinthe_core::{
     AdminState, Backend, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
-    OverrideValue, Service, Time, Verdict, VipId,
+    OverrideValue, Service, Time, Tracked, Verdict, VipId,
 };
 use chinthe_health::CommandFailure;
 use chinthe_proxy::{
@@ -30,7 +30,7 @@ use chinthe_report::status::{
     self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
 };
 use chinthe_report::telemetry::{self, Metrics};
-use chinthe_wire::{backend_id, check_id, member_id, service_id};
+use chinthe_wire::{backend_id, member_id, service_id};
 
 /// What the driver publishes. Readers on other threads get it without waiting for the driver.
 #[derive(Debug, Clone)]
@@ -185,7 +185,7 @@ impl StatusSource<'_> {
 
     fn check(&self, index: usize) -> Option<status::Check> {
         let check = &self.config.checks[index];
-        let id = check_id(&check.name);
+        let id = check.id;
         let health = self.core.checks().get(&id)?.verdict();
         Some(status::Check {
             name: check.name.clone(),
@@ -243,16 +243,16 @@ impl StatusSource<'_> {
 
     fn tracks(&self, vip: &config::Vip, id: VipId) -> Vec<status::Track> {
         let tracks = vip.track.iter().zip(self.core.contributions(id)).map(|(track, contribution)| {
-            let (kind, name) = match track.what {
-                config::Tracked::Service(index) => ("service", &self.config.services[index].name),
-                config::Tracked::Check(index) => ("check", &self.config.checks[index].name),
+            let kind = match track.what {
+                Tracked::Service(_) => "service",
+                Tracked::Check(_) => "check",
             };
             let weight = match contribution {
                 Contribution::Points(points) => points,
                 // Without a weight, a failure excludes the node from the election, as in keepalived.
                 Contribution::Ineligible => 0,
             };
-            status::Track { kind, name: name.clone(), weight }
+            status::Track { kind, name: track.name.clone(), weight }
         });
         tracks.collect()
     }

@@ -19,7 +19,6 @@ use chinthe_report::telemetry::lines::{Field, Lines};
 use chinthe_report::telemetry::log::LineWriter;
 use chinthe_report::telemetry::milliseconds;
 use chinthe_report::telemetry::syslog::Syslog;
-use chinthe_wire as wire;
 
 /// About 2 MB. Enough for a pause of the writer at 50,000 connections per second.
 const QUEUE: usize = 8192;
@@ -122,10 +121,8 @@ fn fields<'a>(
 
 /// The address, if a reload has added the backend since the client was accepted.
 fn backend_name(record: &ConnectionRecord, served: &Served) -> String {
-    let service = &record.service;
-    let is_it = |name: &&str| wire::backend_id(&service.name, name) == served.backend;
-    let name = service.backends.iter().map(|backend| backend.name.as_str()).find(is_it);
-    name.map_or_else(|| served.address.to_string(), str::to_owned)
+    let backend = record.service.backends.iter().find(|backend| backend.id == served.backend);
+    backend.map_or_else(|| served.address.to_string(), |backend| backend.name.clone())
 }
 
 /// A line in the format of `HAProxy`'s `option tcplog`. The time is that of the accepted client, in UTC.
@@ -183,7 +180,7 @@ mod tests {
             service: Arc::new(config.services[0].clone()),
             client: Some("192.0.2.7:50123".parse().expect("an address")),
             served: Some(Served {
-                backend: wire::backend_id("web", "web1"),
+                backend: chinthe_wire::backend_id("web", "web1"),
                 address: "10.0.0.3:80".parse().expect("an address"),
                 waited: Duration::from_millis(2),
                 connected_after: Duration::from_millis(1),

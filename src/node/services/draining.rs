@@ -12,7 +12,6 @@ use chinthe_config::Service;
 use chinthe_core::pacing::ARP_CONVERGENCE;
 use chinthe_core::{Input, ServiceId, Time, VipId};
 use chinthe_proxy::{ConnectionCount, Proxy};
-use chinthe_wire::service_id;
 
 /// The longest time that a node waits for connections to end when it stops.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
@@ -142,7 +141,7 @@ impl DrainingVip {
         }
         let is_over = |service: &&Service| now.since(self.since) >= service.drain_timeout;
         let expired: BTreeSet<ServiceId> =
-            services.iter().filter(is_over).map(|service| service_id(&service.name)).collect();
+            services.iter().filter(is_over).map(|service| service.id).collect();
         if is_stopping || expired.len() == services.len() {
             // Also those of services that a reload has removed.
             proxy.abandon_connections(None, &self.addresses);

@@ -19,7 +19,6 @@ use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::{Forwarded, Pool};
 use chinthe_report::status::{self, Problem};
 use chinthe_report::telemetry::Event;
-use chinthe_wire::{service_id, vip_id};
 
 /// The time between two attempts to start a forwarder.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
@@ -102,7 +101,7 @@ impl Forwarding {
         let nowhere = Pool::default();
         self.task.interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
         for service in services {
-            let id = service_id(&service.name);
+            let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
             for address in frontends(service, config) {
                 let owners =
@@ -138,10 +137,7 @@ impl Forwarding {
         now: Time,
     ) {
         let is_forwarded = |(id, _): &mut (ServiceId, SocketAddr)| {
-            config
-                .services
-                .iter()
-                .any(|service| service.forward == Forward::Kernel && service_id(&service.name) == *id)
+            config.services.iter().any(|service| service.forward == Forward::Kernel && service.id == *id)
         };
         self.replaced_listeners.0.extend(closed.extract_if(.., is_forwarded));
         self.replaced_listeners.1 = now + INSTALL_TIME;
@@ -176,8 +172,8 @@ impl Forwarding {
             return;
         }
         self.task.peers = core.replication_peers(now);
-        let is_held = |name: &str| core.vip(vip_id(name)).is_some_and(|vip| vip.hold_until().is_some());
-        let held = config.vips.iter().filter(|vip| is_held(&vip.name)).flat_map(|vip| &vip.addresses);
+        let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
+        let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
             self.start_at = now + RESTART_INTERVAL;

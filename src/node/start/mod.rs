@@ -22,8 +22,7 @@ use chinthe_config::{
     self as config, Config, Endpoint, Forward, HealthCheckKind, Identity, Secret, Transport,
 };
 use chinthe_core::{
-    self as core, BackendAddress, Core, Incarnation, Input, Placement, PreemptPolicy, ServiceId, Settings,
-    VipSettings,
+    self as core, BackendAddress, Core, Incarnation, Input, PreemptPolicy, ServiceId, Settings, VipSettings,
 };
 use chinthe_peers::{self as peers, Peers, PeersError, gossip};
 use chinthe_privileged::guard::{GuardError, Instance, clock};
@@ -34,7 +33,7 @@ use chinthe_proxy as proxy;
 use chinthe_report::admin;
 use chinthe_report::telemetry::Tracing;
 use chinthe_wire::seal::Keyring;
-use chinthe_wire::{backend_id, check_id, member_id, random, service_id, vip_id};
+use chinthe_wire::{member_id, random, vip_id};
 
 /// How long a starting node waits for the health views and overrides of its peers.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -150,7 +149,7 @@ pub(super) fn prepare(
         inherited.service_listeners(&config, launcher)?
     };
     for service in config.services.iter().filter(|service| service.forward == Forward::Proxy) {
-        let service = service_id(&service.name);
+        let service = service.id;
         core.handle(Input::Listening { service, listening: true }, clock::now());
     }
     Ok(Prepared {
@@ -211,7 +210,7 @@ fn open(
                     Transport::Udp => proxy::listen_udp(*address, bind),
                 };
                 let listener = listener.map_err(|error| listener_error(*address, &error))?;
-                listeners.push((service_id(&service.name), listener));
+                listeners.push((service.id, listener));
             }
         }
         all.push(listeners);
@@ -237,12 +236,12 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         known_addresses(config).iter().map(SocketAddr::ip).filter(|ip| !own.contains(ip)).collect();
     let expected_peers = other_addresses.len() + seed_names;
     let services = config.services.iter().map(|service| core::ServiceSettings {
-        id: service_id(&service.name),
+        id: service.id,
         name: service.name.clone(),
-        backends: service.backends.iter().map(|backend| backend_settings(service, backend)).collect(),
+        backends: service.backends.iter().map(backend_settings).collect(),
     });
     let checks = config.checks.iter().map(|check| core::CheckSettings {
-        id: check_id(&check.name),
+        id: check.id,
         rise: check.rise,
         fall: check.fall,
     });
@@ -262,16 +261,16 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         witness: config.cluster.witness.contains(&identity.name),
         expected_peers,
         small_cluster_peers: SMALL_CLUSTER_PEERS,
-        vips: config.vips.iter().map(|vip| vip_settings(config, vip, &identity.name)).collect(),
+        vips: config.vips.iter().map(|vip| vip_settings(vip, &identity.name)).collect(),
         services: services.collect(),
         checks: checks.collect(),
     }
 }
 
-fn backend_settings(service: &config::Service, backend: &config::Backend) -> core::BackendSettings {
+fn backend_settings(backend: &config::Backend) -> core::BackendSettings {
     let check = &backend.check;
     core::BackendSettings {
-        id: backend_id(&service.name, &backend.name),
+        id: backend.id,
         name: backend.name.clone(),
         address: match &backend.address {
             Endpoint::Address(address) => BackendAddress::Fixed(*address),
@@ -285,18 +284,13 @@ fn backend_settings(service: &config::Service, backend: &config::Backend) -> cor
     }
 }
 
-fn vip_settings(config: &Config, vip: &config::Vip, node: &str) -> VipSettings {
-    let track = vip.track.iter().map(|track| {
-        let tracked = match track.what {
-            config::Tracked::Service(index) => {
-                core::Tracked::Service(service_id(&config.services[index].name))
-            }
-            config::Tracked::Check(index) => core::Tracked::Check(check_id(&config.checks[index].name)),
-        };
-        (tracked, core::Weight { weight: track.weight, reverse: track.reverse })
-    });
+fn vip_settings(vip: &config::Vip, node: &str) -> VipSettings {
+    let track = vip
+        .track
+        .iter()
+        .map(|track| (track.what, core::Weight { weight: track.weight, reverse: track.reverse }));
     VipSettings {
-        id: vip_id(&vip.name),
+        id: vip.id,
         name: vip.name.clone(),
         base_priority: vip.priority.on(node).copied().unwrap_or(100),
         advertisement_interval: vip.advertisement_interval,
@@ -305,15 +299,9 @@ fn vip_settings(config: &Config, vip: &config::Vip, node: &str) -> VipSettings {
             preempt_delay: vip.preempt_delay.on(node).copied().unwrap_or_default(),
             damped: vip.preempt_damping,
             connections_below: vip.preempt_when_connections_below,
-            placement: match vip.placement {
-                config::Placement::Address => Placement::Address,
-                config::Placement::Spread => Placement::Spread,
-            },
+            placement: vip.placement,
         },
-        probe_method: match vip.probe {
-            config::VipProbe::Address => core::ProbeMethod::Arp,
-            config::VipProbe::None => core::ProbeMethod::Timeout,
-        },
+        probe_method: vip.probe,
         track: track.collect(),
         leader: vip.leader.as_deref().map(vip_id),
     }

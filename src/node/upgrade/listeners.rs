@@ -15,7 +15,6 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_proxy as proxy;
 use chinthe_report::admin::{self, BindError};
-use chinthe_wire::service_id;
 
 impl Inherited {
     /// The listeners of each proxy worker. New ones don't listen yet: their clients would be lost if this daemon failed.
@@ -40,7 +39,7 @@ impl Inherited {
                 let listeners = listeners.map_err(|error| start::listener_error(*address, &error))?;
                 // With fewer workers than before, some get several. Closing one would reset the clients in its queue.
                 for (number, listener) in listeners.into_iter().enumerate() {
-                    all[number % workers].push((service_id(&service.name), listener));
+                    all[number % workers].push((service.id, listener));
                 }
             }
         }

@@ -10,7 +10,6 @@ use chinthe_config::Service;
 use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::guard::{Guard, clock};
 use chinthe_proxy::{Forwarded, Pools, Proxy};
-use chinthe_wire::{backend_id, service_id};
 
 /// With so many old daemons, the next upgrade has to wait for the end of one.
 const MAX_OLD_DAEMONS: usize = 32;
@@ -114,7 +113,7 @@ impl Replaced {
         loop {
             let (counters, now) = (proxy.counters(), clock::now());
             for service in self.services.extract_if(.., |service| now.since(since) >= service.drain_timeout) {
-                proxy.cut_connections(service_id(&service.name));
+                proxy.cut_connections(service.id);
             }
             if now.since(since) >= ADMIN_TIME {
                 drop(needed_at_first.take());
@@ -124,14 +123,13 @@ impl Replaced {
             }
             let mut connections = Vec::new();
             for service in &self.services {
-                for backend in service.backends.iter().map(|backend| backend_id(&service.name, &backend.name))
-                {
+                for backend in service.backends.iter().map(|backend| backend.id) {
                     let open = counters
                         .backends
                         .get(&backend)
                         .map(|counters| counters.active)
                         .filter(|open| *open > 0);
-                    connections.extend(open.map(|open| (service_id(&service.name).0, backend.0, open)));
+                    connections.extend(open.map(|open| (service.id.0, backend.0, open)));
                 }
             }
             // The next report replaces a lost one.
