@@ -9,8 +9,8 @@ use std::thread;
 
 use chinthe_report::admin::{
     Daemon, ForecastResult, HostNames, Listeners, Operator, OverrideEntry, OverrideList, OverrideRefused,
-    OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded, RequestCounts, Sources,
-    bind_socket, parse_backend, serve,
+    OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
+    parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
@@ -140,7 +140,7 @@ impl Daemon for TestDaemon {
         answer(if self.ready {
             Ok(Reloaded { config: "5f2c00ab12345678".into(), ..Reloaded::default() })
         } else {
-            Err(ReloadRefused { report: "error: a.toml:1:2: unknown key\nhint: remove it".into() })
+            Err(chinthe_config::ErrorReport::from_lines("error: a.toml:1:2: unknown key\nhint: remove it"))
         })
     }
 

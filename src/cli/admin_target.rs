@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use super::arguments::TargetArguments;
-use super::output::{FAILED, Failure};
-use chinthe_config::{self as config, Admin, Config};
-use chinthe_report::admin::{InvalidUrl, Target, read_token_text};
+use chinthe_config::{self as config, Admin, Config, Failure};
+use chinthe_report::admin::{Target, read_token_text};
 
 /// The socket of a node without a readable configuration.
 const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
@@ -13,15 +12,13 @@ const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
 /// The node of `--admin` or `--socket`, otherwise the local node.
 pub(super) fn target(arguments: &TargetArguments) -> Result<Target, Failure> {
     if let Some(url) = &arguments.admin {
-        let target = url.parse().map_err(|error: InvalidUrl| {
-            Failure::new(FAILED, format!("`--admin`: {error}")).with_hint(error.hint())
-        })?;
+        let target = url
+            .parse()
+            .map_err(|failure: Failure| Failure { message: format!("`--admin`: {failure}"), ..failure })?;
         return match (target, &arguments.ca_file) {
             (target, None) => Ok(target),
             (Target::Tls(host, port, _), Some(file)) => Ok(Target::Tls(host, port, file.clone())),
-            (_, Some(_)) => {
-                Err(Failure::new(FAILED, "`--ca-file` needs TLS").with_hint("begin the URL with `https://`"))
-            }
+            (_, Some(_)) => Err(Failure::new("`--ca-file` needs TLS", "begin the URL with `https://`")),
         };
     }
     if let Some(socket) = &arguments.socket {
@@ -45,7 +42,7 @@ pub(super) fn token(
         }
         (None, Target::Socket(_)) => None,
     };
-    Ok(file.as_deref().map(read_token_text).transpose()?)
+    file.as_deref().map(read_token_text).transpose()
 }
 
 fn load_config(file: &Path) -> Option<Config> {

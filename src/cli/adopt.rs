@@ -7,7 +7,8 @@ use clap::Args;
 
 use super::admin_target;
 use super::arguments::TargetArguments;
-use super::output::{FAILED, Failure, print, print_error};
+use super::output::print;
+use chinthe_config::ErrorReport;
 use chinthe_report::admin::{self, AdoptRequest};
 
 #[derive(Debug, Args)]
@@ -24,15 +25,11 @@ pub(super) struct AdoptArguments {
     token_file: Option<PathBuf>,
 }
 
-pub(super) fn run(arguments: AdoptArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: AdoptArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
     let request = AdoptRequest { vip: arguments.vip, undo: arguments.undo };
-    match admin::adopt(&target, token.as_deref(), &request)? {
-        Ok(sentence) => print(&format!("{sentence}\n")).map(|_| ExitCode::SUCCESS),
-        Err(report) => {
-            print_error(&format!("{report}\n"));
-            Ok(ExitCode::from(FAILED))
-        }
-    }
+    let sentence = admin::adopt(&target, token.as_deref(), &request)?;
+    print(&format!("{sentence}\n"))?;
+    Ok(ExitCode::SUCCESS)
 }

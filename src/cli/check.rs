@@ -3,20 +3,13 @@
 use std::process::ExitCode;
 
 use super::arguments::CheckArguments;
-use super::output::{FAILED, Failure, print, print_error};
-use chinthe_config as config;
+use super::output::{print, print_error};
+use chinthe_config::{self as config, ErrorReport};
 
-pub(super) fn run(arguments: &CheckArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: &CheckArguments) -> Result<ExitCode, ErrorReport> {
     let name = arguments.file.display().to_string();
-    match config::load(&arguments.file) {
-        Ok((_, lints)) => {
-            print_error(&config::warnings(&name, &lints));
-            print(&format!("ok: `{name}` is valid\n"))?;
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(error) => {
-            print_error(&format!("{}\n", error.to_string().trim_end()));
-            Ok(ExitCode::from(FAILED))
-        }
-    }
+    let (_, lints) = config::load(&arguments.file)?;
+    print_error(&config::warnings(&name, &lints));
+    print(&format!("ok: `{name}` is valid\n"))?;
+    Ok(ExitCode::SUCCESS)
 }

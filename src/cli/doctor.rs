@@ -3,25 +3,14 @@
 use std::process::ExitCode;
 
 use super::arguments::DoctorArguments;
-use super::output::{FAILED, Failure, print_error, print_report};
+use super::output::{FAILED, print_error, print_report};
 use crate::doctor::{self, Finding, Level};
-use chinthe_config as config;
+use chinthe_config::{self as config, ErrorReport};
 
-pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, Failure> {
-    let (config, lints) = match config::load(&arguments.config) {
-        Ok(loaded) => loaded,
-        Err(error) => {
-            print_error(&format!("{}\n", error.to_string().trim_end()));
-            return Ok(ExitCode::from(FAILED));
-        }
-    };
+pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, ErrorReport> {
+    let (config, lints) = config::load(&arguments.config)?;
     print_error(&config::warnings(&arguments.config.display().to_string(), &lints));
-    let findings =
-        doctor::examine(&arguments.config, config, arguments.node.as_deref()).map_err(|error| {
-            let text = error.to_string();
-            let (message, hint) = text.split_once("\nhint: ").unwrap_or((&text, ""));
-            Failure::new(FAILED, message).with_hint(hint)
-        })?;
+    let findings = doctor::examine(&arguments.config, config, arguments.node.as_deref())?;
     let report: String = findings.iter().map(|finding| format!("{finding}\n")).collect();
     print_report(&format!("{report}\n{}\n", summary(&findings)))?;
     let has_error = findings.iter().any(|finding| finding.level == Level::Error);

@@ -8,16 +8,16 @@ use jiff::Timestamp;
 
 use super::admin_target;
 use super::arguments::EventsArguments;
-use super::output::{Failure, print, print_error};
+use super::output::{print, print_error};
 use super::terminal::Screen;
-use chinthe_config::{self as config, options::NEVER};
+use chinthe_config::{self as config, ErrorReport, options::NEVER};
 use chinthe_report::admin::{Event, Target, fetch_events, follow_events};
 use chinthe_report::telemetry::Record;
 
 /// The pause before connecting again.
 const RETRY: Duration = Duration::from_secs(1);
 
-pub(super) fn run(arguments: &EventsArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: &EventsArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     if arguments.follow {
         return follow(&target, arguments);
@@ -29,7 +29,7 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<ExitCode, Failure> {
 }
 
 /// Prints events until the reader closes the pipe. Connects again after an error, unless no event has arrived before.
-fn follow(target: &Target, arguments: &EventsArguments) -> Result<ExitCode, Failure> {
+fn follow(target: &Target, arguments: &EventsArguments) -> Result<ExitCode, ErrorReport> {
     let (mut last_id, mut reported) = (0, false);
     loop {
         let result = follow_events(target, last_id, |event| {

@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use super::admin_target;
 use super::arguments::ExplainArguments;
-use super::output::{FAILED, Failure, print_report};
+use super::output::print_report;
 use super::terminal::Screen;
+use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{ClientError, fetch_forecast, fetch_status};
 use chinthe_report::status::{Vip, explanation};
 
-pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let width = Screen::of(&std::io::stdout()).width;
     let name = &arguments.vip;
@@ -20,7 +21,7 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
             0 => "the configuration has no VIP".to_owned(),
             _ => format!("the VIPs are {}", names.join(", ")),
         };
-        return Err(Failure::new(FAILED, format!("there is no VIP `{name}`")).with_hint(hint));
+        return Err(Failure::new(format!("there is no VIP `{name}`"), hint).into());
     };
     let Some(changes) = &arguments.changes else {
         let summary = summary(vip, "holds", "now");
@@ -30,7 +31,7 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, Failure> {
     let vip = fetch_forecast(&target, name, changes).map_err(|error| match error {
         ClientError::Refused { status, detail, .. } if status.as_u16() == 400 => {
             let hint = "for example `ha1 down`, or `myweb fails on ha1 and ha2 drained`";
-            Failure::new(FAILED, format!("`--if`: {detail}")).with_hint(hint)
+            ErrorReport::from(Failure::new(format!("`--if`: {detail}"), hint))
         }
         other => other.into(),
     })?;

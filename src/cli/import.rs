@@ -6,33 +6,45 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use super::arguments::ImportArguments;
-use super::output::{Failure, print, print_error};
+use super::output::{fail, print, print_error};
 use chinthe_config::identity::{Host as _, ThisHost};
+use chinthe_config::{ErrorReport, Failure};
 use chinthe_import as import;
 
 /// The exit status if nothing was written.
 const NOTHING_WRITTEN: u8 = 2;
 
-pub(super) fn run(arguments: &ImportArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: &ImportArguments) -> Result<ExitCode, ErrorReport> {
+    let imported = match convert(arguments) {
+        Ok(imported) => imported,
+        Err(failure) => return Ok(fail(NOTHING_WRITTEN, failure)),
+    };
+    if arguments.output.is_none() {
+        print(&imported.toml)?;
+    }
+    print_report(&imported.report);
+    Ok(ExitCode::from(u8::from(!imported.is_complete())))
+}
+
+/// Converts the files, and writes the result to `--output` if it is set.
+fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let keepalived = read_all(&arguments.keepalived)?;
     let haproxy = read_all(&arguments.haproxy)?;
     let imported = import::import(&keepalived, &haproxy, &ThisHost.hostname()).map_err(|error| {
         print_report(error.report());
-        Failure::new(NOTHING_WRITTEN, &error).with_hint(error.hint())
+        Failure::new(&error, error.hint())
     })?;
-    match &arguments.output {
-        Some(path) => write(path, &imported.toml).map_err(|error| {
+    if let Some(path) = &arguments.output {
+        write(path, &imported.toml).map_err(|error| {
             let message = format!("cannot write `{}`: {}", path.display(), reason(&error));
             let hint = match error.kind() {
                 io::ErrorKind::AlreadyExists => "choose another name, or move the existing file away first",
                 _ => "choose an `--output` file in a writable folder",
             };
-            Failure::new(NOTHING_WRITTEN, message).with_hint(hint)
-        })?,
-        None => drop(print(&imported.toml)?),
+            Failure::new(message, hint)
+        })?;
     }
-    print_report(&imported.report);
-    Ok(ExitCode::from(u8::from(!imported.is_complete())))
+    Ok(imported)
 }
 
 /// The most important lines come last, because a terminal still shows them then.
@@ -52,8 +64,10 @@ fn read_all(files: &[PathBuf]) -> Result<Vec<(String, String)>, Failure> {
 fn read(file: &Path) -> Result<(String, String), Failure> {
     let name = file.display().to_string();
     let bytes = fs::read(file).map_err(|error| {
-        Failure::new(NOTHING_WRITTEN, format!("cannot read `{name}`: {}", reason(&error)))
-            .with_hint("check the path; copies of the files from another host work, too")
+        Failure::new(
+            format!("cannot read `{name}`: {}", reason(&error)),
+            "check the path; copies of the files from another host work, too",
+        )
     })?;
     // Comments in old encodings are common, and keepalived and haproxy accept them.
     let text = String::from_utf8(bytes).unwrap_or_else(|error| {

@@ -23,7 +23,8 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use self::arguments::{Arguments, Command, LabArguments, RunArguments, SecretCommand};
-use self::output::{Failure, print_error};
+use self::output::{FAILED, fail};
+use chinthe_config::ErrorReport;
 use chinthe_core::AdminState;
 use chinthe_lab as lab;
 use chinthe_node::{self as node, RunError, RunOptions};
@@ -48,7 +49,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(u8::try_from(message.exit_code()).unwrap_or(2));
         }
     };
-    run(arguments.command).unwrap_or_else(|failure| failure.report())
+    run(arguments.command).unwrap_or_else(|report| fail(FAILED, report))
 }
 
 /// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static program. Since glibc 2.34, files
@@ -75,10 +76,10 @@ fn use_built_in_lookups_if_static() {
     }
 }
 
-fn run(command: Command) -> Result<ExitCode, Failure> {
+fn run(command: Command) -> Result<ExitCode, ErrorReport> {
     match command {
         Command::Run(arguments) => Ok(launcher::main(arguments.config)),
-        Command::Daemon(arguments) => run_daemon(arguments),
+        Command::Daemon(arguments) => Ok(run_daemon(arguments)),
         Command::Check(arguments) => check::run(&arguments),
         Command::Doctor(arguments) => doctor::run(&arguments),
         Command::Import(arguments) => import::run(&arguments),
@@ -105,15 +106,12 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
     }
 }
 
-fn run_daemon(arguments: RunArguments) -> Result<ExitCode, Failure> {
+fn run_daemon(arguments: RunArguments) -> ExitCode {
     let RunArguments { config, node, log } = arguments;
     match node::run(&RunOptions { config, node, log }) {
-        Ok(()) => Ok(ExitCode::SUCCESS),
-        Err(RunError::Problems(text)) => {
-            print_error(&format!("{}\n", text.trim_end()));
-            Ok(ExitCode::from(1))
-        }
-        Err(RunError::Refused { message, hint }) => Err(Failure::new(2, message).with_hint(hint)),
+        Ok(()) => ExitCode::SUCCESS,
+        Err(RunError::Config(report)) => fail(FAILED, report),
+        Err(RunError::Other(failure)) => fail(2, failure),
     }
 }
 

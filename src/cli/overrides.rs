@@ -4,8 +4,9 @@ use std::process::ExitCode;
 
 use super::admin_target;
 use super::arguments::{MoveArguments, OverrideArguments, StateArguments, WeightArguments};
-use super::output::{FAILED, Failure, print};
+use super::output::print;
 use super::vip_move::Goal;
+use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
     self, InvalidOverride, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
@@ -15,26 +16,26 @@ use chinthe_report::admin::{
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
 
-pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<ExitCode, Failure> {
+pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<ExitCode, ErrorReport> {
     let target = match (&arguments.backend, &arguments.node) {
         (_, Some(node)) => parse_node(node),
         (Some(name), None) if parse_node(name).is_ok() => {
             let command = state.as_str();
-            return Err(Failure::new(FAILED, format!("`{name}` is not `SERVICE/BACKEND`")).with_hint(format!(
+            return Err(Failure::new(format!("`{name}` is not `SERVICE/BACKEND`"), format!(
                 "for a node use `chinthe {command} --node {name}`, for a backend `chinthe {command} SERVICE/{name}`"
-            )));
+            )).into());
         }
         (backend, None) => parse_backend(backend.as_deref().unwrap_or_default()),
     };
     set(target, OverrideSetting::State(state), None, &arguments.common)
 }
 
-pub(super) fn set_weight(arguments: &WeightArguments) -> Result<ExitCode, Failure> {
+pub(super) fn set_weight(arguments: &WeightArguments) -> Result<ExitCode, ErrorReport> {
     let setting = OverrideSetting::Weight(arguments.weight.0);
     set(parse_backend(&arguments.backend), setting, None, &arguments.common)
 }
 
-pub(super) fn move_vip(arguments: &MoveArguments) -> Result<ExitCode, Failure> {
+pub(super) fn move_vip(arguments: &MoveArguments) -> Result<ExitCode, ErrorReport> {
     let default_duration = arguments.node.is_some().then_some(MOVE_DURATION);
     let setting = OverrideSetting::Holder(arguments.node.clone());
     set(parse_vip(&arguments.vip), setting, default_duration, &arguments.common)
@@ -45,14 +46,14 @@ fn set(
     setting: OverrideSetting,
     default_duration: Option<&str>,
     arguments: &OverrideArguments,
-) -> Result<ExitCode, Failure> {
-    let target = target.map_err(|error| {
-        Failure::new(FAILED, error).with_hint("`chinthe status` lists services, backends, nodes and VIPs")
-    })?;
+) -> Result<ExitCode, ErrorReport> {
+    let target = target
+        .map_err(|error| Failure::new(error, "`chinthe status` lists services, backends, nodes and VIPs"))?;
     let duration = arguments.duration.as_deref().or(default_duration);
-    let duration = duration.map(parse_override_duration).transpose().map_err(|error| {
-        Failure::new(FAILED, format!("`--for`: {error}")).with_hint("use a duration such as `30m` or `2h`")
-    })?;
+    let duration = duration
+        .map(parse_override_duration)
+        .transpose()
+        .map_err(|error| Failure::new(format!("`--for`: {error}"), "use a duration such as `30m` or `2h`"))?;
     let goal = Goal::of(&target, &setting);
     let request = OverrideRequest { target, settings: vec![setting], duration };
 

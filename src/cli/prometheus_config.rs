@@ -10,23 +10,19 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use super::arguments::PrometheusArguments;
-use super::output::{FAILED, Failure, print, print_error};
-use chinthe_config::{self as config, Config, Endpoint};
+use super::output::print;
+use chinthe_config::{self as config, Config, Endpoint, ErrorReport, Failure};
 
 /// Each node lists all others, so Prometheus needs only one that answers.
 const MAX_URLS: usize = 5;
 
-pub(super) fn run(arguments: &PrometheusArguments) -> Result<ExitCode, Failure> {
-    let (config, _) = match config::load(&arguments.config) {
-        Ok(loaded) => loaded,
-        Err(error) => {
-            print_error(&format!("{}\n", error.to_string().trim_end()));
-            return Ok(ExitCode::from(FAILED));
-        }
-    };
+pub(super) fn run(arguments: &PrometheusArguments) -> Result<ExitCode, ErrorReport> {
+    let (config, _) = config::load(&arguments.config)?;
     let before = text_before().map_err(|error| {
-        Failure::new(FAILED, format!("cannot read the file that is standard output: {error}"))
-            .with_hint("print to a new file, and name that in `scrape_config_files` of prometheus.yml")
+        Failure::new(
+            format!("cannot read the file that is standard output: {error}"),
+            "print to a new file, and name that in `scrape_config_files` of prometheus.yml",
+        )
     })?;
     print(&scrape_config(&config, &before)?)?;
     Ok(ExitCode::SUCCESS)
@@ -60,7 +56,8 @@ impl Continuation {
             return Ok(Self { start: format!("{line_end}scrape_configs:\n"), indent: "  ".to_owned() });
         };
         let refused = |message: &str| {
-            Err(Failure::new(FAILED, message).with_hint(
+            Err(Failure::new(
+                message,
                 "print it to a file of its own, and name that in `scrape_config_files` of prometheus.yml",
             ))
         };
@@ -85,14 +82,17 @@ fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
     let listen = config.admin.listen.filter(|listen| !listen.ip().is_loopback());
     let Some(port) = node_port.map(|node| node.port).or(listen.map(|listen| listen.port())) else {
         let message = "Prometheus cannot reach the admin server: `admin.listen` is a loopback address or off";
-        return Err(Failure::new(FAILED, message).with_hint(
+        return Err(Failure::new(
+            message,
             "set `node_port = 7781` in `[admin]`: it serves only the metrics, and not on the VIPs",
         ));
     };
     let hosts = hosts(config);
     if hosts.is_empty() {
-        return Err(Failure::new(FAILED, "neither `cluster.nodes` nor `cluster.seeds` names a node")
-            .with_hint("add one node; the address of this one is enough"));
+        return Err(Failure::new(
+            "neither `cluster.nodes` nor `cluster.seeds` names a node",
+            "add one node; the address of this one is enough",
+        ));
     }
     let Continuation { start, indent } = Continuation::of(before)?;
     let has_tls = node_port.is_some_and(|node| node.tls_files.is_some());

@@ -9,11 +9,11 @@ use clap_complete::Shell;
 use clap_mangen::roff::{Roff, bold, roman};
 
 use super::arguments::Arguments;
-use super::output::{FAILED, Failure, print};
-use chinthe_config as config;
+use super::output::print;
 use chinthe_config::options::{Absent, Kind, SETTINGS};
+use chinthe_config::{self as config, ErrorReport, Failure};
 
-pub(super) fn print_completions(shell: Shell) -> Result<ExitCode, Failure> {
+pub(super) fn print_completions(shell: Shell) -> Result<ExitCode, ErrorReport> {
     // The library would also offer the hidden commands.
     let all = Arguments::command();
     let public = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
@@ -27,16 +27,19 @@ pub(super) fn print_completions(shell: Shell) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn print_schema() -> Result<ExitCode, Failure> {
+pub(super) fn print_schema() -> Result<ExitCode, ErrorReport> {
     print(&format!("{:#}\n", config::schema()))?;
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn write_manual(folder: &Path) -> Result<ExitCode, Failure> {
-    write_pages(folder).map(|()| ExitCode::SUCCESS).map_err(|error| {
-        Failure::new(FAILED, format!("cannot write the manual pages to `{}`: {error}", folder.display()))
-            .with_hint("name a folder in which you may create files")
-    })
+pub(super) fn write_manual(folder: &Path) -> Result<ExitCode, ErrorReport> {
+    write_pages(folder).map_err(|error| {
+        Failure::new(
+            format!("cannot write the manual pages to `{}`: {error}", folder.display()),
+            "name a folder in which you may create files",
+        )
+    })?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn write_pages(folder: &Path) -> io::Result<()> {

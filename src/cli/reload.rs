@@ -4,34 +4,22 @@ use std::process::ExitCode;
 
 use super::admin_target;
 use super::arguments::{ReloadArguments, UpgradeArguments};
-use super::output::{FAILED, Failure, print, print_error};
-use chinthe_report::admin::{self, ClientError, Reloaded};
+use super::output::print;
+use chinthe_config::ErrorReport;
+use chinthe_report::admin::{self, Reloaded};
 
-pub(super) fn run(arguments: &ReloadArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: &ReloadArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
-    report(admin::reload(&target, token.as_deref(), arguments.cluster))
+    print(&summary(&admin::reload(&target, token.as_deref(), arguments.cluster)?))?;
+    Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn upgrade(arguments: &UpgradeArguments) -> Result<ExitCode, Failure> {
+pub(super) fn upgrade(arguments: &UpgradeArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
-    report(admin::upgrade(&target, token.as_deref(), arguments.if_new))
-}
-
-fn report(outcome: Result<Reloaded, ClientError>) -> Result<ExitCode, Failure> {
-    match outcome {
-        Ok(reloaded) => {
-            print(&summary(&reloaded))?;
-            Ok(ExitCode::SUCCESS)
-        }
-        // The report already has its `error:` and `hint:` lines.
-        Err(ClientError::NotReloaded { report }) => {
-            print_error(&format!("{}\n", report.trim_end()));
-            Ok(ExitCode::from(FAILED))
-        }
-        Err(error) => Err(error.into()),
-    }
+    print(&summary(&admin::upgrade(&target, token.as_deref(), arguments.if_new)?))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn summary(Reloaded { config, changed, others, other_admin_listeners }: &Reloaded) -> String {

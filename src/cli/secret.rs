@@ -22,10 +22,10 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::admin_target;
 use super::arguments::{RotateArguments, TargetArguments};
-use super::output::{FAILED, Failure, print};
-use chinthe_config::{self as config, Secret, files, read_secret_from};
+use super::output::print;
+use chinthe_config::{self as config, ErrorReport, Failure, Secret, files, read_secret_from};
 use chinthe_core::MemberState;
-use chinthe_report::admin::{self, ClientError, Target};
+use chinthe_report::admin::{self, Target};
 use chinthe_report::status::Status;
 use chinthe_wire::secret_id;
 
@@ -33,51 +33,46 @@ use chinthe_wire::secret_id;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) fn print_new() -> Result<ExitCode, Failure> {
+pub(super) fn print_new() -> Result<ExitCode, ErrorReport> {
     let secret =
-        config::new_secret().map_err(|error| Failure::new(1, format!("no random numbers: {error}")))?;
+        config::new_secret().map_err(|error| Failure::without_hint(format!("no random numbers: {error}")))?;
     print(&format!("{secret}\n"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn read(path: &Path) -> Result<Secret, Failure> {
-    let secret =
-        if path == Path::new("-") { read_secret_from(path, io::stdin()) } else { config::read_secret(path) };
-    secret.map_err(|error| Failure::new(FAILED, error))
+    if path == Path::new("-") { read_secret_from(path, io::stdin()) } else { config::read_secret(path) }
 }
 
-pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, Failure> {
+pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, ErrorReport> {
     let (config, _) = config::load(&arguments.config).map_err(|_| {
         let path = arguments.config.display();
-        Failure::new(FAILED, format!("the configuration `{path}` is missing or has mistakes"))
-            .with_hint(format!("`chinthe check {path}` has the details"))
+        Failure::new(
+            format!("the configuration `{path}` is missing or has mistakes"),
+            format!("`chinthe check {path}` has the details"),
+        )
     })?;
     let path = config::secret_path(&config);
     let second = config::next_secret_path(&path);
     let (current, new) = (read(&path)?, read(&arguments.file)?);
     let cannot_write = |error: io::Error| {
-        Failure::new(FAILED, format!("cannot change `{}`: {error}", second.display()))
-            .with_hint("run the command as root")
+        Failure::new(format!("cannot change `{}`: {error}", second.display()), "run the command as root")
     };
     let local =
         TargetArguments { config: arguments.config.clone(), socket: None, admin: None, ca_file: None };
     let target = admin_target::target(&local)?;
     let token = admin_target::token(None, &target, &local)?;
-    let reload = || {
-        admin::reload(&target, token.as_deref(), false).map_err(|error| match error {
-            ClientError::NotReloaded { report } => {
-                Failure::new(FAILED, report.trim_start_matches("error: ").trim_end())
-            }
-            other => other.into(),
-        })
-    };
+    let reload = || admin::reload(&target, token.as_deref(), false);
     let id = secret_id(new.as_bytes());
 
     let (_, status) = admin::fetch_status(&target)?;
     let digest = config::hex(&config::digest(&config));
     if status.members.iter().any(|member| member.own && !digest.starts_with(&member.config)) {
-        return Err(Failure::new(FAILED, "the configuration has changes that this node has not applied")
-            .with_hint("first run `chinthe reload --cluster`"));
+        return Err(Failure::new(
+            "the configuration has changes that this node has not applied",
+            "first run `chinthe reload --cluster`",
+        )
+        .into());
     }
     // No file changes if the node can't reload.
     reload()?;
@@ -101,10 +96,10 @@ fn refuse_during_another_change(status: &Status, accepted: [u32; 2]) -> Result<(
     let mut members = status.members.iter();
     match members.find(|member| member.secret_ids.first().is_some_and(|used| !accepted.contains(used))) {
         None => Ok(()),
-        Some(member) => {
-            Err(Failure::new(FAILED, format!("`{}` uses neither the old nor the new secret", member.name))
-                .with_hint("finish the earlier change of the secret first"))
-        }
+        Some(member) => Err(Failure::new(
+            format!("`{}` uses neither the old nor the new secret", member.name),
+            "finish the earlier change of the secret first",
+        )),
     }
 }
 
@@ -140,7 +135,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 }
 
 /// Waits until the ids of each node's secrets pass the test. Nodes that were stopped don't count; dead and missing ones do.
-fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -> Result<(), Failure> {
+fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -> Result<(), ErrorReport> {
     let (began, mut reported) = (Instant::now(), String::new());
     while began.elapsed() < TIMEOUT {
         std::thread::park_timeout(POLL_INTERVAL);
@@ -158,8 +153,8 @@ fn wait_for_all(target: &Target, verb: &str, is_done: impl Fn(&[u32]) -> bool) -
         }
     }
     Err(Failure::new(
-        FAILED,
         format!("{reported} did not {verb} the new secret in time; this node still accepts both"),
+        "start this command on all nodes, with the same secret",
     )
-    .with_hint("start this command on all nodes, with the same secret"))
+    .into())
 }

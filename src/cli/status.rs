@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use super::admin_target;
 use super::arguments::StatusArguments;
-use super::output::{Failure, print};
+use super::output::print;
 use super::terminal::Screen;
+use chinthe_config::ErrorReport;
 use chinthe_report::admin::{Target, fetch_status};
 use chinthe_report::status::text;
 
@@ -17,7 +18,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor to the top, and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
-pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, Failure> {
+pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let (json, status) = fetch_status(&target)?;
     if arguments.watch {
@@ -29,7 +30,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, Failure> {
 }
 
 /// Prints the status until the reader closes the pipe. While the node doesn't answer, the error takes the place of the status.
-fn watch(target: &Target, as_json: bool) -> Result<ExitCode, Failure> {
+fn watch(target: &Target, as_json: bool) -> Result<ExitCode, ErrorReport> {
     loop {
         let screen = Screen::of(&io::stdout());
         let shown = match (fetch_status(target), as_json) {

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::output::{FAILED, Failure, print, print_report};
+use super::output::{print, print_report};
+use chinthe_config::Failure;
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{self, OverrideSetting, Target};
 use chinthe_report::status::{Candidate, Explanation, Status, Vip};
@@ -92,7 +93,7 @@ impl Goal {
                 format!("`{node}` takes the VIP as soon as it can; `chinthe move {vip} --home` prevents that")
             }
         };
-        Err(Failure::new(FAILED, text).with_hint(hint))
+        Err(Failure::new(text, hint))
     }
 
     /// `None` if the goal is reached. An obstacle counts only when all other VIPs have moved.

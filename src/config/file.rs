@@ -10,8 +10,8 @@ use toml::de::{DeArray, DeString, DeTable, DeValue};
 
 use super::options::{Absent, Kind, SETTINGS, Setting};
 use super::report::{Findings, did_you_mean, shown};
-use super::values::{self, Misfit, Scalar};
-use super::{MAX_RANGE_PORTS, syntax};
+use super::values::{self, Scalar};
+use super::{Failure, MAX_RANGE_PORTS, syntax};
 
 /// A value with its position in the text, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -234,8 +234,8 @@ impl Reader<'_, '_> {
             }
             (Kind::List(kind) | Kind::NonEmpty(kind), DeValue::Array(list)) => {
                 if list.is_empty() && matches!(setting.kind, Kind::NonEmpty(_)) {
-                    let misfit = Misfit { message: "must not be empty".into(), hint: example(setting) };
-                    self.misfit(setting, &value.span(), misfit);
+                    let failure = Failure { message: "must not be empty".into(), hint: example(setting) };
+                    self.invalid(setting, &value.span(), failure);
                     return None;
                 }
                 let items = list.iter().filter_map(|item| self.scalar(setting, *kind, item));
@@ -244,8 +244,8 @@ impl Reader<'_, '_> {
             (Kind::PerNode(_), DeValue::Table(table))
                 if table.is_empty() && matches!(setting.absent, Absent::Required(_)) =>
             {
-                let misfit = Misfit { message: "has no node".into(), hint: example(setting) };
-                self.misfit(setting, &value.span(), misfit);
+                let failure = Failure { message: "has no node".into(), hint: example(setting) };
+                self.invalid(setting, &value.span(), failure);
                 None
             }
             (Kind::PerNode(kind) | Kind::ByNode(kind), DeValue::Table(table)) => {
@@ -272,7 +272,7 @@ impl Reader<'_, '_> {
                 rows.push(self.section(setting.path, table, item.span()));
             } else {
                 let message = "each entry must be a table in braces".to_owned();
-                self.misfit(setting, &item.span(), Misfit { message, hint: example(setting) });
+                self.invalid(setting, &item.span(), Failure { message, hint: example(setting) });
             }
         }
         rows
@@ -286,13 +286,13 @@ impl Reader<'_, '_> {
                 Ok(name) if matches!(value.get_ref(), DeValue::Table(_)) => {
                     let message = format!("{} is a table", shown(&name));
                     let hint = format!("put a name with dots in quotes: \"{name}.…\"");
-                    self.misfit(setting, &key.span(), Misfit::new(message, hint));
+                    self.invalid(setting, &key.span(), Failure::new(message, hint));
                 }
                 Ok(name) => {
                     let found = self.scalar(setting, kind, value);
                     nodes.extend(found.map(|found| (At { value: name, span: key.span() }, found)));
                 }
-                Err(misfit) => self.misfit(setting, &key.span(), misfit),
+                Err(failure) => self.invalid(setting, &key.span(), failure),
             }
         }
         nodes
@@ -306,15 +306,15 @@ impl Reader<'_, '_> {
     ) -> Option<At<Scalar>> {
         match values::scalar(kind, value.get_ref()).and_then(|scalar| self.count_ports(scalar)) {
             Ok(scalar) => Some(At { value: scalar, span: value.span() }),
-            Err(misfit) => {
-                let hint = misfit.hint.or_else(|| example(setting));
-                self.misfit(setting, &value.span(), Misfit { hint, ..misfit });
+            Err(failure) => {
+                let hint = failure.hint.or_else(|| example(setting));
+                self.invalid(setting, &value.span(), Failure { hint, ..failure });
                 None
             }
         }
     }
 
-    fn count_ports(&mut self, scalar: Scalar) -> Result<Scalar, Misfit> {
+    fn count_ports(&mut self, scalar: Scalar) -> Result<Scalar, Failure> {
         if let Scalar::Ports(ports) = scalar
             && ports.is_range()
         {
@@ -322,14 +322,14 @@ impl Reader<'_, '_> {
             if self.range_ports > MAX_RANGE_PORTS {
                 let message =
                     format!("the ranges of this file have more than {MAX_RANGE_PORTS} ports together");
-                return Err(Misfit::new(message, "use fewer ports: each needs a socket for each worker"));
+                return Err(Failure::new(message, "use fewer ports: each needs a socket for each worker"));
             }
         }
         Ok(scalar)
     }
 
-    fn misfit(&mut self, setting: &Setting, span: &Range<usize>, misfit: Misfit) {
-        let Misfit { message, hint } = misfit;
+    fn invalid(&mut self, setting: &Setting, span: &Range<usize>, failure: Failure) {
+        let Failure { message, hint } = failure;
         let message = format!("`{}`: {message}", setting.path);
         self.findings.problem(span, message, hint);
     }

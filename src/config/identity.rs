@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use thiserror::Error;
-
 use super::options::PEER_PORT;
-use super::{Config, Endpoint, is_name};
+use super::{Config, Endpoint, Failure, is_name};
+
+const NAME_CHARACTERS: &str = "letters, digits, `-`, `_` and `.`";
 
 /// The identity of a node in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,29 +14,6 @@ pub struct Identity {
     pub name: String,
     /// The address that other nodes send to.
     pub address: IpAddr,
-}
-
-/// Why the identity can't be determined. The second line of each message is a hint.
-#[derive(Debug, Error, PartialEq, Eq)]
-pub enum IdentityError {
-    /// Several entries of `[cluster.nodes]` are addresses of this host.
-    #[error("several entries of [cluster.nodes] are addresses of this host: {}\nhint: choose one: --node {}", .0.join(", "), .0[0])]
-    Several(Vec<String>),
-    /// The hostname is not a valid node name.
-    #[error(
-        "the hostname `{0}` is not a valid node name\nhint: use --node NAME, with letters, digits, `-`, `_` and `.`"
-    )]
-    Hostname(String),
-    /// No address of this host can be the node's own.
-    #[error(
-        "this machine has no address from which it reaches the other nodes\nhint: it may arrive later, for example by DHCP: \
-         then start chinthe again, as systemd does; `ip address` lists the addresses, and `[cluster.nodes]` can name the \
-         node's own"
-    )]
-    NoAddress,
-    /// `--node` is not a valid node name.
-    #[error("`{0}` is not a valid node name\nhint: use letters, digits, `-`, `_` and `.`")]
-    Name(String),
 }
 
 /// The questions to the host; tests replace it.
@@ -94,10 +71,15 @@ impl Host for ThisHost {
 /// address is that entry's, else a local seed, else the source address for packets to a seed, else the source address for
 /// packets to a virtual IP. A virtual IP that was left on this host is never the node's own address. Only a node that knows
 /// no others can do without an address: then it is the loopback address.
-pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Result<Identity, IdentityError> {
+pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Result<Identity, Failure> {
     let name = match chosen {
         Some(name) if is_name(name) => name.to_owned(),
-        Some(name) => return Err(IdentityError::Name(name.to_owned())),
+        Some(name) => {
+            return Err(Failure::new(
+                format!("`{name}` is not a valid node name"),
+                format!("use {NAME_CHARACTERS}"),
+            ));
+        }
         None => own_name(config, host)?,
     };
     let address = match config.cluster.nodes.get(&name) {
@@ -105,7 +87,7 @@ pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Resu
         None => {
             let seeds = config.cluster.seeds.iter().flat_map(|seed| addresses(seed, host));
             let seeds: Vec<IpAddr> = seeds.map(|seed| seed.ip()).collect();
-            own_address(config, &name, &seeds, host).ok_or(IdentityError::NoAddress)?
+            own_address(config, &name, &seeds, host).ok_or_else(no_address)?
         }
     };
     Ok(Identity { name, address })
@@ -137,17 +119,32 @@ pub fn configured_address(config: &Config, node: &Identity) -> IpAddr {
     config.cluster.nodes.get(&node.name).copied().unwrap_or(node.address)
 }
 
-fn own_name(config: &Config, host: &impl Host) -> Result<String, IdentityError> {
+fn own_name(config: &Config, host: &impl Host) -> Result<String, Failure> {
     let local = config.cluster.nodes.iter().filter(|(_, address)| host.is_local(**address));
     let mut names: Vec<String> = local.map(|(name, _)| name.clone()).collect();
     match names.len() {
         0 => {
             let name = host.hostname();
-            if is_name(&name) { Ok(name) } else { Err(IdentityError::Hostname(name)) }
+            if is_name(&name) {
+                return Ok(name);
+            }
+            let message = format!("the hostname `{name}` is not a valid node name");
+            Err(Failure::new(message, format!("use --node NAME, with {NAME_CHARACTERS}")))
         }
         1 => Ok(names.remove(0)),
-        _ => Err(IdentityError::Several(names)),
+        _ => Err(Failure::new(
+            format!("several entries of [cluster.nodes] are addresses of this host: {}", names.join(", ")),
+            format!("choose one: --node {}", names[0]),
+        )),
     }
+}
+
+fn no_address() -> Failure {
+    Failure::new(
+        "this machine has no address from which it reaches the other nodes",
+        "it may arrive later, for example by DHCP: then start chinthe again, as systemd does; `ip address` lists the \
+         addresses, and `[cluster.nodes]` can name the node's own",
+    )
 }
 
 fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) -> Option<IpAddr> {
@@ -221,14 +218,14 @@ mod tests {
         nodes: &str,
         chosen: Option<&str>,
         host: &Fake,
-    ) -> Result<(String, String), IdentityError> {
+    ) -> Result<(String, String), Failure> {
         let text = format!("[cluster]\nname = \"c\"\nseeds = {seeds}\nnodes = {nodes}\n");
         let config = parse(&text, "test.toml").expect("the text is valid").0;
         identify(&config, chosen, host).map(|found| (found.name, found.address.to_string()))
     }
 
     #[allow(clippy::unnecessary_wraps, reason = "compared with results")]
-    fn named(name: &str, address: &str) -> Result<(String, String), IdentityError> {
+    fn named(name: &str, address: &str) -> Result<(String, String), Failure> {
         Ok((name.to_owned(), address.to_owned()))
     }
 
@@ -245,7 +242,10 @@ mod tests {
             identity("[]", NODES, Some("ha1"), &host(&["192.168.56.22"])),
             named("ha1", "192.168.56.21")
         );
-        assert_eq!(identity("[]", "{}", Some("a b"), &host(&[])), Err(IdentityError::Name("a b".into())));
+        assert_eq!(
+            identity("[]", "{}", Some("a b"), &host(&[])).unwrap_err().message,
+            "`a b` is not a valid node name"
+        );
     }
 
     #[test]
@@ -265,8 +265,8 @@ mod tests {
     #[test]
     fn a_node_without_an_address_towards_the_others_is_refused() {
         let seeds = "[\"192.168.56.22\"]";
-        assert_eq!(identity(seeds, "{}", None, &host(&[])), Err(IdentityError::NoAddress));
-        assert_eq!(identity("[]", NODES, None, &host(&[])), Err(IdentityError::NoAddress));
+        assert_eq!(identity(seeds, "{}", None, &host(&[])), Err(no_address()));
+        assert_eq!(identity("[]", NODES, None, &host(&[])), Err(no_address()));
     }
 
     #[test]
@@ -280,7 +280,7 @@ mod tests {
             let config = parse(&text, "test.toml").expect("the text is valid").0;
             identify(&config, None, &left_over).map(|found| found.address)
         };
-        assert_eq!(identity("'192.168.56.21'", 100), Err(IdentityError::NoAddress));
+        assert_eq!(identity("'192.168.56.21'", 100), Err(no_address()));
         assert_eq!(identity("'192.168.56.69'", 255), Ok(ip("192.168.56.69")));
     }
 
@@ -318,15 +318,18 @@ mod tests {
         let both = host(&["192.168.56.21", "192.168.56.22"]);
         let error = identity("[]", NODES, None, &both).expect_err("both are local");
         assert_eq!(
-            error.to_string(),
-            "several entries of [cluster.nodes] are addresses of this host: ha1, ha2\nhint: choose one: --node ha1"
+            crate::ErrorReport::from(error).to_string(),
+            "error: several entries of [cluster.nodes] are addresses of this host: ha1, ha2\nhint: choose one: --node ha1"
         );
     }
 
     #[test]
     fn an_invalid_hostname_is_refused() {
         let invalid = Fake { name: "box 7", ..host(&[]) };
-        assert_eq!(identity("[]", "{}", None, &invalid), Err(IdentityError::Hostname("box 7".into())));
+        assert_eq!(
+            identity("[]", "{}", None, &invalid).unwrap_err().message,
+            "the hostname `box 7` is not a valid node name"
+        );
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod admin;
 mod changes;
 mod checks;
 mod documentation;
+mod failure;
 mod file;
 pub mod files;
 mod groups;
@@ -42,17 +43,15 @@ pub use admin::{Access, Admin, NodePort};
 pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use checks::{Check, CheckKind};
 pub use documentation::{example, reference};
+pub use failure::{ErrorReport, Failure};
 pub use file::accepts;
 pub use health_check::{HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};
 pub use identity::{Identity, identify};
-pub use load::load_opened;
-pub use load::{LoadError, load};
+pub use load::{load, load_opened};
 pub use pattern::Pattern;
 pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
 pub use schema::schema;
-pub use secret::{
-    SECRET_FILE_VARIABLE, Secret, SecretError, new_secret, next_secret_path, read_secret, secret_path,
-};
+pub use secret::{SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, read_secret, secret_path};
 pub use secret::{read_secret_from, read_secrets};
 pub use services::{
     Backend, Balance, ConnectionLog, Forward, Network, ProxyHeader, Service, Timeouts, Transport,

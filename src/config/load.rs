@@ -2,36 +2,18 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use thiserror::Error;
-
-use super::{Config, LARGEST_FILE, Lint, Problem, Problems, parse, too_large};
-
-/// Why a configuration file was refused. Displayed as `error:` and `hint:` lines.
-#[derive(Debug, Error)]
-pub enum LoadError {
-    /// The file can't be read.
-    #[error("error: can't read `{path}`: {}\nhint: {}", reason(source), hint(source))]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
-    /// The file has mistakes.
-    #[error(transparent)]
-    Refused(#[from] Problems),
-}
+use super::{Config, ErrorReport, Failure, LARGEST_FILE, Lint, Problem, Problems, parse, too_large};
 
 /// Reads and validates the file `path`.
-pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), LoadError> {
+pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), ErrorReport> {
     load_opened(path, File::open(path))
 }
 
 /// Reads and validates the file `path`, which `file` is.
-pub fn load_opened(path: &Path, file: io::Result<File>) -> Result<(Config, Vec<Lint>), LoadError> {
-    let unreadable = |source| LoadError::Unreadable { path: path.to_owned(), source };
+pub fn load_opened(path: &Path, file: io::Result<File>) -> Result<(Config, Vec<Lint>), ErrorReport> {
+    let unreadable = |error| unreadable(path, &error);
     let mut bytes = Vec::new();
     let file = file.map_err(unreadable)?;
     file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
@@ -55,23 +37,20 @@ fn not_text(file: &str, bytes: &[u8]) -> Problems {
     Problems { file: file.to_owned(), list: vec![problem] }
 }
 
-fn reason(source: &io::Error) -> String {
-    match source.kind() {
-        io::ErrorKind::NotFound => "the file doesn't exist".into(),
-        io::ErrorKind::PermissionDenied => "no permission".into(),
-        io::ErrorKind::IsADirectory => "this is a folder".into(),
-        _ => source.to_string(),
-    }
-}
-
-fn hint(source: &io::Error) -> &'static str {
-    match source.kind() {
-        io::ErrorKind::NotFound => {
-            "check the path (`run` and `reload` take it as --config FILE), or create the file with `chinthe import`"
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    let (text, other_hint) = (error.to_string(), "use the path of a TOML file");
+    let (reason, hint) = match error.kind() {
+        io::ErrorKind::NotFound => (
+            "the file doesn't exist",
+            "check the path (`run` and `reload` take it as --config FILE), or create the file with `chinthe import`",
+        ),
+        io::ErrorKind::PermissionDenied => {
+            ("no permission", "make it readable for the user that runs chinthe")
         }
-        io::ErrorKind::PermissionDenied => "make it readable for the user that runs chinthe",
-        _ => "use the path of a TOML file",
-    }
+        io::ErrorKind::IsADirectory => ("this is a folder", other_hint),
+        _ => (text.as_str(), other_hint),
+    };
+    Failure::new(format!("can't read `{}`: {reason}", path.display()), hint)
 }
 
 #[cfg(test)]
@@ -79,6 +58,7 @@ mod tests {
     use super::*;
     use crate::example;
     use std::fs;
+    use std::path::PathBuf;
 
     /// A temporary file that is removed at the end of the test.
     struct Scratch(PathBuf);
@@ -121,7 +101,7 @@ mod tests {
     #[test]
     fn the_position_of_invalid_utf_8_is_reported() {
         let file = Scratch::new("bytes", b"[cluster]\nname = \"\xff\"\n");
-        assert!(error_of(&file.0).ends_with(":2:9: the text is not UTF-8\nhint: save the file as UTF-8\n"));
+        assert!(error_of(&file.0).ends_with(":2:9: the text is not UTF-8\nhint: save the file as UTF-8"));
     }
 
     #[test]

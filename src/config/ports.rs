@@ -3,8 +3,9 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use super::Failure;
 use super::report::shown;
-use super::values::{Misfit, bare, no_address, port, split_port};
+use super::values::{bare, no_address, port, split_port};
 
 /// An address with one port, or with several consecutive ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,22 +30,25 @@ impl fmt::Display for Ports {
     }
 }
 
-pub(super) fn ports(text: &str) -> Result<Ports, Misfit> {
+pub(super) fn ports(text: &str) -> Result<Ports, Failure> {
     let range = text.rsplit_once('-').and_then(|(first, last)| Some((listen(first).ok()?, last)));
     let Some((first, last)) = range else {
         return listen(text).map(|first| Ports { first, last: first.port() });
     };
     let last = port(text, last)?;
     if last < first.port() {
-        return Err(Misfit::new(format!("the range {} is empty", shown(text)), "write the lower port first"));
+        return Err(Failure::new(
+            format!("the range {} is empty", shown(text)),
+            "write the lower port first",
+        ));
     }
     Ok(Ports { first, last })
 }
 
-pub(super) fn listen(text: &str) -> Result<SocketAddr, Misfit> {
+pub(super) fn listen(text: &str) -> Result<SocketAddr, Failure> {
     let hint = "write it like 0.0.0.0:80 or [::]:80";
     let Some((host, port)) = split_port(text) else {
-        return Err(Misfit::new(format!("{} has no port", shown(text)), hint));
+        return Err(Failure::new(format!("{} has no port", shown(text)), hint));
     };
     let ip = match host {
         "*" => IpAddr::V4(Ipv4Addr::UNSPECIFIED),

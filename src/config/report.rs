@@ -3,10 +3,12 @@
 use std::fmt::{self, Display, Write as _};
 use std::ops::Range;
 
+use super::ErrorReport;
+
 /// The longest quote of the file's text in a message, in characters.
 const LONGEST_QUOTE: usize = 60;
 
-/// One mistake in a file.
+/// One mistake in a file, or a warning.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     /// Counted from 1.
@@ -19,18 +21,16 @@ pub struct Problem {
     pub hint: Option<String>,
 }
 
-/// A warning about something valid that is probably not intended.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lint {
-    /// Counted from 1.
-    pub line: usize,
-    /// In characters, counted from 1.
-    pub column: usize,
-    /// What is unusual.
-    pub message: String,
-    /// What to do about it.
-    pub hint: Option<String>,
+impl Problem {
+    fn lines(&self, severity: &str, file: &str) -> String {
+        let Self { line, column, message, hint } = self;
+        let hint = hint.as_ref().map(|hint| format!("hint: {hint}\n")).unwrap_or_default();
+        format!("{severity}: {file}:{line}:{column}: {message}\n{hint}")
+    }
 }
+
+/// A warning about something valid that is probably not intended.
+pub type Lint = Problem;
 
 /// All mistakes of a refused file, in the file's order.
 ///
@@ -45,17 +45,13 @@ pub struct Problems {
 
 impl Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for problem in &self.list {
-            entry(
-                f,
-                "error",
-                &self.file,
-                (problem.line, problem.column),
-                &problem.message,
-                problem.hint.as_deref(),
-            )?;
-        }
-        Ok(())
+        self.list.iter().try_for_each(|problem| f.write_str(&problem.lines("error", &self.file)))
+    }
+}
+
+impl From<Problems> for ErrorReport {
+    fn from(problems: Problems) -> Self {
+        Self::from_lines(&problems.to_string())
     }
 }
 
@@ -63,27 +59,7 @@ impl std::error::Error for Problems {}
 
 /// The text of all warnings: `warning: FILE:LINE:COLUMN: message` and `hint: …` for each.
 pub fn warnings(file: &str, lints: &[Lint]) -> String {
-    let mut text = String::new();
-    for lint in lints {
-        entry(&mut text, "warning", file, (lint.line, lint.column), &lint.message, lint.hint.as_deref())
-            .expect("writing to a String doesn't fail");
-    }
-    text
-}
-
-fn entry(
-    out: &mut dyn fmt::Write,
-    kind: &str,
-    file: &str,
-    (line, column): (usize, usize),
-    message: &str,
-    hint: Option<&str>,
-) -> fmt::Result {
-    writeln!(out, "{kind}: {file}:{line}:{column}: {message}")?;
-    match hint {
-        Some(hint) => writeln!(out, "hint: {hint}"),
-        None => Ok(()),
-    }
+    lints.iter().map(|lint| lint.lines("warning", file)).collect()
 }
 
 /// Collects mistakes and warnings by their byte offset in the text.

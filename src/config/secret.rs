@@ -6,9 +6,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use thiserror::Error;
-
-use super::Config;
+use super::{Config, Failure};
 
 /// The variable that overrides `cluster.secret_file`.
 pub const SECRET_FILE_VARIABLE: &str = "CHINTHE_SECRET_FILE";
@@ -42,45 +40,6 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Why a secret can't be used. The second line of each message is a hint.
-#[derive(Debug, Error)]
-pub enum SecretError {
-    /// The file can't be read.
-    #[error("can't read the secret {path}: {source}\nhint: {}", unreadable_hint(source))]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
-    /// Users other than the owner have access.
-    #[error("the secret {path} is accessible to group or others (mode {mode:03o})\nhint: chmod 600 {path}")]
-    Open {
-        /// The file.
-        path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// The secret could be guessed.
-    #[error(
-        "the secret {path} has {length} bytes, but needs at least {SHORTEST_SECRET}\nhint: create a new one with `chinthe secret` and copy it to every node"
-    )]
-    Short {
-        /// The file.
-        path: PathBuf,
-        /// Bytes without surrounding white space.
-        length: usize,
-    },
-    /// The file is too large for a secret.
-    #[error(
-        "the secret {path} has more than {LONGEST_SECRET} bytes\nhint: check that this is the right file"
-    )]
-    Long {
-        /// The file.
-        path: PathBuf,
-    },
-}
-
 /// A new secret as text: 32 random bytes in hexadecimal digits.
 pub fn new_secret() -> io::Result<String> {
     let mut bytes = [0; SHORTEST_SECRET];
@@ -108,15 +67,12 @@ pub fn next_secret_path(path: &Path) -> PathBuf {
 }
 
 /// Reads the secret without surrounding white space. Refuses a file that group or others can access.
-pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
+pub fn read_secret(path: &Path) -> Result<Secret, Failure> {
     read_opened(path, super::files::open(path))
 }
 
 /// Reads the secret that is in use, and the next one if there is one. `open` opens a file.
-pub fn read_secrets(
-    path: &Path,
-    open: impl Fn(&Path) -> io::Result<File>,
-) -> Result<Vec<Secret>, SecretError> {
+pub fn read_secrets(path: &Path, open: impl Fn(&Path) -> io::Result<File>) -> Result<Vec<Secret>, Failure> {
     let mut secrets = vec![read_opened(path, open(path))?];
     let next = next_secret_path(path);
     match open(&next) {
@@ -126,37 +82,47 @@ pub fn read_secrets(
     Ok(secrets)
 }
 
-fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, SecretError> {
-    let unreadable = |source| SecretError::Unreadable { path: path.to_owned(), source };
+fn read_opened(path: &Path, file: io::Result<File>) -> Result<Secret, Failure> {
+    let unreadable = |error| unreadable(path, &error);
     let file = file.map_err(unreadable)?;
     // The mode of the open file, because another file could replace the path meanwhile.
     let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        return Err(SecretError::Open { path: path.to_owned(), mode });
+        let path = path.display();
+        let message = format!("the secret {path} is accessible to group or others (mode {mode:03o})");
+        return Err(Failure::new(message, format!("chmod 600 {path}")));
     }
     read_secret_from(path, file)
 }
 
 /// Reads a secret without a check of permissions. Errors name `path`.
-pub fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, SecretError> {
-    let unreadable = |source| SecretError::Unreadable { path: path.to_owned(), source };
+pub fn read_secret_from(path: &Path, content: impl Read) -> Result<Secret, Failure> {
+    let unreadable = |error| unreadable(path, &error);
     let mut bytes = Vec::new();
     content.take(LONGEST_SECRET + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 > LONGEST_SECRET {
-        return Err(SecretError::Long { path: path.to_owned() });
+        let message = format!("the secret {} has more than {LONGEST_SECRET} bytes", path.display());
+        return Err(Failure::new(message, "check that this is the right file"));
     }
     let trimmed = bytes.trim_ascii();
-    Secret::new(trimmed).ok_or_else(|| SecretError::Short { path: path.to_owned(), length: trimmed.len() })
+    Secret::new(trimmed).ok_or_else(|| {
+        let (path, length) = (path.display(), trimmed.len());
+        Failure::new(
+            format!("the secret {path} has {length} bytes, but needs at least {SHORTEST_SECRET}"),
+            "create a new one with `chinthe secret` and copy it to every node",
+        )
+    })
 }
 
-fn unreadable_hint(source: &io::Error) -> &'static str {
-    match source.kind() {
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    let hint = match error.kind() {
         io::ErrorKind::NotFound => {
             "create it with `(umask 077; chinthe secret > FILE)` and copy it to every node, or set cluster.secret_file or CHINTHE_SECRET_FILE"
         }
         io::ErrorKind::PermissionDenied => "make it readable for the user that runs chinthe",
         _ => "set cluster.secret_file or CHINTHE_SECRET_FILE to the path of a file",
-    }
+    };
+    Failure::new(format!("can't read the secret {}: {error}", path.display()), hint)
 }
 
 #[cfg(test)]
@@ -203,8 +169,8 @@ mod tests {
         for mode in [0o640, 0o604, 0o620, 0o601] {
             let path = folder.file(&[b'x'; 64], mode);
             let error = read_secret(&path).expect_err("others have access");
-            assert!(matches!(error, SecretError::Open { mode: found, .. } if found == mode));
-            assert!(error.to_string().ends_with(&format!("hint: chmod 600 {}", path.display())));
+            assert!(error.message.ends_with(&format!("accessible to group or others (mode {mode:o})")));
+            assert_eq!(error.hint, Some(format!("chmod 600 {}", path.display())));
         }
     }
 
@@ -212,13 +178,13 @@ mod tests {
     fn a_short_a_long_and_a_missing_secret_have_different_errors() {
         let folder = Folder::new("sizes");
         let short = read_secret(&folder.file(b"   mylittlesecret   \n", 0o600)).expect_err("14 bytes");
-        assert!(matches!(short, SecretError::Short { length: 14, .. }));
+        assert!(short.message.contains("has 14 bytes, but needs"));
         let long = read_secret(&folder.file(&vec![b'x'; 70_000], 0o400)).expect_err("too long");
-        assert!(matches!(long, SecretError::Long { .. }));
+        assert!(long.message.contains("has more than"));
         let missing = read_secret(&folder.0.join("none")).expect_err("no file");
-        assert!(missing.to_string().contains("hint: create it with"));
+        assert!(missing.hint.is_some_and(|hint| hint.starts_with("create it with")));
         let directory = read_secret(&folder.0).expect_err("a folder");
-        assert!(matches!(directory, SecretError::Open { .. } | SecretError::Unreadable { .. }));
+        assert!(directory.message.starts_with("can't read the secret"));
     }
 
     #[test]

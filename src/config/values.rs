@@ -9,7 +9,7 @@ use toml::de::DeValue;
 use super::options::{Kind, NEVER};
 use super::ports::{Ports, listen, ports};
 use super::report::{did_you_mean, shown};
-use super::{Endpoint, Network, VipAddress};
+use super::{Endpoint, Failure, Network, VipAddress};
 
 /// The longest name: as long as a DNS label (RFC 1035).
 const LONGEST_NAME: usize = 63;
@@ -52,21 +52,8 @@ impl Display for Scalar {
     }
 }
 
-/// Why a value is not accepted, with a hint.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Misfit {
-    pub(super) message: String,
-    pub(super) hint: Option<String>,
-}
-
-impl Misfit {
-    pub(super) fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: Some(hint.into()) }
-    }
-}
-
 /// Reads one value that is neither a list nor a table.
-pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Misfit> {
+pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure> {
     match kind {
         Kind::Name => name(text(kind, value)?).map(Scalar::Text),
         Kind::Interface => interface(text(kind, value)?).map(Scalar::Text),
@@ -101,7 +88,7 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Misfit> 
 }
 
 /// The message for a value of another type.
-pub(super) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Misfit {
+pub(super) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Failure {
     let found = match value {
         DeValue::String(_) => "text",
         DeValue::Integer(_) => "a whole number",
@@ -121,7 +108,7 @@ pub(super) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Misfit {
         }
         _ => None,
     };
-    Misfit { message: format!("expected {}, found {found}", expects(kind)), hint }
+    Failure { message: format!("expected {}, found {found}", expects(kind)), hint }
 }
 
 /// The accepted values of a kind, for messages and the reference.
@@ -168,9 +155,9 @@ pub fn duration_text(duration: Duration) -> String {
 
 /// Parses a duration from `least` to `most` in the file's notation. The error is a sentence.
 pub fn parse_duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
-    duration_within(text, least, most).map_err(|misfit| match misfit.hint {
-        Some(hint) => format!("{}: {hint}", misfit.message),
-        None => misfit.message,
+    duration_within(text, least, most).map_err(|failure| match failure.hint {
+        Some(hint) => format!("{}: {hint}", failure.message),
+        None => failure.message,
     })
 }
 
@@ -195,85 +182,81 @@ pub fn parse_endpoint(text: &str, default: Option<u16>) -> Option<Endpoint> {
 }
 
 /// Checks a name.
-pub(super) fn name(text: &str) -> Result<String, Misfit> {
+pub(super) fn name(text: &str) -> Result<String, Failure> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() {
-        return Err(Misfit::new("a name must not be empty", "use letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::new("a name must not be empty", "use letters, digits, `-`, `_` and `.`"));
     }
     if !text.chars().all(allowed) {
         let message = format!("{} is not a valid name", shown(text));
-        return Err(Misfit::new(message, "use only letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::new(message, "use only letters, digits, `-`, `_` and `.`"));
     }
     if !text.contains(|c: char| c.is_ascii_alphanumeric()) {
         let message = format!("the name {} has no letter or digit", shown(text));
-        return Err(Misfit::new(message, "use letters, digits, `-`, `_` and `.`"));
+        return Err(Failure::new(message, "use letters, digits, `-`, `_` and `.`"));
     }
     if text.len() > LONGEST_NAME {
         let message = format!("the name {} has {} characters", shown(text), text.len());
-        return Err(Misfit::new(message, format!("use at most {LONGEST_NAME}")));
+        return Err(Failure::new(message, format!("use at most {LONGEST_NAME}")));
     }
     Ok(text.to_owned())
 }
 
-fn text<'v>(kind: Kind, value: &'v DeValue<'_>) -> Result<&'v str, Misfit> {
+fn text<'v>(kind: Kind, value: &'v DeValue<'_>) -> Result<&'v str, Failure> {
     value.as_str().ok_or_else(|| wrong_type(kind, value))
 }
 
-fn interface(text: &str) -> Result<String, Misfit> {
+fn interface(text: &str) -> Result<String, Failure> {
     let bad = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
     if text.is_empty() {
-        return Err(Misfit { message: "must not be empty".into(), hint: None });
+        return Err(Failure::without_hint("must not be empty"));
     }
     if text == "." || text == ".." || text.contains(bad) {
         let message = format!("{} is not a valid interface name", shown(text));
-        return Err(Misfit::new(message, "`ip link` lists this machine's interfaces"));
+        return Err(Failure::new(message, "`ip link` lists this machine's interfaces"));
     }
     if text.len() > LONGEST_INTERFACE {
         let message = format!("{} is too long for an interface name", shown(text));
-        return Err(Misfit::new(message, format!("Linux allows {LONGEST_INTERFACE} bytes")));
+        return Err(Failure::new(message, format!("Linux allows {LONGEST_INTERFACE} bytes")));
     }
     Ok(text.to_owned())
 }
 
-fn filled(text: &str) -> Result<String, Misfit> {
-    if text.trim().is_empty() {
-        Err(Misfit { message: "must not be empty".into(), hint: None })
-    } else {
-        plain(text)
-    }
+fn filled(text: &str) -> Result<String, Failure> {
+    if text.trim().is_empty() { Err(Failure::without_hint("must not be empty")) } else { plain(text) }
 }
 
 /// Text without zero bytes, which paths and arguments can't contain.
-fn plain(text: &str) -> Result<String, Misfit> {
+fn plain(text: &str) -> Result<String, Failure> {
     if text.contains('\0') {
-        return Err(Misfit { message: "must not contain a zero byte".into(), hint: None });
+        return Err(Failure::without_hint("must not contain a zero byte"));
     }
     Ok(text.to_owned())
 }
 
-fn whole(kind: Kind, value: &DeValue<'_>, least: i64, most: i64) -> Result<i64, Misfit> {
+fn whole(kind: Kind, value: &DeValue<'_>, least: i64, most: i64) -> Result<i64, Failure> {
     let integer = value.as_integer().ok_or_else(|| wrong_type(kind, value))?;
     // A number that doesn't fit into 64 bits is out of every range.
     match i64::from_str_radix(integer.as_str(), integer.radix()) {
         Ok(number) if (least..=most).contains(&number) => Ok(number),
         _ => {
             let message = format!("{} is out of range", shown(&integer.to_string()));
-            Err(Misfit::new(message, format!("use a whole number from {least} to {most}")))
+            Err(Failure::new(message, format!("use a whole number from {least} to {most}")))
         }
     }
 }
 
-fn duration(kind: Kind, value: &DeValue<'_>, least: Duration, most: Duration) -> Result<Duration, Misfit> {
+fn duration(kind: Kind, value: &DeValue<'_>, least: Duration, most: Duration) -> Result<Duration, Failure> {
     duration_within(text(kind, value)?, least, most)
 }
 
-fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Duration, Misfit> {
+fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Duration, Failure> {
     if written == "never" && most == NEVER {
         return Ok(NEVER);
     }
     let units = "write a number with us, ms, s, m or h: \"100ms\", \"2s\"";
     let digits = written.trim_end_matches(|c: char| !c.is_ascii_digit());
-    let bad = || Misfit::new(format!("{} is not a duration", shown(written)), units);
+    let bad = || Failure::new(format!("{} is not a duration", shown(written)), units);
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(bad());
     }
@@ -283,24 +266,26 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
         "s" => 1_000_000,
         "m" => 60_000_000,
         "h" => 3_600_000_000,
-        "" => return Err(Misfit::new(format!("{} has no unit", shown(written)), units)),
+        "" => return Err(Failure::new(format!("{} has no unit", shown(written)), units)),
         _ => return Err(bad()),
     };
     let found = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(scale)).map(Duration::from_micros);
     let range = || format!("use {} to {}", duration_text(least), duration_text(most));
     match found {
         Some(Duration::ZERO) if least > Duration::ZERO => {
-            Err(Misfit::new(format!("{} is too short", shown(written)), range()))
+            Err(Failure::new(format!("{} is too short", shown(written)), range()))
         }
-        Some(found) if found < least => Err(Misfit::new(format!("{} is too short", shown(written)), range())),
+        Some(found) if found < least => {
+            Err(Failure::new(format!("{} is too short", shown(written)), range()))
+        }
         Some(found) if found <= most => Ok(found),
-        _ => Err(Misfit::new(format!("{} is too long", shown(written)), range())),
+        _ => Err(Failure::new(format!("{} is too long", shown(written)), range())),
     }
 }
 
-fn address(text: &str) -> Result<IpAddr, Misfit> {
+fn address(text: &str) -> Result<IpAddr, Failure> {
     match text.parse::<IpAddr>() {
-        Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(Misfit::new(
+        Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(Failure::new(
             format!("{} is not the address of a single machine", shown(text)),
             "use the node's own address",
         )),
@@ -309,11 +294,11 @@ fn address(text: &str) -> Result<IpAddr, Misfit> {
     }
 }
 
-pub(super) fn no_address(text: &str, hint: &str) -> Misfit {
-    Misfit::new(format!("{} is not an address", shown(text)), hint)
+pub(super) fn no_address(text: &str, hint: &str) -> Failure {
+    Failure::new(format!("{} is not an address", shown(text)), hint)
 }
 
-fn network(text: &str) -> Result<Network, Misfit> {
+fn network(text: &str) -> Result<Network, Failure> {
     let (host, prefix) = text.split_once('/').unwrap_or((text, ""));
     let Ok(ip) = host.parse::<IpAddr>() else {
         return Err(no_address(text, "write it like 10.0.0.0/8 or 192.168.56.21"));
@@ -322,12 +307,12 @@ fn network(text: &str) -> Result<Network, Misfit> {
     let prefix = if text.contains('/') { prefix.parse().ok() } else { Some(longest) };
     let Some(prefix) = prefix.filter(|prefix| *prefix <= longest) else {
         let message = format!("the prefix length of {} is out of range", shown(text));
-        return Err(Misfit::new(message, format!("use /0 to /{longest}, or no prefix length")));
+        return Err(Failure::new(message, format!("use /0 to /{longest}, or no prefix length")));
     };
     Ok(Network { ip, prefix })
 }
 
-fn vip_address(text: &str) -> Result<VipAddress, Misfit> {
+fn vip_address(text: &str) -> Result<VipAddress, Failure> {
     let (host, prefix) = match text.split_once('/') {
         Some((host, prefix)) => (host, Some(prefix)),
         None => (text, None),
@@ -341,12 +326,12 @@ fn vip_address(text: &str) -> Result<VipAddress, Misfit> {
         Some(Ok(bits)) if (1..=longest).contains(&bits) => Some(bits),
         Some(_) => {
             let message = format!("the prefix length of {} is out of range", shown(text));
-            return Err(Misfit::new(message, format!("use /1 to /{longest}, or no prefix length")));
+            return Err(Failure::new(message, format!("use /1 to /{longest}, or no prefix length")));
         }
     };
     if let Some(reason) = why_no_vip(ip, prefix) {
         let message = format!("{} can't be a virtual IP: {reason}", shown(text));
-        return Err(Misfit::new(message, "use a free address in the clients' network"));
+        return Err(Failure::new(message, "use a free address in the clients' network"));
     }
     Ok(VipAddress { ip, prefix })
 }
@@ -384,7 +369,7 @@ fn why_no_vip(ip: IpAddr, prefix: Option<u8>) -> Option<&'static str> {
     }
 }
 
-fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Misfit> {
+fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Failure> {
     // The last colon of an IPv6 address without brackets doesn't separate a port.
     if let (Ok(ip), Some(port)) = (text.parse::<Ipv6Addr>(), default) {
         return Ok(Endpoint::Address(SocketAddr::new(ip.into(), port)));
@@ -397,7 +382,7 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Misfit> {
         }
         (None, None) => {
             let hint = format!("add the port: \"{}:80\"", text.chars().take(60).collect::<String>());
-            return Err(Misfit::new(format!("{} has no port", shown(text)), hint));
+            return Err(Failure::new(format!("{} has no port", shown(text)), hint));
         }
     };
     if let Ok(ip) = bare(host).parse::<IpAddr>()
@@ -405,7 +390,7 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Misfit> {
     {
         if ip.is_unspecified() || ip.is_multicast() {
             let message = format!("{} is not the address of a single machine", shown(text));
-            return Err(Misfit { message, hint: None });
+            return Err(Failure { message, hint: None });
         }
         return Ok(Endpoint::Address(SocketAddr::new(ip, port)));
     }
@@ -416,11 +401,11 @@ fn endpoint(text: &str, default: Option<u16>) -> Result<Endpoint, Misfit> {
         Some(_) => "write it like 192.168.56.21, 192.168.56.21:7780 or ha1.example.net",
         None => "write it like 192.168.56.11:80, [2001:db8::11]:80 or web1.example.net:80",
     };
-    Err(Misfit::new(format!("{} is neither an address nor a host name", shown(text)), hint))
+    Err(Failure::new(format!("{} is neither an address nor a host name", shown(text)), hint))
 }
 
 /// `udp://` with an address. The default port is that of RFC 5426 section 3.3.
-fn syslog(text: &str) -> Result<SocketAddr, Misfit> {
+fn syslog(text: &str) -> Result<SocketAddr, Failure> {
     match text.strip_prefix("udp://").map(|host| endpoint(host, Some(514))) {
         Some(Ok(Endpoint::Address(server))) => Ok(server),
         _ => Err(no_address(text, "write it like udp://10.0.0.9:514")),
@@ -437,12 +422,12 @@ pub(super) fn bare(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
 }
 
-pub(super) fn port(whole: &str, text: &str) -> Result<u16, Misfit> {
+pub(super) fn port(whole: &str, text: &str) -> Result<u16, Failure> {
     match text.parse::<u16>() {
-        Ok(0) => Err(Misfit::new(format!("{} has the port 0", shown(whole)), "use a port from 1 to 65535")),
+        Ok(0) => Err(Failure::new(format!("{} has the port 0", shown(whole)), "use a port from 1 to 65535")),
         // `parse` also accepts a plus sign.
         Ok(port) if text.bytes().all(|b| b.is_ascii_digit()) => Ok(port),
-        _ => Err(Misfit::new(
+        _ => Err(Failure::new(
             format!("{} is not a port in {}", shown(text), shown(whole)),
             "use a port from 1 to 65535",
         )),
@@ -463,19 +448,19 @@ fn is_host_name(host: &str) -> bool {
     host.len() <= LONGEST_HOST && !numeric && host.split('.').all(label)
 }
 
-fn word(text: &str, words: &[&str], later: &[&str]) -> Result<String, Misfit> {
+fn word(text: &str, words: &[&str], later: &[&str]) -> Result<String, Failure> {
     if words.contains(&text) {
         return Ok(text.to_owned());
     }
     let known = format!("use {}", quoted(words));
     if later.contains(&text) {
-        return Err(Misfit::new(format!("{} is not available in this version", shown(text)), known));
+        return Err(Failure::new(format!("{} is not available in this version", shown(text)), known));
     }
     let hint = match did_you_mean(text, words.iter().copied()) {
         Some(word) => format!("did you mean \"{word}\"?"),
         None => known,
     };
-    Err(Misfit::new(format!("{} is not an accepted value", shown(text)), hint))
+    Err(Failure::new(format!("{} is not an accepted value", shown(text)), hint))
 }
 
 fn quoted(words: &[&str]) -> String {

@@ -1,9 +1,10 @@
 //! The files that a node reads: configuration, secret and token.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 
 use super::{Case, Finding};
-use chinthe_config::{self as config, SecretError};
+use chinthe_config as config;
 use chinthe_report::admin::{Certificate, read_token};
 
 /// Group and others may write.
@@ -14,13 +15,13 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     if let Some(file) = &case.config.admin.token_file {
         findings.push(match read_token(file) {
             Ok(_) => Finding::ok(format!("token `{}`: valid", file.display())),
-            Err(error) => Finding::error(&error, error.hint()),
+            Err(error) => error.into(),
         });
     }
     match Certificate::read(&case.config.admin, |path| std::fs::File::open(path)) {
         Ok(None) => {}
         Ok(Some(_)) => findings.push(Finding::ok("the certificate and its key belong together")),
-        Err(error) => findings.push(Finding::error(&error, error.hint())),
+        Err(error) => findings.push(error.into()),
     }
     findings
 }
@@ -42,21 +43,14 @@ fn check_secret(case: &Case) -> Finding {
         let message = format!("secret `{}`: only systemd can resolve this path", path.display());
         return Finding::skipped(message, "`journalctl -u chinthe` shows whether the node can read it");
     }
-    let error = match config::read_secret(path) {
-        Ok(secret) => {
-            return Finding::ok(format!("secret `{}`: {} bytes", path.display(), secret.as_bytes().len()));
-        }
-        Err(error) => error,
-    };
-    let text = error.to_string();
-    let (message, hint) = text.split_once("\nhint: ").unwrap_or((&text, ""));
-    match &error {
-        SecretError::Unreadable { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
-            Finding::skipped(
-                format!("{message}, so the other nodes were not asked"),
-                "run this command as root",
-            )
-        }
-        _ => Finding::error(message, hint),
+    let is_forbidden =
+        config::files::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    match config::read_secret(path) {
+        Ok(secret) => Finding::ok(format!("secret `{}`: {} bytes", path.display(), secret.as_bytes().len())),
+        Err(failure) if is_forbidden => Finding::skipped(
+            format!("{failure}, so the other nodes were not asked"),
+            "run this command as root",
+        ),
+        Err(failure) => failure.into(),
     }
 }

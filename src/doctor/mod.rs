@@ -38,8 +38,7 @@ use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use chinthe_config::identity::IdentityError;
-use chinthe_config::{self as config, Config, Identity};
+use chinthe_config::{self as config, Config, Failure, Identity};
 use chinthe_report::admin::{Target, fetch_status};
 use chinthe_report::status::Status;
 
@@ -89,6 +88,12 @@ impl Finding {
     }
 }
 
+impl From<Failure> for Finding {
+    fn from(failure: Failure) -> Self {
+        Self::error(failure.message, failure.hint.unwrap_or_default())
+    }
+}
+
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let level = match self.level {
@@ -119,11 +124,7 @@ struct Case {
 }
 
 /// Runs all checks for the node with this name, or for the one that the host determines. Takes up to 5 s.
-pub(crate) fn examine(
-    file: &Path,
-    config: Config,
-    node: Option<&str>,
-) -> Result<Vec<Finding>, IdentityError> {
+pub(crate) fn examine(file: &Path, config: Config, node: Option<&str>) -> Result<Vec<Finding>, Failure> {
     let identity = config::identify(&config, node, &HostWithLimit)?;
     let unit = Unit::read().filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
     let secret_file = match &unit {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use chinthe_config as config;
+use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_core::Tracked;
 
 use super::LabError;
@@ -48,35 +48,13 @@ pub struct Options {
     pub script: Option<String>,
 }
 
-/// Why the lab can't start.
-#[derive(Debug, thiserror::Error)]
-enum StartError {
-    #[error("can't read `{path}`: {source}\nhint: {hint}", path = path.display())]
-    File { path: PathBuf, source: io::Error, hint: &'static str },
-    #[error("{0}")]
-    Config(String),
-    #[error("{path}: no VIP with a service\nhint: the client needs a service to send requests to", path = .0.display())]
-    NoTarget(PathBuf),
-    #[error("{}: {}", script, errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n  "))]
-    Script { script: String, errors: Vec<script::ScriptError> },
-    #[error("127.0.0.1:{port} is in use\nhint: another lab may be running; use another port with --port")]
-    PortInUse { port: u16 },
-    #[error("listen on 127.0.0.1:{port}: {source}")]
-    Listen { port: u16, source: io::Error },
-}
-
 /// Runs a lab until its script ends or it gets a signal. The exit status is 0 on success, else 1.
 ///
 /// Call this while the process has one thread.
 pub fn run(options: &Options) -> ExitCode {
     let prepared = match prepare(options) {
         Ok(prepared) => prepared,
-        // The text already has `error:` and `hint:` lines.
-        Err(StartError::Config(problems)) => {
-            eprint!("{problems}");
-            return ExitCode::FAILURE;
-        }
-        Err(e) => return fail(&e),
+        Err(report) => return fail(&report),
     };
     enter(|sandbox| match run_inside(sandbox, options, prepared) {
         Ok(()) => 0,
@@ -87,7 +65,7 @@ pub fn run(options: &Options) -> ExitCode {
             1
         }
     })
-    .unwrap_or_else(|e| fail(&e))
+    .unwrap_or_else(|error| fail(&Failure::without_hint(error).into()))
 }
 
 /// Everything that is read and opened in the host's namespaces.
@@ -100,9 +78,10 @@ struct Prepared {
     page: TcpListener,
 }
 
-fn prepare(options: &Options) -> Result<Prepared, StartError> {
+fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
     let read = |path: &PathBuf, hint| {
-        fs::read_to_string(path).map_err(|source| StartError::File { path: path.clone(), source, hint })
+        fs::read_to_string(path)
+            .map_err(|error| Failure::new(format!("can't read `{}`: {error}", path.display()), hint))
     };
     let no_config =
         "--config needs a chinthe file; `chinthe import` converts those of keepalived and haproxy";
@@ -126,18 +105,21 @@ fn prepare(options: &Options) -> Result<Prepared, StartError> {
         Some(file) => Some(read(&file.into(), no_script)?),
     };
     let script = script.map(|text| script::parse(&text)).transpose().map_err(|errors| {
-        StartError::Script { script: options.script.clone().unwrap_or_default(), errors }
+        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        Failure::without_hint(format!(
+            "{}: {}",
+            options.script.as_deref().unwrap_or_default(),
+            errors.join("\n  ")
+        ))
     })?;
     let listener = open_listener(options.port, options.script.is_some())?;
-    let page = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-        .map_err(|source| StartError::Listen { port: 0, source })?;
+    let page = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(|error| listen_failure(0, &error))?;
     Ok(Prepared { config, target, script, listener, page })
 }
 
 /// The first address of the first VIP, with the port of the service that it tracks, else of the first service.
-fn first_target(path: &Path, text: &str) -> Result<SocketAddr, StartError> {
-    let (config, _) =
-        config::parse(text, &path.display().to_string()).map_err(|e| StartError::Config(e.to_string()))?;
+fn first_target(path: &Path, text: &str) -> Result<SocketAddr, ErrorReport> {
+    let (config, _) = config::parse(text, &path.display().to_string())?;
     let of = |vip: &config::Vip| {
         let ip = vip.addresses.first()?.ip;
         let tracked = vip.track.iter().find_map(|track| {
@@ -146,22 +128,35 @@ fn first_target(path: &Path, text: &str) -> Result<SocketAddr, StartError> {
         let service = tracked.or(config.services.first())?;
         Some(SocketAddr::new(ip, service.listen.first()?.port()))
     };
-    config.vips.iter().find_map(of).ok_or_else(|| StartError::NoTarget(path.to_owned()))
+    config.vips.iter().find_map(of).ok_or_else(|| {
+        Failure::new(
+            format!("{}: no VIP with a service", path.display()),
+            "the client needs a service to send requests to",
+        )
+        .into()
+    })
 }
 
 /// Opens the forwarded port. A script also runs without it, unless the port was given explicitly.
-fn open_listener(port: Option<u16>, scripted: bool) -> Result<Option<TcpListener>, StartError> {
+fn open_listener(port: Option<u16>, scripted: bool) -> Result<Option<TcpListener>, Failure> {
     let number = port.unwrap_or(USUAL_PORT);
     match TcpListener::bind((Ipv4Addr::LOCALHOST, number)) {
         Ok(listener) => Ok(Some(listener)),
         Err(_) if scripted && port.is_none() => Ok(None),
-        Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(StartError::PortInUse { port: number }),
-        Err(source) => Err(StartError::Listen { port: number, source }),
+        Err(e) if e.kind() == io::ErrorKind::AddrInUse => Err(Failure::new(
+            format!("127.0.0.1:{number} is in use"),
+            "another lab may be running; use another port with --port",
+        )),
+        Err(error) => Err(listen_failure(number, &error)),
     }
 }
 
-fn fail(error: &dyn std::error::Error) -> ExitCode {
-    eprintln!("error: {error}");
+fn listen_failure(port: u16, error: &io::Error) -> Failure {
+    Failure::without_hint(format!("listen on 127.0.0.1:{port}: {error}"))
+}
+
+fn fail(report: &ErrorReport) -> ExitCode {
+    eprintln!("{report}");
     ExitCode::FAILURE
 }
 
@@ -321,7 +316,7 @@ fn watch(monitor: Arc<ArpMonitor>, quiet: Arc<AtomicBool>) -> Result<JoinHandle<
 mod tests {
     use super::*;
 
-    fn target(text: &str) -> Result<SocketAddr, StartError> {
+    fn target(text: &str) -> Result<SocketAddr, ErrorReport> {
         first_target(Path::new("a.toml"), text)
     }
 
@@ -337,7 +332,8 @@ mod tests {
 
     #[test]
     fn an_invalid_configuration_or_one_without_a_vip_is_refused() {
-        assert!(matches!(target("[cluster]\nnam = \"a\"\n"), Err(StartError::Config(_))));
-        assert!(matches!(target("[cluster]\nname = \"a\"\nseeds = []\n"), Err(StartError::NoTarget(_))));
+        let error = |text| target(text).unwrap_err().to_string();
+        assert!(error("[cluster]\nnam = \"a\"\n").contains("unknown key `nam`"));
+        assert!(error("[cluster]\nname = \"a\"\nseeds = []\n").contains("no VIP with a service"));
     }
 }

@@ -23,7 +23,6 @@ mod setup;
 mod start;
 mod upgrade;
 
-use std::fmt::Display;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
@@ -36,7 +35,7 @@ use tokio::sync::{Semaphore, watch};
 use tracing::level_filters::LevelFilter;
 
 use chinthe_config::identity::{Host as _, ThisHost};
-use chinthe_config::{self as config, Config};
+use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_core::pacing::Pacing;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::Gossip;
@@ -88,46 +87,34 @@ pub struct RunOptions {
 /// Why the daemon did not start, or ended early.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Errors in the configuration file, each with a hint.
-    #[error("{0}")]
-    Problems(String),
-    /// Any other error.
-    #[error("{message}")]
-    Refused {
-        /// What failed, and why.
-        message: String,
-        /// The next step for the operator.
-        hint: String,
-    },
+    /// The configuration file can't be read, or has mistakes.
+    #[error(transparent)]
+    Config(ErrorReport),
+    /// Any other reason.
+    #[error(transparent)]
+    Other(#[from] Failure),
 }
 
-impl RunError {
-    fn new(message: impl Display, hint: impl Into<String>) -> Self {
-        Self::Refused { message: message.to_string(), hint: hint.into() }
-    }
-
-    /// From an error whose text contains its hint.
-    fn with_hint(error: &impl std::error::Error) -> Self {
-        let text = error.to_string();
-        let (message, hint) = text.split_once("\nhint: ").unwrap_or((&text, ""));
-        Self::new(message, hint)
+impl From<RunError> for ErrorReport {
+    fn from(error: RunError) -> Self {
+        match error {
+            RunError::Config(report) => report,
+            RunError::Other(failure) => failure.into(),
+        }
     }
 }
 
 /// Runs the daemon until it gets a signal to stop. Must be called before the process starts any thread.
 pub fn run(options: &RunOptions) -> Result<(), RunError> {
     let (launcher, old_daemon) = Launcher::connect().map_err(|error| {
-        RunError::new(
-            format!("no connection to the launcher: {error}"),
-            "start the daemon with `chinthe run`",
-        )
+        Failure::new(format!("no connection to the launcher: {error}"), "start the daemon with `chinthe run`")
     })?;
     let mut old_daemon = old_daemon.map(Link::new);
     match (run_daemon(options, Arc::new(launcher), &mut old_daemon), old_daemon) {
         // The old daemon reports it to the operator.
         (Err(error), Some(link)) => link
-            .send(&Message::Failed { report: admin::ReloadRefused::from(error).report })
-            .map_err(|error| upgrade::failure(&error)),
+            .send(&Message::Failed { report: ErrorReport::from(error).to_string() })
+            .map_err(|error| upgrade::failure(&error).into()),
         (outcome, _) => outcome,
     }
 }
@@ -144,8 +131,7 @@ fn run_daemon(
     let (config, files) = (&valid.config, valid.files);
     let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
     let log = user.run(|| log::start(options.log, LevelFilter::INFO));
-    let log = log.map_err(|error| start::privileges_error(&error))?;
-    let mut log = log.map_err(|error| RunError::new(&error, error.hint()))?;
+    let mut log = log.map_err(|error| start::privileges_error(&error))??;
     valid.log_warnings();
     if let Some(path) = user.owned_part_of(&options.config) {
         let path = path.display();
@@ -203,7 +189,7 @@ fn run_daemon(
             error.map_or(Ok(()), Err)
         }
         End::Replaced(replaced) => replaced.finish_connections(&proxy, background).map_err(|_| {
-            RunError::new(
+            Failure::new(
                 "an old daemon cuts its connections, because the new one has ended",
                 "the log shows why",
             )
@@ -218,22 +204,22 @@ fn run_daemon(
         Event::NodeStopped { node: &name }.emit();
     }
     drop(log);
-    outcome
+    Ok(outcome?)
 }
 
-fn user_error(config: &Config, error: &io::Error) -> RunError {
+fn user_error(config: &Config, error: &io::Error) -> Failure {
     let name = config.user.as_deref().unwrap_or("nobody");
     let message = format!("`user`: can't find the user `{name}`: {error}");
-    RunError::new(message, format!("`useradd --system --no-create-home {name}` creates it"))
+    Failure::new(message, format!("`useradd --system --no-create-home {name}` creates it"))
 }
 
-fn thread_error(error: &io::Error) -> RunError {
-    RunError::new(format!("can't start: {error}"), "see `ulimit -n` and `ulimit -u`")
+fn thread_error(error: &io::Error) -> Failure {
+    Failure::new(format!("can't start: {error}"), "see `ulimit -n` and `ulimit -u`")
 }
 
-fn name_taken(other: SocketAddr) -> RunError {
+fn name_taken(other: SocketAddr) -> Failure {
     let message = format!("another node at {} has the same name, and was there first", other.ip());
-    RunError::new(message, "give each node its own name: `--node NAME`, or the host name")
+    Failure::new(message, "give each node its own name: `--node NAME`, or the host name")
 }
 
 /// Lets the remaining connections finish.

@@ -26,13 +26,12 @@ pub mod vrrp;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use chinthe_config as config;
+use chinthe_config::{self as config, Failure};
 use chinthe_core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Message, Time};
 use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route, SavedEnvelope};
 use chinthe_wire::{member_id, message};
@@ -116,25 +115,6 @@ pub struct Identity {
     pub cookies: [u8; 32],
 }
 
-/// Why the sockets can't be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum PeersError {
-    /// Another program has the node's port.
-    #[error("{0} is in use")]
-    InUse(SocketAddr),
-    /// No interface has the node's address.
-    #[error("{0} is not an address of this machine")]
-    NotHere(IpAddr),
-    /// A system call failed for another reason.
-    #[error("{what}: {source}")]
-    Other {
-        /// The step that failed.
-        what: String,
-        /// The error of the system call.
-        source: io::Error,
-    },
-}
-
 impl Peers {
     /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same address.
     pub fn open(
@@ -142,7 +122,7 @@ impl Peers {
         keyring: &Keyring,
         interfaces: &[String],
         inherited: Option<UdpSocket>,
-    ) -> Result<Self, PeersError> {
+    ) -> Result<Self, Failure> {
         let envelope = |channel| {
             Envelope::new(keyring.clone(), channel, identity.id, identity.incarnation, identity.cookies)
         };
@@ -195,7 +175,7 @@ impl Peers {
     }
 
     /// Sends and receives with another own address from now on.
-    pub fn set_address(&mut self, address: IpAddr) -> Result<(), PeersError> {
+    pub fn set_address(&mut self, address: IpAddr) -> Result<(), Failure> {
         let own_address = SocketAddr::new(address, PORT);
         let (unicast, gossip_socket) = open_unicast(own_address, None)?;
         // The gossip thread holds the lock only while it sends one datagram, which doesn't block.
@@ -206,12 +186,12 @@ impl Peers {
     }
 
     /// Opens the sockets for beacons again on interfaces that were replaced.
-    pub fn follow_interfaces(&mut self) -> Result<(), PeersError> {
+    pub fn follow_interfaces(&mut self) -> Result<(), Failure> {
         self.beacons.follow_interfaces()
     }
 
     /// Sends and receives beacons on these interfaces from now on.
-    pub fn set_interfaces(&mut self, interfaces: &[String]) -> Result<(), PeersError> {
+    pub fn set_interfaces(&mut self, interfaces: &[String]) -> Result<(), Failure> {
         self.beacons.set_interfaces(interfaces)
     }
 
@@ -446,10 +426,10 @@ impl Peers {
 fn open_unicast(
     address: SocketAddr,
     inherited: Option<UdpSocket>,
-) -> Result<(UnicastSocket, UdpSocket), PeersError> {
+) -> Result<(UnicastSocket, UdpSocket), Failure> {
     let unicast = UnicastSocket::open(address, inherited)?;
     let copy = unicast.try_clone();
-    let copy = copy.map_err(|source| PeersError::Other { what: "can't copy a socket".into(), source })?;
+    let copy = copy.map_err(|error| sockets::failure("can't copy a socket", &error))?;
     Ok((unicast, copy))
 }
 

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-use super::PeersError;
+use chinthe_config::Failure;
 use chinthe_wire::beacon;
 use chinthe_wire::seal::MAX_DATAGRAM;
 
@@ -22,7 +22,7 @@ pub(super) struct UnicastSocket {
 }
 
 impl UnicastSocket {
-    pub(super) fn open(address: SocketAddr, inherited: Option<UdpSocket>) -> Result<Self, PeersError> {
+    pub(super) fn open(address: SocketAddr, inherited: Option<UdpSocket>) -> Result<Self, Failure> {
         let open = || -> io::Result<UdpSocket> {
             let socket = socket(address)?;
             socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
@@ -30,9 +30,13 @@ impl UnicastSocket {
             Ok(socket.into())
         };
         let socket = inherited.map_or_else(open, Ok).map_err(|source| match source.kind() {
-            io::ErrorKind::AddrInUse => PeersError::InUse(address),
-            io::ErrorKind::AddrNotAvailable => PeersError::NotHere(address.ip()),
-            _ => PeersError::Other { what: format!("{address}/udp can't be opened"), source },
+            io::ErrorKind::AddrInUse => in_use(address),
+            io::ErrorKind::AddrNotAvailable => Failure::new(
+                format!("{} is not an address of this machine", address.ip()),
+                "if it arrives later, for example by DHCP, start chinthe again, as systemd does; else correct \
+                 `[cluster.nodes]`, or choose the node with `--node NAME`",
+            ),
+            _ => failure(&format!("{address}/udp can't be opened"), &source),
         })?;
         Ok(Self { socket, buffer: vec![0; MAX_DATAGRAM] })
     }
@@ -71,14 +75,14 @@ struct BeaconInterface {
 const GROUP: SocketAddrV4 = SocketAddrV4::new(beacon::GROUP, beacon::PORT);
 
 impl BeaconSockets {
-    pub(super) fn open(interfaces: &[String]) -> Result<Self, PeersError> {
+    pub(super) fn open(interfaces: &[String]) -> Result<Self, Failure> {
         let mut sockets = Self { interfaces: Vec::new(), buffer: vec![0; MAX_DATAGRAM] };
         sockets.set_interfaces(interfaces)?;
         Ok(sockets)
     }
 
     /// Replaces the list of interfaces. Those that stay keep their sockets.
-    pub(super) fn set_interfaces(&mut self, names: &[String]) -> Result<(), PeersError> {
+    pub(super) fn set_interfaces(&mut self, names: &[String]) -> Result<(), Failure> {
         self.interfaces.retain(|interface| names.contains(&interface.name));
         for name in names {
             if self.interfaces.iter().all(|interface| interface.name != *name) {
@@ -89,15 +93,12 @@ impl BeaconSockets {
     }
 
     /// Opens sockets on interfaces that are new, and closes those of interfaces that are gone. Returns the first error.
-    pub(super) fn follow_interfaces(&mut self) -> Result<(), PeersError> {
+    pub(super) fn follow_interfaces(&mut self) -> Result<(), Failure> {
         let mut result = Ok(());
         for interface in &mut self.interfaces {
             let followed = interface.follow().map_err(|source| match source.kind() {
-                io::ErrorKind::AddrInUse => PeersError::InUse(GROUP.into()),
-                _ => PeersError::Other {
-                    what: format!("can't receive beacons on `{}`", interface.name),
-                    source,
-                },
+                io::ErrorKind::AddrInUse => in_use(GROUP.into()),
+                _ => failure(&format!("can't receive beacons on `{}`", interface.name), &source),
             });
             result = result.and(followed);
         }
@@ -159,4 +160,14 @@ fn open_on(socket: Socket, interface: &str, index: u32) -> io::Result<UdpSocket>
 
 fn socket(address: SocketAddr) -> io::Result<Socket> {
     Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))
+}
+
+fn in_use(address: SocketAddr) -> Failure {
+    let hint = format!("`ss -lunp 'sport = :{}'` shows the program, perhaps another chinthe", address.port());
+    Failure::new(format!("{address} is in use"), hint)
+}
+
+/// A system call has failed in `step`.
+pub(super) fn failure(step: &str, error: &io::Error) -> Failure {
+    Failure::new(format!("{step}: {error}"), "`ip addr` shows the addresses of this machine")
 }

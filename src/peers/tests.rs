@@ -198,8 +198,8 @@ fn the_error_says_whether_the_port_is_in_use_or_the_address_is_wrong() {
     let _first = open("a", 11, SECRET, "c");
     let error = |address: IpAddr| {
         let identity = identity("x", address, 1);
-        Peers::open(&identity, &Keyring::new(SECRET, "c"), &[], None).err()
+        Peers::open(&identity, &Keyring::new(SECRET, "c"), &[], None).err().expect("a failure").message
     };
-    assert!(matches!(error(address(11).ip()), Some(PeersError::InUse(_))));
-    assert!(matches!(error(Ipv4Addr::new(192, 0, 2, 1).into()), Some(PeersError::NotHere(_))));
+    assert!(error(address(11).ip()).ends_with("is in use"));
+    assert_eq!(error(Ipv4Addr::new(192, 0, 2, 1).into()), "192.0.2.1 is not an address of this machine");
 }

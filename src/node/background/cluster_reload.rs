@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep};
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::{Reloads, no_answer};
 use crate::cluster::gossip_keys;
-use chinthe_config::{Config, admin_listeners_digest};
+use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
-use chinthe_report::admin::{ReloadRefused, ReloadResult, Reloaded};
+use chinthe_report::admin::{ReloadResult, Reloaded};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::random;
 
@@ -117,7 +117,7 @@ impl<'a> ClusterReload<'a> {
         let id = u64::from_ne_bytes(random());
         let (own, expected) = self.check_all(id).await.inspect_err(|refused| {
             self.publish(gossip_keys::reload_request(None));
-            Event::ConfigReloadFailed { error: refused.first_line(), by: &by }.emit();
+            Event::ConfigReloadFailed { error: refused.first_message(), by: &by }.emit();
         })?;
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
         // This request stays published, for nodes that receive it late.
@@ -128,14 +128,12 @@ impl<'a> ClusterReload<'a> {
             }
         }
         let hint = "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
-        let reloaded = self.apply(own, by).await.map_err(|ReloadRefused { report }| ReloadRefused {
-            report: format!("{}\nhint: {hint}", report.trim_end()),
-        })?;
+        let reloaded = self.apply(own, by).await.map_err(|report| report.with_hint(hint))?;
         Ok(Reloaded { others: digests(applied, hint)?, other_admin_listeners, ..reloaded })
     }
 
     /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is allowed, but can be a mistake.
-    async fn nodes_with_other_admin_listeners(&self, config: &Config) -> Result<Vec<String>, ReloadRefused> {
+    async fn nodes_with_other_admin_listeners(&self, config: &Config) -> Result<Vec<String>, ErrorReport> {
         let own = admin_listeners_digest(config);
         let members = self.order(Order::View).await?.members.into_iter();
         Ok(members
@@ -144,7 +142,7 @@ impl<'a> ClusterReload<'a> {
     }
 
     /// Returns this node's files, and the digests of the other nodes' files.
-    async fn check_all(&self, id: u64) -> Result<(Checked, BTreeMap<String, String>), ReloadRefused> {
+    async fn check_all(&self, id: u64) -> Result<(Checked, BTreeMap<String, String>), ErrorReport> {
         let own = self.check().await?;
         let members = self.order(Order::View).await?.members;
         let mut checked = self.collect(Request { id, step: Step::Check }, members.keys()).await?;
@@ -164,7 +162,7 @@ impl<'a> ClusterReload<'a> {
         &self,
         request: Request,
         nodes: impl Iterator<Item = &String>,
-    ) -> Result<BTreeMap<String, Outcome>, ReloadRefused> {
+    ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
         self.publish(gossip_keys::reload_request(Some(request)));
         let deadline = Instant::now() + STEP_TIMEOUT;
         let mut outcomes = BTreeMap::new();
@@ -211,7 +209,7 @@ impl<'a> ClusterReload<'a> {
                     // This daemon has started after the check, and has read its files then.
                     (Step::Apply, None) => self.order(Order::View).await.map(|view| view.digest),
                 };
-                let outcome = outcome.map_err(|refused| refused.first_line().to_owned());
+                let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners =
                     stored.get(&request.id).map(|checked| admin_listeners_digest(&checked.config));
                 self.publish(gossip_keys::reload_answer(
@@ -223,7 +221,7 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn check(&self) -> Result<Checked, ReloadRefused> {
+    async fn check(&self) -> Result<Checked, ErrorReport> {
         let read_at = Instant::now();
         let files = self.reloads.read().await?;
         let (config, digest) = self.reloads.try_out(files.clone()).await?;
@@ -244,7 +242,7 @@ impl<'a> ClusterReload<'a> {
         self.inbox.send(Notification::ClusterReload(Order::Publish(value)));
     }
 
-    async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Result<T, ReloadRefused> {
+    async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Result<T, ErrorReport> {
         let (answer, result) = oneshot::channel();
         self.inbox.send(Notification::ClusterReload(order(answer)));
         result.await.map_err(|_| no_answer())
@@ -252,20 +250,13 @@ impl<'a> ClusterReload<'a> {
 }
 
 /// The digest of each node, or a report with the errors of all nodes.
-fn digests(
-    outcomes: BTreeMap<String, Outcome>,
-    hint: &str,
-) -> Result<BTreeMap<String, String>, ReloadRefused> {
+fn digests(outcomes: BTreeMap<String, Outcome>, hint: &str) -> Result<BTreeMap<String, String>, ErrorReport> {
     let (mut digests, mut errors) = (BTreeMap::new(), Vec::new());
     for (name, outcome) in outcomes {
         match outcome {
             Ok(digest) => drop(digests.insert(name, digest)),
-            Err(error) => errors.push(format!("error: node `{name}`: {error}\n")),
+            Err(error) => errors.push(Failure::without_hint(format!("node `{name}`: {error}"))),
         }
     }
-    if errors.is_empty() {
-        Ok(digests)
-    } else {
-        Err(ReloadRefused { report: format!("{}hint: {hint}", errors.concat()) })
-    }
+    if errors.is_empty() { Ok(digests) } else { Err(ErrorReport::from_iter(errors).with_hint(hint)) }
 }

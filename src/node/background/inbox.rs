@@ -12,11 +12,12 @@ use tokio::sync::oneshot;
 use crate::background::cluster_reload;
 use crate::background::reload::{Checked, Current};
 use crate::report::forecast::Situation;
+use chinthe_config::ErrorReport;
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult,
+    AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadResult,
 };
 
 /// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
@@ -50,10 +51,10 @@ pub(crate) enum Notification {
         answer: oneshot::Sender<Current>,
     },
     /// Start a new daemon only to check that it can. The answer is the digest of its configuration.
-    TryNewDaemon(oneshot::Sender<Result<String, ReloadRefused>>),
+    TryNewDaemon(oneshot::Sender<Result<String, ErrorReport>>),
     /// The files were read again and checked.
     Reload {
-        checked: Result<Box<Checked>, ReloadRefused>,
+        checked: Result<Box<Checked>, ErrorReport>,
         /// Who requested the reload.
         by: String,
         answer: Option<oneshot::Sender<ReloadResult>>,

@@ -12,13 +12,13 @@ use tokio::task::spawn_blocking;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::setup::node_port;
 use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::{RunError, start};
-use chinthe_config::{self as config, Config, Identity};
+use crate::start;
+use chinthe_config::{self as config, Config, ErrorReport, Failure, Identity};
 use chinthe_core::ServiceId;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_proxy::Listeners;
-use chinthe_report::admin::{ReloadRefused, ReloadResult};
+use chinthe_report::admin::ReloadResult;
 
 /// A configuration that the running node can apply.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) enum Method {
 }
 
 /// The running configuration and the node's identity, or why they can't change now.
-pub(crate) type Current = Result<(Config, Identity), ReloadRefused>;
+pub(crate) type Current = Result<(Config, Identity), ErrorReport>;
 
 /// Checks files, and passes the result to the driver.
 pub(crate) struct Reloads {
@@ -53,7 +53,7 @@ impl Reloads {
         Self { launcher, inbox, turn: Mutex::new(()) }
     }
 
-    pub(crate) async fn read(&self) -> Result<Files, ReloadRefused> {
+    pub(crate) async fn read(&self) -> Result<Files, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         let read = spawn_blocking(move || launcher.read_files()).await.map_err(|_| no_answer())?;
         read.map_err(|error| start::launcher_error(&error).into())
@@ -62,7 +62,7 @@ impl Reloads {
     /// Lets the driver apply the files, or report why they are refused. A signal has no `answer`.
     pub(crate) async fn apply(
         &self,
-        files: Result<Files, ReloadRefused>,
+        files: Result<Files, ErrorReport>,
         by: String,
         answer: Option<oneshot::Sender<ReloadResult>>,
     ) {
@@ -76,7 +76,7 @@ impl Reloads {
     }
 
     /// Makes all checks of a reload, and changes nothing. Returns the configuration and its digest.
-    pub(crate) async fn try_out(&self, files: Files) -> Result<(Config, String), ReloadRefused> {
+    pub(crate) async fn try_out(&self, files: Files) -> Result<(Config, String), ErrorReport> {
         let _turn = self.turn.lock().await;
         let current = self.current(false).await.ok_or_else(no_answer)?;
         let Checked { valid, method, .. } = *self.check(files, current, true).await?;
@@ -98,7 +98,7 @@ impl Reloads {
         let Some(current @ Ok(_)) = self.current(false).await else { return };
         let refused = self.check(files, current, true).await.err().unwrap_or_else(|| {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
-            RunError::new(message, "`chinthe reload` applies them").into()
+            Failure::new(message, "`chinthe reload` applies them").into()
         });
         self.inbox.send(Notification::Reload { checked: Err(refused), by: "restart".into(), answer: None });
     }
@@ -115,31 +115,22 @@ impl Reloads {
         files: Files,
         current: Current,
         is_trial: bool,
-    ) -> Result<Box<Checked>, ReloadRefused> {
+    ) -> Result<Box<Checked>, ErrorReport> {
         let ((current, identity), launcher) = (current?, Arc::clone(&self.launcher));
         let check = move || {
             let running = Running::new(&current, &identity.name);
             // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies the node again.
             let valid = validate(&files, |_| Ok(identity), Before::Running(&running))?;
             valid.log_warnings();
-            prepare(&current, &running, valid, &launcher, is_trial).map(Box::new)
+            Ok(Box::new(prepare(&current, &running, valid, &launcher, is_trial)?))
         };
-        Ok(spawn_blocking(check).await.map_err(|_| no_answer())??)
+        spawn_blocking(check).await.map_err(|_| no_answer())?
     }
 }
 
-pub(crate) fn no_answer() -> ReloadRefused {
+pub(crate) fn no_answer() -> ErrorReport {
     let hint = "`chinthe status` shows the configuration of each node";
-    RunError::new("the daemon is stopping or overloaded", hint).into()
-}
-
-impl From<RunError> for ReloadRefused {
-    fn from(error: RunError) -> Self {
-        match error {
-            RunError::Problems(report) => Self { report },
-            RunError::Refused { message, hint } => Self { report: format!("error: {message}\nhint: {hint}") },
-        }
-    }
+    Failure::new("the daemon is stopping or overloaded", hint).into()
 }
 
 /// Decides how the node applies a configuration, and opens the new listeners. Those of a trial are not for use.
@@ -149,7 +140,7 @@ fn prepare(
     valid: Valid,
     launcher: &Launcher,
     is_trial: bool,
-) -> Result<Checked, RunError> {
+) -> Result<Checked, Failure> {
     let Valid { config, identity, .. } = &valid;
     let difference = config::difference(current, config, identity);
     if !difference.needs_restart.is_empty() {
@@ -192,7 +183,7 @@ mod tests {
     use super::*;
     use crate::start::example;
 
-    fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, RunError> {
+    fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
         let running = Running::new(current, &identity.name);
         let valid = Valid {
             config,

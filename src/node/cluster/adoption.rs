@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use chinthe_config::{Config, Vip};
+use chinthe_config::{Config, ErrorReport, Failure, Vip};
 use chinthe_core::{Core, Input, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
@@ -146,7 +146,7 @@ impl Adoption {
         core: &Core,
         config: &Config,
         now: Time,
-    ) -> Result<Vec<VipId>, String> {
+    ) -> Result<Vec<VipId>, ErrorReport> {
         let name = &request.vip;
         let Some(vip) = config.vips.iter().find(|vip| vip.name == *name) else {
             return refusal(&format!("there is no VIP `{name}`"), "`chinthe status` lists the VIPs");
@@ -305,6 +305,6 @@ fn is_held_here(core: &Core, vip: VipId) -> bool {
     core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
 }
 
-fn refusal<T>(message: &str, hint: &str) -> Result<T, String> {
-    Err(format!("error: {message}\nhint: {hint}"))
+fn refusal<T>(message: &str, hint: &str) -> Result<T, ErrorReport> {
+    Err(Failure::new(message, hint).into())
 }

@@ -20,7 +20,7 @@ use crate::report::snapshot::milliseconds_ahead;
 use crate::services::pools::pools;
 use crate::setup::validation::Valid;
 use crate::{name_taken, start};
-use chinthe_config::{self as config, Forward};
+use chinthe_config::{self as config, ErrorReport, Forward};
 use chinthe_core::{AdminState, CheckId, Core, Health, Input, MemberId, Service, Verdict, VipId};
 use chinthe_health::{
     AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, HealthReport, LookupResult,
@@ -29,9 +29,7 @@ use chinthe_peers::{Received, gossip};
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::{Report, VipReport, clock};
 use chinthe_proxy::{Listeners, Plan};
-use chinthe_report::admin::{
-    Operator, OverrideRequest, OverrideResult, ReloadRefused, ReloadResult, Reloaded,
-};
+use chinthe_report::admin::{Operator, OverrideRequest, OverrideResult, ReloadResult, Reloaded};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::seal;
 
@@ -399,7 +397,7 @@ impl Driver {
     /// Applies a configuration that was read again.
     fn reload(
         &mut self,
-        checked: Result<Box<Checked>, ReloadRefused>,
+        checked: Result<Box<Checked>, ErrorReport>,
         by: String,
         answer: Option<oneshot::Sender<ReloadResult>>,
     ) {
@@ -426,7 +424,7 @@ impl Driver {
     ) {
         self.metrics.reloaded(outcome.is_ok());
         self.incidents.reload_error =
-            outcome.as_ref().err().map(|refused: &ReloadRefused| refused.first_line().to_owned());
+            outcome.as_ref().err().map(|refused: &ErrorReport| refused.first_message().to_owned());
         match &outcome {
             Ok(reloaded) => {
                 self.repeat_failed_notify();
@@ -434,7 +432,7 @@ impl Driver {
                     if reloaded.changed.is_empty() { "nothing".into() } else { reloaded.changed.join(", ") };
                 Event::ConfigReloaded { config: &reloaded.config, changed: &changed, by }.emit();
             }
-            Err(refused) => Event::ConfigReloadFailed { error: refused.first_line(), by }.emit(),
+            Err(refused) => Event::ConfigReloadFailed { error: refused.first_message(), by }.emit(),
         }
         // The status comes before the answer, so that the client finds its change there.
         self.status.mark_changed();

@@ -28,7 +28,6 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::sync::watch;
 
-use crate::RunError;
 use crate::background::SeedName;
 use crate::background::cluster_reload::Requests;
 use crate::background::inbox::DriverInbox;
@@ -49,7 +48,7 @@ use crate::services::forwarding::Forwarding;
 use crate::services::worker_watch::WorkerWatch;
 use crate::setup::node_port::NodePort;
 use crate::upgrade::{OldDaemons, Replaced};
-use chinthe_config::{Config, Forward, Identity};
+use chinthe_config::{Config, Failure, Forward, Identity};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{Core, Input, ProbeMethod, ServiceId, Time, VipId};
 use chinthe_health::HealthChecks;
@@ -112,7 +111,7 @@ pub(super) struct Driver {
 /// Why the control loop has ended.
 pub(super) enum End {
     /// The node has stopped; with the reason if no operator has stopped it.
-    Stopped(Option<RunError>, OldDaemons),
+    Stopped(Option<Failure>, OldDaemons),
     /// A new daemon continues.
     Replaced(Box<Replaced>),
     /// This is a new daemon, and the old one continues.
@@ -123,7 +122,7 @@ pub(super) enum End {
 pub(super) struct Stop {
     progress: Shutdown,
     /// Why the node can't continue, if no operator has stopped it.
-    error: Option<RunError>,
+    error: Option<Failure>,
     /// Lasts until the driver has ended.
     _span: tracing::Span,
 }
@@ -356,7 +355,7 @@ impl Driver {
         }
     }
 
-    fn begin_stop(&mut self, error: Option<RunError>) {
+    fn begin_stop(&mut self, error: Option<Failure>) {
         let now = clock::now();
         if let Some(stop) = &self.stop {
             if error.is_none() && stop.progress.is_second_request(now) {

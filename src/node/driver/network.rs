@@ -5,9 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::Driver;
-use crate::RunError;
-use chinthe_config::Config;
 use chinthe_config::identity::{self, ThisHost};
+use chinthe_config::{Config, Failure};
 use chinthe_core::Input;
 use chinthe_peers as peers;
 use chinthe_privileged::guard::clock;
@@ -26,7 +25,7 @@ impl Driver {
             && let Some(name) = identity::late_name(&self.config, &self.identity, &ThisHost)
         {
             let message = format!("this node is `{name}`: its address has arrived after the start");
-            self.begin_stop(Some(RunError::new(message, "start chinthe again, as systemd does")));
+            self.begin_stop(Some(Failure::new(message, "start chinthe again, as systemd does")));
         }
         let address = identity::current_address(&self.config, &self.identity, &ThisHost);
         self.check_address_at = if address == Some(self.identity.address) {

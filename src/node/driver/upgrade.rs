@@ -14,13 +14,14 @@ use socket2::{Socket, Type};
 use tokio::sync::{oneshot, watch};
 
 use super::Driver;
-use crate::RunError;
 use crate::cluster::gossip_keys::{self, Clocks};
 use crate::services::pools::pools;
 use crate::setup::validation::Running;
 use crate::upgrade::{
     Inherited, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Purpose, Replaced, Sockets, failure,
 };
+use chinthe_config::ErrorReport;
+use chinthe_config::Failure;
 use chinthe_core::{
     self as core, Incarnation, Input, MemberId, Override, SavedState, ServiceId, Time, VipId,
 };
@@ -28,7 +29,7 @@ use chinthe_privileged::guard::{SpareOwner, clock};
 use chinthe_privileged::launcher::Role;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_proxy::{Forwarded, Listeners, Plan};
-use chinthe_report::admin::{ReloadRefused, ReloadResult, Reloaded};
+use chinthe_report::admin::{ReloadResult, Reloaded};
 use chinthe_report::telemetry::{Event, VERSION};
 use chinthe_wire::message;
 use chinthe_wire::seal::SavedEnvelope;
@@ -57,13 +58,13 @@ pub(super) enum Reason {
     /// `changed` has the changes of a reload; `None` for an upgrade.
     Replace { changed: Option<Vec<String>>, by: String, answer: Option<oneshot::Sender<ReloadResult>> },
     /// Only to check that it can. The answer is the digest of its configuration.
-    Trial(oneshot::Sender<Result<String, ReloadRefused>>),
+    Trial(oneshot::Sender<Result<String, ErrorReport>>),
 }
 
 /// A new daemon is starting.
 struct Attempt {
     reason: Reason,
-    thread: JoinHandle<Result<NewDaemon, ReloadRefused>>,
+    thread: JoinHandle<Result<NewDaemon, ErrorReport>>,
     deadline: Time,
     /// `SIGHUP` has arrived, perhaps after the new daemon has read the file.
     reload_again: bool,
@@ -115,12 +116,12 @@ struct Member {
 /// The old daemon.
 impl Driver {
     /// Fails if the configuration can't change now.
-    pub(super) fn check_can_change(&self) -> Result<(), ReloadRefused> {
+    pub(super) fn check_can_change(&self) -> Result<(), ErrorReport> {
         if self.stop.is_some() {
-            return Err(ReloadRefused::stopping());
+            return Err(Failure::new("the daemon is stopping", "it reads the file at its next start").into());
         }
         if self.upgrades.attempt.is_some() {
-            return Err(RunError::new("a new daemon is starting", "try again in a few seconds").into());
+            return Err(Failure::new("a new daemon is starting", "try again in a few seconds").into());
         }
         Ok(())
     }
@@ -139,7 +140,7 @@ impl Driver {
         let thread = self.check_can_change().and_then(|()| {
             if self.upgrades.old_daemons.is_full() {
                 let hint = "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
-                return Err(RunError::new("too many old daemons still have open connections", hint).into());
+                return Err(Failure::new("too many old daemons still have open connections", hint).into());
             }
             self.start_thread(&reason).map_err(|error| failure(&error).into())
         });
@@ -152,7 +153,7 @@ impl Driver {
         }
     }
 
-    fn start_thread(&self, reason: &Reason) -> io::Result<JoinHandle<Result<NewDaemon, ReloadRefused>>> {
+    fn start_thread(&self, reason: &Reason) -> io::Result<JoinHandle<Result<NewDaemon, ErrorReport>>> {
         let mut sockets = Sockets::default();
         for (purpose, socket) in self.upgrades.admin_sockets.iter() {
             sockets.add_copy(purpose.clone(), socket)?;
@@ -203,7 +204,7 @@ impl Driver {
             self.check_can_change()?;
             if is_notifying {
                 return Err(
-                    RunError::new("a command of `notify` still runs", "try again when it has ended").into()
+                    Failure::new("a command of `notify` still runs", "try again when it has ended").into()
                 );
             }
             if !is_at_rest {
@@ -231,7 +232,7 @@ impl Driver {
         None
     }
 
-    fn report_refusal(&mut self, reason: Reason, refused: ReloadRefused) {
+    fn report_refusal(&mut self, reason: Reason, refused: ErrorReport) {
         match reason {
             Reason::Replace { by, answer, .. } => self.report_reload(Err(refused), &by, answer),
             Reason::Trial(answer) => drop(answer.send(Err(refused))),
@@ -292,7 +293,7 @@ impl Driver {
                     Event::ConfigReloaded { config: &config, changed: &changed.join(", "), by: &by }.emit();
                     Ok(Reloaded { config, changed, ..Reloaded::default() })
                 }
-                Err(error) => Err(RunError::new(
+                Err(error) => Err(Failure::new(
                     format!("the new daemon has failed after it took over: {error}"),
                     "see `chinthe status` and the log",
                 )

@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::RunError;
 use crate::upgrade::{Inherited, Purpose, Sockets};
-use chinthe_config::Admin;
+use chinthe_config::{Admin, Failure};
 use chinthe_report::admin::{Certificate, NodeListener};
 
 /// The listener and its settings, shared with the admin server.
@@ -22,7 +21,7 @@ impl NodePort {
         certificate: Option<Certificate>,
         inherited: &mut Inherited,
         has_crashed: bool,
-    ) -> Result<Self, RunError> {
+    ) -> Result<Self, Failure> {
         let mut listener = NodeListener::new(admin, node, certificate);
         if let Some(NodeListener { address, socket, .. }) = &mut listener {
             match inherited.admin_listener(*address) {
@@ -71,7 +70,7 @@ impl NodePort {
 }
 
 /// Checks that the port is free, unless the running configuration `before` uses it.
-pub(crate) fn check_is_free(before: &Admin, admin: &Admin, node: IpAddr) -> Result<(), RunError> {
+pub(crate) fn check_is_free(before: &Admin, admin: &Admin, node: IpAddr) -> Result<(), Failure> {
     let address_of = |admin: &Admin| admin.node_port.as_ref().map(|own| SocketAddr::new(node, own.port));
     let Some(address) = address_of(admin) else { return Ok(()) };
     let covers = |listen: SocketAddr| listen.port() == address.port() && !listen.ip().is_loopback();
@@ -81,7 +80,7 @@ pub(crate) fn check_is_free(before: &Admin, admin: &Admin, node: IpAddr) -> Resu
     TcpListener::bind(address).map(drop).map_err(|error| listener_error(address, &error))
 }
 
-fn listener_error(address: SocketAddr, error: &io::Error) -> RunError {
+fn listener_error(address: SocketAddr, error: &io::Error) -> Failure {
     let hint = format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port());
-    RunError::new(format!("`admin.node_port`: cannot listen on {address}: {error}"), hint)
+    Failure::new(format!("`admin.node_port`: cannot listen on {address}: {error}"), hint)
 }

@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::RunError;
 use crate::start::listener_error;
-use chinthe_config::{self as config, Config, Identity, Lint, Secret, Transport};
+use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
 use chinthe_privileged::forwarding::{Missing, missing_for};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_proxy as proxy;
@@ -81,18 +81,16 @@ impl Valid {
 /// Checks `files` against this host. `find_node` returns the node's name and address.
 pub(crate) fn validate(
     files: &Files,
-    find_node: impl FnOnce(&Config) -> Result<Identity, RunError>,
+    find_node: impl FnOnce(&Config) -> Result<Identity, Failure>,
     before: Before<'_>,
 ) -> Result<Valid, RunError> {
-    let (mut config, lints) = files.load().map_err(|error| RunError::Problems(error.to_string()))?;
+    let (mut config, lints) = files.load().map_err(RunError::Config)?;
     let (digest, identity) = (config::digest(&config), find_node(&config)?);
     let open = |path: &Path| files.open(path);
-    let secrets = config::read_secrets(&config::secret_path(&config), open);
-    let secrets = secrets.map_err(|error| RunError::with_hint(&error))?;
+    let secrets = config::read_secrets(&config::secret_path(&config), open)?;
     let token = config.admin.token_file.as_deref().map(|path| admin::read_opened_token(path, open(path)));
-    let token = token.transpose().map_err(|error| RunError::new(&error, error.hint()))?;
-    let certificate = Certificate::read(&config.admin, open);
-    let certificate = certificate.map_err(|error| RunError::new(&error, error.hint()))?;
+    let token = token.transpose()?;
+    let certificate = Certificate::read(&config.admin, open)?;
     let interfaces = if config.cluster.witness.contains(&identity.name) {
         reduce_to_witness(&mut config);
         Vec::new()
@@ -125,15 +123,15 @@ pub(crate) fn reduce_to_witness(config: &mut Config) {
     }
 }
 
-fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec<String>, RunError> {
+fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec<String>, Failure> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)
-        .map_err(|error| RunError::new(format!("can't open a socket: {error}"), "see `ulimit -n`"))?;
+        .map_err(|error| Failure::new(format!("can't open a socket: {error}"), "see `ulimit -n`"))?;
     let mut interfaces = Vec::new();
     for vip in &config.vips {
         let Some(interface) = vip.interface.on(node) else {
             let message = format!("`{}` has no interface on node `{node}`", vip.name);
             let hint = "add the node to the VIP's `interface`, or choose another name with `--node`";
-            return Err(RunError::new(message, hint));
+            return Err(Failure::new(message, hint));
         };
         let is_in_use = match before {
             Before::Stopped => false,
@@ -143,7 +141,7 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
         if !is_in_use && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
             let hint =
                 "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
-            return Err(RunError::new(format!("this machine has no interface `{interface}`"), hint));
+            return Err(Failure::new(format!("this machine has no interface `{interface}`"), hint));
         }
         interfaces.push(interface.clone());
     }
@@ -151,10 +149,10 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
 }
 
 /// A node that can't forward holds no VIP. A running one would lose its VIPs; one that starts waits for the setting and reports it.
-fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), RunError> {
+fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(), Failure> {
     match (before, missing_for(config, node)) {
         (Before::Running(Running { lacks_forwarding: false, .. }), Some(Missing { reason, hint })) => {
-            Err(RunError::new(format!("the kernel does not forward connections: {reason}"), hint))
+            Err(Failure::new(format!("the kernel does not forward connections: {reason}"), hint))
         }
         _ => Ok(()),
     }
@@ -162,7 +160,7 @@ fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(
 
 /// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
 /// The node's own ports count as free: a service can move between `*:80` and one address with that port.
-fn check_ports(config: &Config, before: Before<'_>) -> Result<(), RunError> {
+fn check_ports(config: &Config, before: Before<'_>) -> Result<(), Failure> {
     let is_own = |port| matches!(before, Before::Running(running) if running.ports.contains(&port));
     for service in &config.services {
         for address in

@@ -19,12 +19,12 @@ use crate::upgrade::{Inherited, Purpose, Sockets, open_admin};
 use crate::{RunError, RunOptions};
 use chinthe_config::identity::{ThisHost, configured_address};
 use chinthe_config::{
-    self as config, Config, Endpoint, Forward, HealthCheckKind, Identity, Secret, Transport,
+    self as config, Config, Endpoint, Failure, Forward, HealthCheckKind, Identity, Secret, Transport,
 };
 use chinthe_core::{
     self as core, BackendAddress, Core, Incarnation, Input, PreemptPolicy, ServiceId, Settings, VipSettings,
 };
-use chinthe_peers::{self as peers, Peers, PeersError, gossip};
+use chinthe_peers::{self as peers, Peers, gossip};
 use chinthe_privileged::guard::{GuardError, Instance, clock};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::Files;
@@ -79,11 +79,11 @@ pub(super) fn read(
 }
 
 /// `node` is the node's name, if the operator has chosen one.
-fn identify(config: &Config, node: Option<&str>, inherited: &Inherited) -> Result<Identity, RunError> {
-    let identity = config::identify(config, node, &ThisHost).map_err(|error| RunError::with_hint(&error))?;
+fn identify(config: &Config, node: Option<&str>, inherited: &Inherited) -> Result<Identity, Failure> {
+    let identity = config::identify(config, node, &ThisHost)?;
     match inherited.node.as_ref().filter(|running| **running != identity.name) {
         None => Ok(identity),
-        Some(running) => Err(RunError::new(
+        Some(running) => Err(Failure::new(
             format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name),
             "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
         )),
@@ -97,14 +97,13 @@ pub(super) fn prepare(
     user: &User,
     inherited: &mut Inherited,
     has_crashed: bool,
-) -> Result<Prepared, RunError> {
+) -> Result<Prepared, Failure> {
     let Valid { config, digest, identity, secrets, token, certificate, interfaces, .. } = valid;
     let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
     keyring.replace(secrets.iter().map(Secret::as_bytes));
     // It has threads that talk to the collector.
     let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
-    let tracing = tracing.map_err(|error| privileges_error(&error))?;
-    let tracing = tracing.map_err(|error| RunError::new(&error, error.hint()))?;
+    let tracing = tracing.map_err(|error| privileges_error(&error))??;
 
     if let Some(name) = &config.proxy.congestion_control {
         proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
@@ -113,7 +112,7 @@ pub(super) fn prepare(
     let own = peers::Identity { id, address: identity.address, incarnation, cookies };
     let peers =
         Peers::open(&own, &keyring, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)));
-    let mut peers = peers.map_err(|error| peers_error(&error))?;
+    let mut peers = peers?;
     peers.add_configured(known_addresses(&config));
     let gossip = gossip::Settings {
         name: identity.name.clone(),
@@ -141,7 +140,7 @@ pub(super) fn prepare(
         guard.start(&mut core).map_err(guard_error)?;
         open(&config, |_, _| true, launcher, false)?
     } else if needs_privileges && !can_change_network() {
-        return Err(RunError::new(
+        return Err(Failure::new(
             "the new daemon can't change addresses",
             "its program needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW",
         ));
@@ -176,7 +175,7 @@ pub(super) fn open_new_listeners(
     after: &Config,
     launcher: &Launcher,
     is_trial: bool,
-) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
+) -> Result<Vec<Vec<(ServiceId, Socket)>>, Failure> {
     let is_new = |service: &config::Service, address: &SocketAddr| {
         let before = before.services.iter().find(|before| before.name == service.name);
         let takes_datagrams =
@@ -193,7 +192,7 @@ fn open(
     selected: impl Fn(&config::Service, &SocketAddr) -> bool,
     launcher: &Launcher,
     is_trial: bool,
-) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
+) -> Result<Vec<Vec<(ServiceId, Socket)>>, Failure> {
     let config::Proxy { backlog, congestion_control, .. } = &config.proxy;
     let bind = |socket: &Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
     proxy::raise_open_files_limit();
@@ -307,24 +306,24 @@ fn vip_settings(vip: &config::Vip, node: &str) -> VipSettings {
     }
 }
 
-pub(super) fn listener_error(address: SocketAddr, error: &io::Error) -> RunError {
+pub(super) fn listener_error(address: SocketAddr, error: &io::Error) -> Failure {
     match error.kind() {
-        io::ErrorKind::AddrInUse => RunError::new(
+        io::ErrorKind::AddrInUse => Failure::new(
             format!("{address} is in use"),
             format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port()),
         ),
-        io::ErrorKind::PermissionDenied => RunError::new(
+        io::ErrorKind::PermissionDenied => Failure::new(
             format!("can't listen on {address}: {error}"),
             "ports below 1024 need CAP_NET_BIND_SERVICE, or root",
         ),
-        _ => RunError::new(
+        _ => Failure::new(
             format!("can't listen on {address}: {error}"),
             "`listen` sets the addresses and ports of a service",
         ),
     }
 }
 
-fn congestion_control_error(name: &str, error: &io::Error) -> RunError {
+fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
     let hint = if error.kind() == io::ErrorKind::PermissionDenied {
         "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN".to_owned()
     } else {
@@ -332,44 +331,29 @@ fn congestion_control_error(name: &str, error: &io::Error) -> RunError {
         let available = available.unwrap_or_default();
         format!("available are: {}; `modprobe tcp_{name}` may add it", available.trim())
     };
-    RunError::new(format!("can't use the congestion control `{name}`: {error}"), hint)
+    Failure::new(format!("can't use the congestion control `{name}`: {error}"), hint)
 }
 
 /// The daemon could not give up its privileges.
-pub(super) fn privileges_error(error: &io::Error) -> RunError {
-    RunError::new(
+pub(super) fn privileges_error(error: &io::Error) -> Failure {
+    Failure::new(
         format!("can't run without privileges: {error}"),
         "please report it, with the kernel's version",
     )
 }
 
-pub(super) fn launcher_error(error: &io::Error) -> RunError {
-    RunError::new(
+pub(super) fn launcher_error(error: &io::Error) -> Failure {
+    Failure::new(
         format!("the launcher has not read the configuration: {error}"),
         "`chinthe run` may wait for a disk; try again",
     )
 }
 
-fn peers_error(error: &PeersError) -> RunError {
-    let hint = match error {
-        PeersError::InUse(address) => {
-            format!("`ss -lunp 'sport = :{}'` shows the program, perhaps another chinthe", address.port())
-        }
-        PeersError::NotHere(_) => {
-            "if it arrives later, for example by DHCP, start chinthe again, as systemd does; else correct \
-             `[cluster.nodes]`, or choose the node with `--node NAME`"
-                .to_owned()
-        }
-        PeersError::Other { .. } => "`ip addr` shows the addresses of this machine".to_owned(),
-    };
-    RunError::new(error, hint)
-}
-
-fn guard_error(error: GuardError) -> RunError {
+fn guard_error(error: GuardError) -> Failure {
     match error {
-        GuardError::Refused { error, hint } => RunError::new(error, hint),
+        GuardError::Refused { error, hint } => Failure::new(error, hint),
         error @ (GuardError::Ended | GuardError::Hung | GuardError::Unreachable(_)) => {
-            RunError::new(error, "run `chinthe` as root, and check that its program file is executable")
+            Failure::new(error, "run `chinthe` as root, and check that its program file is executable")
         }
     }
 }

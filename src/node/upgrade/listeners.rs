@@ -8,8 +8,8 @@ use rustix::net::sockopt::{set_socket_reuseport, set_tcp_congestion, tcp_congest
 use socket2::{Domain, Socket, Type};
 
 use super::{Inherited, Purpose, Sockets};
-use crate::{RunError, start, thread_error};
-use chinthe_config::{self as config, Config, Transport};
+use crate::{start, thread_error};
+use chinthe_config::{self as config, Config, Failure, Transport};
 use chinthe_core::ServiceId;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::privileges::User;
@@ -22,7 +22,7 @@ impl Inherited {
         &mut self,
         config: &Config,
         launcher: &Launcher,
-    ) -> Result<Vec<Vec<(ServiceId, Socket)>>, RunError> {
+    ) -> Result<Vec<Vec<(ServiceId, Socket)>>, Failure> {
         let workers = start::count_workers(&config.proxy);
         let mut all: Vec<_> = (0..workers).map(|_| Vec::new()).collect();
         for service in &config.services {
@@ -103,13 +103,13 @@ pub(crate) fn open_admin(
     user: &User,
     inherited: &mut Inherited,
     has_crashed: bool,
-) -> Result<(admin::Listeners, Sockets), RunError> {
+) -> Result<(admin::Listeners, Sockets), Failure> {
     let (mut listeners, mut copies) = (admin::Listeners::default(), Sockets::default());
-    let refuse_or_warn = |error: BindError| {
-        if !has_crashed && !matches!(error, BindError::SocketInUse(_)) {
-            return Err(RunError::new(&error, error.hint()));
+    let refuse_or_warn = |failure: Failure| {
+        if !has_crashed {
+            return Err(failure);
         }
-        tracing::warn!("{error}");
+        tracing::warn!("{failure}");
         Ok(())
     };
     if let Some(address) = config.admin.listen {
@@ -118,7 +118,7 @@ pub(crate) fn open_admin(
                 let listener = listeners.tcp.insert(listener);
                 copies.add_copy(Purpose::Admin(address), listener).map_err(|error| thread_error(&error))?;
             }
-            Err(error) => refuse_or_warn(BindError::of_tcp(address, error))?,
+            Err(error) => refuse_or_warn(admin::tcp_failure(address, &error))?,
         }
     }
     if let Some(path) = &config.admin.socket {
@@ -133,7 +133,8 @@ pub(crate) fn open_admin(
                 let listener = listeners.socket.insert(socket);
                 copies.add_copy(purpose, listener).map_err(|error| thread_error(&error))?;
             }
-            Err(error) => refuse_or_warn(error)?,
+            Err(in_use @ BindError::SocketInUse(_)) => tracing::warn!("{in_use}"),
+            Err(BindError::Other(failure)) => refuse_or_warn(failure)?,
         }
     }
     Ok((listeners, copies))

@@ -28,12 +28,10 @@ use std::time::Duration;
 
 use socket2::{Socket, Type};
 
-use crate::RunError;
 use crate::setup::validation::Running;
-use chinthe_config::Transport;
+use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_report::admin::ReloadRefused;
 
 pub(super) use self::link::{Link, Message};
 pub(super) use self::listeners::open_admin;
@@ -89,7 +87,7 @@ impl NewDaemon {
         upgrade: bool,
         inherited: Inherited,
         listeners: &Receiver<io::Result<Socket>>,
-    ) -> Result<Self, ReloadRefused> {
+    ) -> Result<Self, ErrorReport> {
         let Inherited { mut sockets, node, node_port, is_trial, running } = inherited;
         let deadline = clock::now() + PREPARE_TIMEOUT;
         let start = || -> io::Result<(Message, Link)> {
@@ -119,21 +117,21 @@ impl NewDaemon {
         };
         match start().map_err(|error| failure(&error))? {
             (Message::Ready { version, config }, link) => Ok(Self { link, version, config }),
-            (Message::Failed { report }, _) => Err(ReloadRefused { report }),
+            (Message::Failed { report }, _) => Err(ErrorReport::from_lines(&report)),
             _ => Err(failure(&io::ErrorKind::InvalidData.into()).into()),
         }
     }
 }
 
 /// The new daemon has not replaced the old one.
-pub(super) fn failure(error: &io::Error) -> RunError {
+pub(super) fn failure(error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
             "it has ended or could not be started".to_owned()
         }
         _ => error.to_string(),
     };
-    RunError::new(
+    Failure::new(
         format!("the new daemon has not taken over: {reason}"),
         "the old daemon continues; its log may show more",
     )

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use chinthe_config::{self as config, Config, LARGEST_FILE, Lint, LoadError};
+use chinthe_config::{self as config, Config, ErrorReport, LARGEST_FILE, Lint};
 
 /// The launcher stores at most this many copies that no daemon has applied yet.
 const MAX_CANDIDATES: usize = 8;
@@ -53,7 +53,7 @@ impl Files {
     }
 
     /// Parses the configuration file.
-    pub fn load(&self) -> Result<(Config, Vec<Lint>), LoadError> {
+    pub fn load(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
         config::load_opened(Path::new(&self.config.path), self.config.open())
     }
 

@@ -5,12 +5,13 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, StatusCode};
 
 use super::http::{Reply, problem};
+use chinthe_config::Failure;
 
 /// In bytes. A shorter token could be guessed over the network.
 const MIN_TOKEN: usize = 16;
@@ -23,47 +24,6 @@ const FORBIDDEN_MODE: u32 = 0o027;
 #[derive(Debug, Clone)]
 pub struct Token(blake3::Hash);
 
-/// Why a token file cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum TokenError {
-    /// Reading failed.
-    #[error("cannot read the token file `{}`: {source}", .path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        source: io::Error,
-    },
-    /// Other users have access.
-    #[error("the permissions of the token file `{}` are too open (mode {mode:03o})", .path.display())]
-    TooOpen {
-        /// The file.
-        path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// The content has a wrong length or wrong characters.
-    #[error(
-        "the token file `{}` must contain {MIN_TOKEN} to {MAX_TOKEN} printable ASCII characters without spaces",
-        .0.display()
-    )]
-    Invalid(PathBuf),
-}
-
-impl TokenError {
-    /// What the operator can do.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreadable { .. } => {
-                "check the path and its permissions; without `admin.token_file`, changes are possible over the Unix \
-                 socket only"
-            }
-            Self::TooOpen { .. } => "run `chmod 640` on it: only its owner and its group may read it",
-            Self::Invalid(_) => "create a new token: `head -c 32 /dev/urandom | base64`",
-        }
-    }
-}
-
 impl Token {
     fn matches(&self, presented: &[u8]) -> bool {
         blake3::hash(presented) == self.0
@@ -71,28 +31,35 @@ impl Token {
 }
 
 /// Reads the token for a server.
-pub fn read_token(path: &Path) -> Result<Token, TokenError> {
+pub fn read_token(path: &Path) -> Result<Token, Failure> {
     read_opened_token(path, chinthe_config::files::open(path))
 }
 
 /// Reads the token from `file`. Errors name `path`.
-pub fn read_opened_token(path: &Path, file: io::Result<File>) -> Result<Token, TokenError> {
+pub fn read_opened_token(path: &Path, file: io::Result<File>) -> Result<Token, Failure> {
     let text = read_opened_text(path, file)?;
     Ok(Token(blake3::hash(text.as_bytes())))
 }
 
 /// Reads the token for a client, without the white space around it.
-pub fn read_token_text(path: &Path) -> Result<String, TokenError> {
+pub fn read_token_text(path: &Path) -> Result<String, Failure> {
     read_opened_text(path, chinthe_config::files::open(path))
 }
 
-fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, TokenError> {
-    let unreadable = |source| TokenError::Unreadable { path: path.to_owned(), source };
+fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, Failure> {
+    let path = path.display();
+    let unreadable = |error| {
+        let hint = "check the path and its permissions; without `admin.token_file`, changes are possible over the Unix socket only";
+        Failure::new(format!("cannot read the token file `{path}`: {error}"), hint)
+    };
     let file = file.map_err(unreadable)?;
     // The mode of the open file: the path could lead to another file by now.
     let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
     if mode & FORBIDDEN_MODE != 0 {
-        return Err(TokenError::TooOpen { path: path.to_owned(), mode });
+        return Err(Failure::new(
+            format!("the permissions of the token file `{path}` are too open (mode {mode:03o})"),
+            "run `chmod 640` on it: only its owner and its group may read it",
+        ));
     }
     let mut bytes = Vec::new();
     file.take(2 * MAX_TOKEN as u64).read_to_end(&mut bytes).map_err(unreadable)?;
@@ -104,7 +71,12 @@ fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, Token
         {
             Ok(text.to_owned())
         }
-        Ok(_) | Err(_) => Err(TokenError::Invalid(path.to_owned())),
+        Ok(_) | Err(_) => Err(Failure::new(
+            format!(
+                "the token file `{path}` must contain {MIN_TOKEN} to {MAX_TOKEN} printable ASCII characters without spaces"
+            ),
+            "create a new token: `head -c 32 /dev/urandom | base64`",
+        )),
     }
 }
 
@@ -221,7 +193,7 @@ mod tests {
     const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
     /// Reads a token file with this content and this mode.
-    fn read(name: &str, text: &str, mode: u32) -> Result<Token, TokenError> {
+    fn read(name: &str, text: &str, mode: u32) -> Result<Token, Failure> {
         let path = std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("a temporary file can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the file is ours");
@@ -249,7 +221,7 @@ mod tests {
     fn a_token_file_that_other_users_can_read_or_write_is_refused() {
         for mode in [0o644, 0o620, 0o602] {
             let error = read("open", TOKEN, mode).expect_err("the mode is too open");
-            assert!(matches!(error, TokenError::TooOpen { .. }), "{error}");
+            assert!(error.message.contains("are too open"), "{error}");
         }
     }
 
@@ -258,10 +230,10 @@ mod tests {
         for text in ["", "\n", "short", "with a space in between", "tschüß-tschüß-tschüß", &"x".repeat(1025)]
         {
             let error = read("unfit", text, 0o600).expect_err("the token is invalid");
-            assert!(matches!(error, TokenError::Invalid(_)), "{text:?}: {error}");
+            assert!(error.message.contains("must contain"), "{text:?}: {error}");
         }
         let missing = read_token(Path::new("/nonexistent/token")).expect_err("there is no such file");
-        assert!(missing.hint().contains("admin.token_file"), "{missing}");
+        assert!(missing.hint.as_ref().is_some_and(|hint| hint.contains("admin.token_file")), "{missing}");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FileType;
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use chinthe_config::Failure;
 use chinthe_config::files::{Handle, Owner};
 
 /// Only the daemon's user and group may connect, because changes over the socket need no token.
@@ -21,64 +22,37 @@ const SOCKET_MODE: u32 = 0o660;
 /// The length of the kernel's queue of new connections.
 const BACKLOG: i32 = 64;
 
-/// Why the admin server cannot listen. The folder of the socket may have been created.
+/// Why the admin server has no Unix socket. The folder of the socket may have been created.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Another process listens there.
-    #[error("`admin.listen`: port {} of {} is in use", .0.port(), .0.ip())]
-    AddressInUse(SocketAddr),
-    /// The address is not configured on any interface.
-    #[error("`admin.listen`: this host does not have the address {}", .0.ip())]
-    NoSuchAddress(SocketAddr),
-    /// Low ports need a capability.
-    #[error("`admin.listen`: no permission for port {}", .0.port())]
-    PortForbidden(SocketAddr),
-    /// Another error of the TCP listener.
-    #[error("`admin.listen`: cannot listen on {0}: {1}")]
-    Tcp(SocketAddr, #[source] io::Error),
     /// Another daemon uses the socket. This is a reason for a warning only.
     #[error("`admin.socket`: another daemon listens on `{}`", .0.display())]
     SocketInUse(PathBuf),
-    /// Another kind of file has this path. It stays as it is.
-    #[error("`admin.socket`: `{}` exists and is not a socket", .0.display())]
-    NotASocket(PathBuf),
-    /// The kernel limits the length.
-    #[error("`admin.socket`: the path `{}` is too long for a socket", .0.display())]
-    PathTooLong(PathBuf),
-    /// Another error of the socket or its folder.
-    #[error("`admin.socket`: cannot listen on `{}`: {source}", .path.display())]
-    Socket {
-        /// The path of the socket.
-        path: PathBuf,
-        /// The reason.
-        source: io::Error,
-    },
+    /// Any other reason.
+    #[error(transparent)]
+    Other(Failure),
 }
 
-impl BindError {
-    /// The error of [`bind_tcp`] for `admin.listen`.
-    pub fn of_tcp(address: SocketAddr, error: io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::AddrInUse => Self::AddressInUse(address),
-            io::ErrorKind::AddrNotAvailable => Self::NoSuchAddress(address),
-            io::ErrorKind::PermissionDenied => Self::PortForbidden(address),
-            _ => Self::Tcp(address, error),
+/// Explains an error of [`bind_tcp`] for `admin.listen`.
+pub fn tcp_failure(address: SocketAddr, error: &io::Error) -> Failure {
+    let (ip, port) = (address.ip(), address.port());
+    let (reason, hint) = match error.kind() {
+        io::ErrorKind::AddrInUse => (
+            format!("port {port} of {ip} is in use"),
+            "stop the process that uses this port, or set another `admin.listen`",
+        ),
+        io::ErrorKind::AddrNotAvailable => (
+            format!("this host does not have the address {ip}"),
+            "use `127.0.0.1:7781`, or an address that `ip addr` shows",
+        ),
+        io::ErrorKind::PermissionDenied => {
+            (format!("no permission for port {port}"), "use port 1024 or higher")
         }
-    }
-
-    /// What the operator can do.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::AddressInUse(_) => "stop the process that uses this port, or set another `admin.listen`",
-            Self::NoSuchAddress(_) => "use `127.0.0.1:7781`, or an address that `ip addr` shows",
-            Self::PortForbidden(_) => "use port 1024 or higher",
-            Self::Tcp(..) => "set another `admin.listen`, or `\"\"` for none",
-            Self::SocketInUse(_) => "two nodes on one host need different `admin.socket` paths",
-            Self::NotASocket(_) => "remove the file, or set another `admin.socket`",
-            Self::PathTooLong(_) => "the path of a socket has at most 107 bytes",
-            Self::Socket { .. } => "set an `admin.socket` in a writable folder, or `\"\"` for none",
+        _ => {
+            (format!("cannot listen on {address}: {error}"), "set another `admin.listen`, or `\"\"` for none")
         }
-    }
+    };
+    Failure::new(format!("`admin.listen`: {reason}"), hint)
 }
 
 /// Listens on a TCP address. The listener does not block.
@@ -141,15 +115,24 @@ impl Drop for SocketRemoval {
 /// Listens on a Unix socket. Creates its folder, and replaces a socket on which no process listens. `owner` is the user and
 /// group of the server, if it changes them after this.
 pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, BindError> {
-    let failed = |error| BindError::Socket { path: path.to_owned(), source: error };
+    let shown = path.display();
+    let refused = |reason, hint| BindError::Other(Failure::new(format!("`admin.socket`: {reason}"), hint));
+    let failed = |error| {
+        let hint = "set an `admin.socket` in a writable folder, or `\"\"` for none";
+        refused(format!("cannot listen on `{shown}`: {error}"), hint)
+    };
     if SockAddr::unix(path).is_err() {
-        return Err(BindError::PathTooLong(path.to_owned()));
+        let reason = format!("the path `{shown}` is too long for a socket");
+        return Err(refused(reason, "the path of a socket has at most 107 bytes"));
     }
     // The server needs a folder of its own to remove the socket's file.
     let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
     let destination = folder.path().join(name);
     match fs::symlink_metadata(&destination) {
-        Ok(file) if !file.file_type().is_socket() => return Err(BindError::NotASocket(path.to_owned())),
+        Ok(file) if !file.file_type().is_socket() => {
+            let reason = format!("`{shown}` exists and is not a socket");
+            return Err(refused(reason, "remove the file, or set another `admin.socket`"));
+        }
         Ok(_) if folder.entry(name, FileType::Socket).is_ok_and(|file| is_in_use(&file)) => {
             return Err(BindError::SocketInUse(path.to_owned()));
         }
@@ -274,7 +257,7 @@ mod tests {
         let path = folder.0.join("admin.sock");
         fs::write(&path, "precious").expect("it can be written");
         let error = bind_socket(&path, None).expect_err("a file has this path");
-        assert!(matches!(error, BindError::NotASocket(_)), "{error}");
+        assert!(error.to_string().ends_with("is not a socket"), "{error}");
         assert_eq!(fs::read_to_string(&path).expect("the file exists"), "precious");
     }
 
@@ -282,25 +265,25 @@ mod tests {
     fn a_path_that_is_too_long_has_its_own_error() {
         let folder = Folder::new("long");
         let error = bind_socket(&folder.0.join("x".repeat(120)), None).expect_err("it is too long");
-        assert!(matches!(error, BindError::PathTooLong(_)), "{error}");
+        assert!(error.to_string().ends_with("too long for a socket"), "{error}");
     }
 
     #[test]
     fn a_port_in_use_is_an_error_with_a_hint() {
         let first = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let address = first.local_addr().expect("it is bound");
-        let error = BindError::of_tcp(address, bind_tcp(address).expect_err("the first listens there"));
+        let error = tcp_failure(address, &bind_tcp(address).expect_err("the first listens there"));
         assert_eq!(
             error.to_string(),
             format!("`admin.listen`: port {} of 127.0.0.1 is in use", address.port())
         );
-        assert!(error.hint().contains("admin.listen"));
+        assert!(error.hint.is_some_and(|hint| hint.contains("admin.listen")));
     }
 
     #[test]
     fn an_address_of_another_host_has_its_own_error() {
         let address = "192.0.2.1:7781".parse().expect("an address");
-        let error = BindError::of_tcp(address, bind_tcp(address).expect_err("this host does not have it"));
-        assert!(matches!(error, BindError::NoSuchAddress(_)), "{error}");
+        let error = tcp_failure(address, &bind_tcp(address).expect_err("this host does not have it"));
+        assert!(error.message.contains("does not have the address"), "{error}");
     }
 }

@@ -19,12 +19,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use super::daemon::{AdoptRequest, AdoptResult, Reloaded};
+use super::daemon::{AdoptRequest, Reloaded};
 use super::events::{Event, EventList};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
 use super::{operator_api, tls};
 use crate::status::{Status, Vip};
+use chinthe_config::ErrorReport;
+use chinthe_config::Failure;
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,24 +52,17 @@ pub enum Target {
     Tls(String, u16, PathBuf),
 }
 
-/// Text that is not the URL of an admin server.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not the URL of an admin server")]
-pub struct InvalidUrl(String);
-
-impl InvalidUrl {
-    /// What the operator can do.
-    pub fn hint(&self) -> &'static str {
-        "use a URL such as `http://192.0.2.1:7781`"
-    }
-}
-
 impl FromStr for Target {
-    type Err = InvalidUrl;
+    type Err = Failure;
 
     /// Reads `http://HOST:PORT` or `https://HOST:PORT`. Scheme and port are optional.
-    fn from_str(text: &str) -> Result<Self, InvalidUrl> {
-        let invalid = || InvalidUrl(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        let invalid = || {
+            Failure::new(
+                format!("`{text}` is not the URL of an admin server"),
+                "use a URL such as `http://192.0.2.1:7781`",
+            )
+        };
         let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let uri: Uri = full.parse().map_err(|_| invalid())?;
         if !matches!(uri.path(), "" | "/") || uri.query().is_some() {
@@ -126,12 +121,9 @@ pub enum ClientError {
         /// The reason that the node gives, or nothing.
         detail: String,
     },
-    /// The node keeps its old configuration.
-    #[error("{report}")]
-    NotReloaded {
-        /// The node's lines for the operator: `error: …` and `hint: …`.
-        report: String,
-    },
+    /// The node has not reloaded, upgraded or adopted, and reports why.
+    #[error(transparent)]
+    Declined(ErrorReport),
     /// The event stream ended.
     #[error("the node at `{0}` ended the event stream")]
     StreamEnded(Target),
@@ -156,7 +148,7 @@ impl ClientError {
             Self::Unreachable(Target::Tls(..), _) => {
                 "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
             }
-            Self::NotReloaded { .. } => "`chinthe check FILE` checks a file without a reload",
+            Self::Declined(_) => "the node's report has the hints",
             Self::StreamEnded(_) => "the node may be restarting",
             Self::Timeout(_) => "see the log of that node",
             Self::NotANode(..) => {
@@ -176,6 +168,15 @@ impl ClientError {
     }
 }
 
+impl From<ClientError> for ErrorReport {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Declined(report) => report,
+            error => Failure::new(&error, error.hint()).into(),
+        }
+    }
+}
+
 /// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
 pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
     let json = request(target, Request::get("/api/v1/status"), String::new())?;
@@ -190,11 +191,13 @@ pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, 
 }
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
-pub fn adopt(target: &Target, token: Option<&str>, order: &AdoptRequest) -> Result<AdoptResult, ClientError> {
+pub fn adopt(target: &Target, token: Option<&str>, order: &AdoptRequest) -> Result<String, ClientError> {
     let path = format!("/api/v1/adopt?vip={}{}", encode(&order.vip), if order.undo { "&undo" } else { "" });
     match request(target, with_token(Request::post(path), token), String::new()) {
-        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => Ok(Err(detail)),
-        reply => parse(target, &reply?).map(Ok),
+        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
+            Err(ClientError::Declined(ErrorReport::from_lines(&detail)))
+        }
+        reply => parse(target, &reply?),
     }
 }
 
@@ -234,7 +237,7 @@ fn request_change(target: &Target, token: Option<&str>, path: &str) -> Result<Re
         String::new(),
     ) {
         Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
-            Err(ClientError::NotReloaded { report: detail })
+            Err(ClientError::Declined(ErrorReport::from_lines(&detail)))
         }
         reply => parse(target, &reply?),
     }

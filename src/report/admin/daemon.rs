@@ -13,6 +13,7 @@ use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
 use crate::status::{Status, Vip};
 use crate::telemetry::MetricsFormat;
+use chinthe_config::ErrorReport;
 
 /// The daemon as this server uses it. The methods run on the server's thread and must not block. If the daemon is too
 /// busy for a change, it drops the sender of the result.
@@ -62,8 +63,8 @@ pub type OverrideResult = Result<OverrideList, OverrideRefused>;
 /// The VIP after the changes, or why the request is invalid.
 pub type ForecastResult = Result<Vip, String>;
 
-/// The result of a reload.
-pub type ReloadResult = Result<Reloaded, ReloadRefused>;
+/// The result of a reload. After an error, the node keeps its old configuration.
+pub type ReloadResult = Result<Reloaded, ErrorReport>;
 
 /// What `chinthe adopt` asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,8 +75,8 @@ pub struct AdoptRequest {
     pub undo: bool,
 }
 
-/// A sentence for the operator, or the lines `error: …` and `hint: …`.
-pub type AdoptResult = Result<String, String>;
+/// A sentence for the operator, or why the VIP stays where it is.
+pub type AdoptResult = Result<String, ErrorReport>;
 
 /// Why a valid request for an override was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -101,26 +102,6 @@ pub struct Reloaded {
     /// The other nodes whose files have another `admin.listen` or `admin.socket`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_admin_listeners: Vec<String>,
-}
-
-/// Why the node keeps its old configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReloadRefused {
-    /// Lines for the operator: `error: …` and `hint: …`.
-    pub report: String,
-}
-
-impl ReloadRefused {
-    /// The daemon is about to end.
-    pub fn stopping() -> Self {
-        Self { report: "error: the daemon is stopping\nhint: it reads the file at its next start".into() }
-    }
-
-    /// The first error in one line, for logs.
-    pub fn first_line(&self) -> &str {
-        let line = self.report.lines().next().unwrap_or_default();
-        line.strip_prefix("error: ").unwrap_or(line)
-    }
 }
 
 /// Path, status code, number of requests.

@@ -26,15 +26,15 @@ mod server;
 mod tls;
 
 pub use access::read_opened_token;
-pub use access::{Operator, Token, TokenError, read_token, read_token_text};
-pub use bind::{BindError, SocketListener, bind_socket, bind_tcp};
+pub use access::{Operator, Token, read_token, read_token_text};
+pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
-    ClientError, InvalidUrl, Target, adopt, fetch_events, fetch_forecast, fetch_status, follow_events,
-    reload, set_override, upgrade,
+    ClientError, Target, adopt, fetch_events, fetch_forecast, fetch_status, follow_events, reload,
+    set_override, upgrade,
 };
 pub use daemon::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadRefused,
-    ReloadResult, Reloaded, RequestCounts, Sources,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadResult,
+    Reloaded, RequestCounts, Sources,
 };
 pub use events::{Event, EventList, NewEvent};
 pub use host_names::HostNames;
@@ -43,7 +43,7 @@ pub use overrides::{
     parse_node, parse_override_duration, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
-pub use tls::{Certificate, CertificateError};
+pub use tls::Certificate;
 
 /// The fuzzing target: reads the bytes as the body and as the query of a request, and as a problem document.
 pub fn fuzz(bytes: &[u8]) {

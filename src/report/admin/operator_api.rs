@@ -66,7 +66,7 @@ pub(super) async fn adopt(request: &Request<Incoming>, operator: Operator, daemo
     let undo = parameter(query, "undo").is_some();
     match result_within(ADOPT_TIMEOUT, daemon.adopt(AdoptRequest { vip, undo }, operator)).await {
         Some(Ok(sentence)) => json(&sentence),
-        Some(Err(report)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &report),
+        Some(Err(report)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &report.to_string()),
         None => unavailable("the node did not answer in time"),
     }
 }
@@ -82,7 +82,7 @@ pub(super) async fn reload(
     }
     match result_within(RELOAD_TIMEOUT, start()).await {
         Some(Ok(reloaded)) => json(&reloaded),
-        Some(Err(refused)) => problem(StatusCode::UNPROCESSABLE_ENTITY, refused.report.trim_end()),
+        Some(Err(refused)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &refused.to_string()),
         None => unavailable("the node did not answer in time: its log shows whether it reloaded"),
     }
 }

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use chinthe_config::Admin;
+use chinthe_config::{Admin, Failure};
 
 /// In bytes. The list of all public certificate authorities has about 200 KiB.
 const MAX_FILE: u64 = 4 << 20;
@@ -23,28 +23,17 @@ const MAX_FILE: u64 = 4 << 20;
 #[derive(Debug, Clone)]
 pub struct Certificate(Arc<ServerConfig>);
 
-/// Why a file with certificates or a key can't be used.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct CertificateError(String);
-
-impl CertificateError {
-    fn new(path: &Path, reason: impl Display) -> Self {
-        Self(format!("cannot use `{}` for TLS: {reason}", path.display()))
-    }
-
-    /// What the operator can do.
-    pub fn hint(&self) -> &'static str {
-        "`admin.certificate_file` needs the node's certificate first, and `admin.key_file` its key without a password"
-    }
+/// A file with certificates or a key can't be used.
+fn unusable(path: &Path, reason: impl Display) -> Failure {
+    Failure::new(
+        format!("cannot use `{}` for TLS: {reason}", path.display()),
+        "`admin.certificate_file` needs the node's certificate first, and `admin.key_file` its key without a password",
+    )
 }
 
 impl Certificate {
     /// Reads the files that the configuration names, if it names any.
-    pub fn read(
-        admin: &Admin,
-        open: impl Fn(&Path) -> io::Result<File>,
-    ) -> Result<Option<Self>, CertificateError> {
+    pub fn read(admin: &Admin, open: impl Fn(&Path) -> io::Result<File>) -> Result<Option<Self>, Failure> {
         let Some([chain_file, key_file]) = admin.node_port.as_ref().and_then(|node| node.tls_files.as_ref())
         else {
             return Ok(None);
@@ -55,12 +44,10 @@ impl Certificate {
         match builder.and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key)) {
             Ok(config) => Ok(Some(Self(Arc::new(config)))),
             Err(rustls::Error::InconsistentKeys(_)) => {
-                Err(CertificateError::new(key_file, "the key belongs to another certificate"))
+                Err(unusable(key_file, "the key belongs to another certificate"))
             }
-            Err(error @ rustls::Error::InvalidCertificate(_)) => {
-                Err(CertificateError::new(chain_file, error))
-            }
-            Err(error) => Err(CertificateError::new(key_file, error)),
+            Err(error @ rustls::Error::InvalidCertificate(_)) => Err(unusable(chain_file, error)),
+            Err(error) => Err(unusable(key_file, error)),
         }
     }
 
@@ -97,15 +84,11 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns at least one item. The error contains no part of the file, which may be secret.
-fn read_pem<T: PemObject>(
-    path: &Path,
-    file: io::Result<File>,
-    item: &str,
-) -> Result<Vec<T>, CertificateError> {
+fn read_pem<T: PemObject>(path: &Path, file: io::Result<File>, item: &str) -> Result<Vec<T>, Failure> {
     let mut bytes = Vec::new();
     file.and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes))
-        .map_err(|error| CertificateError::new(path, error))?;
+        .map_err(|error| unusable(path, error))?;
     let items =
         T::pem_slice_iter(&bytes).collect::<Result<Vec<T>, _>>().ok().filter(|items| !items.is_empty());
-    items.ok_or_else(|| CertificateError::new(path, format!("it has no complete {item} in PEM format")))
+    items.ok_or_else(|| unusable(path, format!("it has no complete {item} in PEM format")))
 }

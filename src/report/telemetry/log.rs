@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use opentelemetry_sdk::trace::SdkTracer;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
-use tracing::subscriber::{Interest, SetGlobalDefaultError};
+use tracing::subscriber::Interest;
 use tracing::{Metadata, Subscriber};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_opentelemetry::OpenTelemetryLayer;
@@ -28,6 +28,7 @@ use super::event::EVENTS;
 use super::journal::{self, Journal};
 use super::record::{Record, Text};
 use super::spans::Tracing;
+use chinthe_config::Failure;
 
 /// The variable with the log levels, also by module: `debug` or `info,chinthe::peers=trace`.
 const FILTER_VARIABLE: &str = "CHINTHE_LOG";
@@ -53,62 +54,24 @@ pub enum Format {
     Journald,
 }
 
-/// The name of a format that does not exist.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a log format")]
-pub struct UnknownFormat(String);
-
-impl UnknownFormat {
-    /// The next step for the operator.
-    pub fn hint(&self) -> &'static str {
-        "use `auto`, `text`, `json` or `journald`"
-    }
-}
-
 impl Format {
     /// The names of all formats.
     pub const WORDS: [&'static str; 4] = ["auto", "text", "json", "journald"];
 }
 
 impl FromStr for Format {
-    type Err = UnknownFormat;
+    type Err = Failure;
 
-    fn from_str(name: &str) -> Result<Self, UnknownFormat> {
+    fn from_str(name: &str) -> Result<Self, Failure> {
         match name {
             "auto" => Ok(Self::Auto),
             "text" => Ok(Self::Text),
             "json" => Ok(Self::Json),
             "journald" => Ok(Self::Journald),
-            other => Err(UnknownFormat(other.to_owned())),
-        }
-    }
-}
-
-/// Why the log can't be started.
-#[derive(Debug, thiserror::Error)]
-pub enum LogError {
-    /// The format in `CHINTHE_LOG_FORMAT` does not exist.
-    #[error("`CHINTHE_LOG_FORMAT`: {0}")]
-    Format(#[from] UnknownFormat),
-    /// The value of `CHINTHE_LOG` is invalid.
-    #[error("`CHINTHE_LOG` is invalid: {0}")]
-    Filter(#[from] tracing_subscriber::filter::ParseError),
-    /// The journal does not listen.
-    #[error("can't connect to the journal at `{socket}`: {0}", socket = journal::SOCKET)]
-    Journal(#[source] io::Error),
-    /// This process already has a log.
-    #[error("the log was started twice")]
-    Started(#[from] SetGlobalDefaultError),
-}
-
-impl LogError {
-    /// The next step for the operator.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Format(error) => error.hint(),
-            Self::Filter(_) => "for example `CHINTHE_LOG=debug` or `CHINTHE_LOG=info,chinthe::peers=trace`",
-            Self::Journal(_) => "check that systemd runs here; `text` and `json` write to standard error",
-            Self::Started(_) => "this is an error in chinthe, please report it",
+            other => Err(Failure::new(
+                format!("`{other}` is not a log format"),
+                "use `auto`, `text`, `json` or `journald`",
+            )),
         }
     }
 }
@@ -176,18 +139,30 @@ impl Dropped {
 }
 
 /// Starts the log of this process. `level` is used where `CHINTHE_LOG` sets no other one.
-pub fn start(format: Format, level: LevelFilter) -> Result<Log, LogError> {
+pub fn start(format: Format, level: LevelFilter) -> Result<Log, Failure> {
     let format = match (format, variable(FORMAT_VARIABLE)) {
-        (Format::Auto, Some(name)) => name.parse()?,
+        (Format::Auto, Some(name)) => name.parse().map_err(|failure: Failure| Failure {
+            message: format!("`{FORMAT_VARIABLE}`: {failure}"),
+            ..failure
+        })?,
         (Format::Auto | Format::Text | Format::Json | Format::Journald, _) => format,
     };
     let filter = EnvFilter::builder()
         .with_default_directive(level.into())
-        .parse(with_crate_names(&variable(FILTER_VARIABLE).unwrap_or_default()))?;
+        .parse(with_crate_names(&variable(FILTER_VARIABLE).unwrap_or_default()))
+        .map_err(|error| {
+            let hint = "for example `CHINTHE_LOG=debug` or `CHINTHE_LOG=info,chinthe::peers=trace`";
+            Failure::new(format!("`{FILTER_VARIABLE}` is invalid: {error}"), hint)
+        })?;
     let colour = io::stderr().is_terminal() && variable("NO_COLOR").is_none();
     let (lines, writer) = match format {
         Format::Journald => {
-            background_writer(Journal::open(Path::new(journal::SOCKET)).map_err(LogError::Journal)?)
+            background_writer(Journal::open(Path::new(journal::SOCKET)).map_err(|error| {
+                Failure::new(
+                    format!("can't connect to the journal at `{}`: {error}", journal::SOCKET),
+                    "check that systemd runs here; `text` and `json` write to standard error",
+                )
+            })?)
         }
         Format::Auto | Format::Text | Format::Json => background_writer(io::stderr()),
     };
@@ -195,7 +170,9 @@ pub fn start(format: Format, level: LevelFilter) -> Result<Log, LogError> {
     let (layer, events) = LogLayer::new(filter, lines.clone());
     let dropped = layer.dropped.clone();
     let (subscriber, spans) = subscriber(layer);
-    tracing::subscriber::set_global_default(subscriber)?;
+    tracing::subscriber::set_global_default(subscriber).map_err(|_| {
+        Failure::new("the log was started twice", "this is an error in chinthe, please report it")
+    })?;
     Ok(Log { lines, dropped, events: Some(events), spans, _writer: writer })
 }
 

@@ -37,5 +37,5 @@ pub use event::{Event, VOCABULARY, milliseconds};
 pub use exposition::MetricsFormat;
 pub use metrics::{Metrics, VERSION};
 pub use record::Record;
-pub use spans::{Takeover, Tracing, TracingError};
+pub use spans::{Takeover, Tracing};
 pub use trace_id::FailoverTrace;

@@ -28,7 +28,7 @@ use opentelemetry::trace::{
     Tracer, TracerProvider,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithHttpConfig};
+use opentelemetry_otlp::{SpanExporter, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator, SdkTracer, SdkTracerProvider};
 use tracing::Subscriber;
@@ -40,6 +40,7 @@ use super::event::milliseconds;
 use super::log::variable;
 use super::metrics::VERSION;
 use super::trace_id::FailoverTrace;
+use chinthe_config::Failure;
 use chinthe_core::Transition;
 
 /// Either variable turns tracing on.
@@ -50,29 +51,6 @@ const DISABLED: &str = "OTEL_SDK_DISABLED";
 const SERVICE: &str = "chinthe";
 /// How long a stopping daemon waits for its last spans to be delivered. It holds no VIP any more.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Why tracing can't be started.
-#[derive(Debug, thiserror::Error)]
-pub enum TracingError {
-    /// An environment variable is invalid.
-    #[error("can't set up tracing: {0}")]
-    Exporter(#[from] ExporterBuildError),
-    /// The endpoint in this variable needs TLS, which this program does not support.
-    #[error("`{0}`: `https://` is not supported, use `http://`")]
-    Tls(&'static str),
-}
-
-impl TracingError {
-    /// The next step for the operator.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Exporter(_) => {
-                "use an `OTEL_EXPORTER_OTLP_ENDPOINT` like `http://127.0.0.1:4318`, or unset it for no traces"
-            }
-            Self::Tls(_) => "run a collector on this host that forwards the traces",
-        }
-    }
-}
 
 /// Sends the spans of this node to a collector.
 #[derive(Debug, Clone)]
@@ -100,7 +78,7 @@ pub struct Takeover<'a> {
 impl Tracing {
     /// Reads the environment variables. `None` if they do not turn tracing on. `cluster` and `node` are the names of this
     /// node's cluster and of this node.
-    pub fn from_environment(cluster: &str, node: &str) -> Result<Option<Self>, TracingError> {
+    pub fn from_environment(cluster: &str, node: &str) -> Result<Option<Self>, Failure> {
         let Some((name, endpoint)) = ENDPOINTS.into_iter().find_map(|name| Some((name, variable(name)?)))
         else {
             return Ok(None);
@@ -109,10 +87,14 @@ impl Tracing {
             return Ok(None);
         }
         if endpoint.trim_start().starts_with("https:") {
-            return Err(TracingError::Tls(name));
+            let message = format!("`{name}`: `https://` is not supported, use `http://`");
+            return Err(Failure::new(message, "run a collector on this host that forwards the traces"));
         }
         let exporter =
-            SpanExporter::builder().with_http().with_http_client(BlockingClient::default()).build()?;
+            SpanExporter::builder().with_http().with_http_client(BlockingClient::default()).build();
+        let exporter = exporter.map_err(|error| {
+let hint = "use an `OTEL_EXPORTER_OTLP_ENDPOINT` like `http://127.0.0.1:4318`, or unset it for no traces";
+Failure::new(format!("can't set up tracing: {error}"), hint) })?;
         let counters = SpanCounters::default();
         let provider = SdkTracerProvider::builder()
             .with_span_processor(counters.clone())

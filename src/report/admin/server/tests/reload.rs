@@ -1,7 +1,7 @@
 //! Tests of `/api/v1/reload`.
 
 use super::*;
-use crate::admin::{ClientError, ReloadRefused, Reloaded};
+use crate::admin::{ClientError, Reloaded};
 
 const PATH: &str = "/api/v1/reload";
 const REPORT: &str = "error: a.toml:1:2: unknown key\nhint: remove it\n";
@@ -12,7 +12,7 @@ pub(super) fn reload(operator: Operator, cluster: bool) -> oneshot::Receiver<Rel
     let _ = sender.send(match operator {
         Operator::Socket { .. } if cluster => Ok(reloaded()),
         Operator::Socket { .. } => Ok(Reloaded { others: [].into(), ..reloaded() }),
-        Operator::Token { .. } => Err(ReloadRefused { report: REPORT.into() }),
+        Operator::Token { .. } => Err(chinthe_config::ErrorReport::from_lines(REPORT)),
     });
     receiver
 }
@@ -46,7 +46,7 @@ fn the_client_gets_the_whole_report_about_an_invalid_file() {
     let server = overrides::with_token("reload-refused");
     let target = Target::Tcp("127.0.0.1".into(), server.port);
     match crate::admin::reload(&target, Some(overrides::TOKEN), false) {
-        Err(ClientError::NotReloaded { report }) => assert_eq!(report, REPORT.trim_end()),
+        Err(ClientError::Declined(report)) => assert_eq!(report.to_string(), REPORT.trim_end()),
         other => panic!("{other:?}"),
     }
 }
