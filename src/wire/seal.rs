@@ -82,15 +82,15 @@ const WINDOW: u64 = 128;
 #[strum(serialize_all = "snake_case")]
 pub enum Channel {
     /// Messages between two daemons.
-    Advertisement,
+    Advertisement = 1,
     /// Multicast advertisements of a holder.
-    Beacon,
+    Beacon = 2,
     /// Resignations that a guard sends for its dead daemon.
-    Guard,
+    Guard = 3,
     /// Gossip between two daemons.
-    Gossip,
+    Gossip = 4,
     /// Copies of forwarded connections.
-    Connections,
+    Connections = 5,
 }
 
 impl Channel {
@@ -101,13 +101,7 @@ impl Channel {
 
     /// The third byte of the header.
     pub const fn code(self) -> u8 {
-        match self {
-            Self::Advertisement => 1,
-            Self::Beacon => 2,
-            Self::Guard => 3,
-            Self::Gossip => 4,
-            Self::Connections => 5,
-        }
+        self as u8
     }
 }
 

@@ -62,10 +62,7 @@ pub struct OverrideList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideEntry {
     /// The backend, node or VIP.
-    #[serde(
-        serialize_with = "TargetJson::serialize_target",
-        deserialize_with = "TargetJson::deserialize_target"
-    )]
+    #[serde(serialize_with = "serialize_target", deserialize_with = "deserialize_target")]
     pub target: OverrideTarget,
     /// The overridden setting.
     #[serde(flatten)]
@@ -153,10 +150,7 @@ pub fn parse_override_duration(text: &str) -> Result<Duration, InvalidOverride> 
 #[serde(deny_unknown_fields)]
 #[allow(clippy::option_option, reason = "`null` means the default, a missing field means no change")]
 struct RequestJson {
-    #[serde(
-        serialize_with = "TargetJson::serialize_target",
-        deserialize_with = "TargetJson::deserialize_target"
-    )]
+    #[serde(serialize_with = "serialize_target", deserialize_with = "deserialize_target")]
     target: OverrideTarget,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<AdminState>,
@@ -211,26 +205,24 @@ enum TargetJson {
     Vip(String),
 }
 
-impl TargetJson {
-    fn serialize_target<S: Serializer>(target: &OverrideTarget, serializer: S) -> Result<S::Ok, S::Error> {
-        let json = match target {
-            OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. } => {
-                Self::Backend(target_text(target))
-            }
-            OverrideTarget::Node { node } => Self::Node(node.clone()),
-            OverrideTarget::Vip { vip } => Self::Vip(vip.clone()),
-        };
-        json.serialize(serializer)
-    }
+fn serialize_target<S: Serializer>(target: &OverrideTarget, serializer: S) -> Result<S::Ok, S::Error> {
+    let json = match target {
+        OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. } => {
+            TargetJson::Backend(target_text(target))
+        }
+        OverrideTarget::Node { node } => TargetJson::Node(node.clone()),
+        OverrideTarget::Vip { vip } => TargetJson::Vip(vip.clone()),
+    };
+    json.serialize(serializer)
+}
 
-    fn deserialize_target<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OverrideTarget, D::Error> {
-        let target = match Self::deserialize(deserializer)? {
-            Self::Backend(text) => parse_backend(&text),
-            Self::Node(name) => parse_node(&name),
-            Self::Vip(name) => parse_vip(&name),
-        };
-        target.map_err(de::Error::custom)
-    }
+fn deserialize_target<'de, D: Deserializer<'de>>(deserializer: D) -> Result<OverrideTarget, D::Error> {
+    let target = match TargetJson::deserialize(deserializer)? {
+        TargetJson::Backend(text) => parse_backend(&text),
+        TargetJson::Node(name) => parse_node(&name),
+        TargetJson::Vip(name) => parse_vip(&name),
+    };
+    target.map_err(de::Error::custom)
 }
 
 /// A target as text: `myweb/web1`, `node ha1`, `vi_1`.
