@@ -23,12 +23,12 @@ pub struct AgentReport {
     pub reason: Option<String>,
 }
 
-/// Asks the agent of one address again and again. If it can't be reached, nothing changes.
-pub(super) async fn ask_repeatedly(target: &Target, address: SocketAddr, port: u16, report: Reporter) {
+/// Asks the agent of one address again and again. If the agent can't be reached, nothing changes.
+pub(super) async fn query_repeatedly(target: &Target, address: SocketAddr, port: u16, report: Reporter) {
     let mut agent = Agent::default();
     loop {
         let deadline = Instant::now() + target.check.timeout;
-        if let Some(line) = ask(SocketAddr::new(address.ip(), port), deadline).await {
+        if let Some(line) = read_line(SocketAddr::new(address.ip(), port), deadline).await {
             agent.apply(&line);
             report(HealthReport::Agent(AgentReport {
                 backend: target.id,
@@ -42,7 +42,7 @@ pub(super) async fn ask_repeatedly(target: &Target, address: SocketAddr, port: u
 }
 
 /// The first line that the agent sends.
-async fn ask(agent: SocketAddr, deadline: Instant) -> Option<String> {
+async fn read_line(agent: SocketAddr, deadline: Instant) -> Option<String> {
     let stream = tokio::time::timeout_at(deadline, connection::open(agent, None, None)).await.ok()?.ok()?;
     let mut conversation = Conversation::new(stream, deadline);
     // Some agents close the connection without a line break.
@@ -52,10 +52,10 @@ async fn ask(agent: SocketAddr, deadline: Instant) -> Option<String> {
     line
 }
 
-/// What an agent has reported so far. What it leaves out stays as it is.
+/// What an agent has reported so far. A line changes only the values that it names.
 #[derive(Debug)]
 pub(super) struct Agent {
-    /// Of the backend's weight.
+    /// The share of its configured weight that the backend gets.
     percent: u16,
     is_drained: bool,
     /// Why the backend is down.

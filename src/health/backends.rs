@@ -33,7 +33,6 @@ pub(super) struct Target {
     pub(super) check: HealthCheck,
 }
 
-/// The backends of all services.
 pub(super) fn targets(services: &[Service]) -> Vec<Target> {
     let mut targets = Vec::new();
     for service in services {
@@ -152,6 +151,7 @@ impl AddressCheck {
             let started_at = Instant::now();
             let outcome = self.run().await;
             health.record(outcome.is_ok());
+            // A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take little time.
             let pause = match (health.verdict() == Verdict::Down, outcome.is_err()) {
                 (false, false) => self.target.check.interval,
                 (true, true) => self.target.check.interval_down,
@@ -169,7 +169,7 @@ impl AddressCheck {
     fn start_agent(&self) -> Option<Task> {
         let HealthCheckKind::Agent(port) = self.target.check.kind else { return None };
         let (target, address, report) = (Arc::clone(&self.target), self.address?, Arc::clone(&self.report));
-        Some(Task::spawn(async move { agent::ask_repeatedly(&target, address, port, report).await }))
+        Some(Task::spawn(async move { agent::query_repeatedly(&target, address, port, report).await }))
     }
 
     async fn run(&mut self) -> Result<Duration, HealthCheckFailure> {
@@ -231,7 +231,7 @@ async fn check_address(
         HealthCheckKind::Talk { tls, protocol } => {
             let stream = connection::open(address, target.check.proxy_header, tls.then_some(&host)).await?;
             let mut conversation = Conversation::new(stream, deadline);
-            let outcome = protocols::speak(protocol, &mut conversation).await;
+            let outcome = protocols::check_protocol(protocol, &mut conversation).await;
             conversation.close();
             outcome
         }

@@ -41,10 +41,10 @@ pub enum CommandFailure {
     /// The command did not start.
     #[error("the command can't be started: {}", start_error(*.0))]
     Start(io::ErrorKind),
-    /// This node has no file descriptor, process or memory left. That says nothing about what is checked.
+    /// This node has no file descriptor, process or memory left. The checked service may be healthy.
     #[error("resources")]
     Resources,
-    /// Other users can change this part of the command's path, so it is not run.
+    /// Other users can change this part of the command's path, so the daemon does not run it.
     #[error("others can write `{}`: `chmod go-w` on it allows the command", .0.display())]
     Writable(PathBuf),
     /// The checked interface is not usable.

@@ -25,6 +25,7 @@ pub(super) async fn exchange(
     let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(address).await?;
+    // A UDP server sends nothing before a first datagram, and only a datagram shows a closed port.
     if !matches!(steps.first(), Some(Step::Send(_))) {
         socket.send(&[]).await?;
     }
@@ -47,6 +48,7 @@ pub(super) async fn exchange(
             }
         }
     }
+    // No answer is expected. Silence counts as success, but a refusal by ICMP needs time to arrive.
     if answer.is_none()
         && let Ok(Err(failure)) = timeout(REFUSAL_TIME.min(limit / 2), receive(&socket)).await
     {

@@ -21,7 +21,7 @@ pub enum HealthCheckFailure {
     /// The name has no address, or the lookup took longer than the check's `timeout`.
     #[error("resolve")]
     Resolve,
-    /// This node has no file descriptor or memory left. That says nothing about the backend.
+    /// This node has no file descriptor or memory left. The backend may be healthy.
     #[error("resources")]
     Resources,
     /// The backend closed the connection before its answer was complete.
@@ -39,7 +39,7 @@ pub enum HealthCheckFailure {
     /// The command of an `exec` check.
     #[error("{0}")]
     Command(#[from] CommandFailure),
-    /// What the backend's agent says.
+    /// The backend's agent reports it as down.
     #[error("its agent says: {0}")]
     Agent(String),
     /// Any other error.

@@ -50,20 +50,20 @@ use chinthe_core::{BackendId, CheckId};
 /// The result of one check or lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HealthReport {
-    /// Of the health check of a backend's address.
+    /// A health check of a backend's address has ended.
     Backend(HealthCheckResult),
-    /// Of the lookup of a backend's name.
+    /// A lookup of a backend's name has ended.
     Lookup(LookupResult),
-    /// Of the agent of a backend.
+    /// The agent of a backend has answered.
     Agent(AgentReport),
-    /// Of a `[[check]]` command.
+    /// A `[[check]]` has run.
     Command {
         /// The check.
         check: CheckId,
         /// Success, or the reason of the failure.
         outcome: Result<(), CommandFailure>,
     },
-    /// Of the commands of `notify`.
+    /// The commands of `notify` have ended.
     Notified {
         /// The transition that the commands ran for.
         change: Arc<StateChange>,

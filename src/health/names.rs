@@ -1,7 +1,6 @@
 //! The addresses of the backends' names: a task for each name looks it up again and again.
 //!
-//! Health checks never wait for a name server. What can't be looked up keeps its last known result, for as long as that
-//! lasts.
+//! Health checks never wait for a name server. A name keeps its last known addresses while its lookups fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -36,7 +35,7 @@ pub struct LookupResult {
     pub addresses: Vec<ResolvedAddress>,
     /// Why the lookup failed.
     pub failure: Option<String>,
-    /// The lookup before had another result.
+    /// The previous lookup had another result.
     pub has_changed: bool,
 }
 

@@ -96,6 +96,7 @@ pub(super) struct Notifier {
 
 impl Notifier {
     pub(super) fn add(&mut self, change: Arc<StateChange>, report: &Reporter) {
+        // The set keeps each ended task until it is joined.
         while self.tasks.try_join_next().is_some() {}
         self.latest.retain(|_, latest| !latest.is_closed());
         if let Some(latest) = self.latest.get(&change.vip.name) {

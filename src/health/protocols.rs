@@ -12,9 +12,9 @@ use chinthe_config::{Protocol, Step};
 
 type Outcome = Result<(), HealthCheckFailure>;
 
-pub(super) async fn speak(protocol: &Protocol, conversation: &mut Conversation) -> Outcome {
+pub(super) async fn check_protocol(protocol: &Protocol, conversation: &mut Conversation) -> Outcome {
     match protocol {
-        Protocol::Steps(steps) => carry_out(conversation, steps).await,
+        Protocol::Steps(steps) => run_steps(conversation, steps).await,
         Protocol::Redis => redis(conversation).await,
         Protocol::Smtp => smtp(conversation).await,
         Protocol::Mysql(user) => mysql(conversation, user.as_deref()).await,
@@ -22,7 +22,7 @@ pub(super) async fn speak(protocol: &Protocol, conversation: &mut Conversation) 
     }
 }
 
-async fn carry_out(conversation: &mut Conversation, steps: &[Step]) -> Outcome {
+async fn run_steps(conversation: &mut Conversation, steps: &[Step]) -> Outcome {
     for step in steps {
         match step {
             Step::Send(bytes) => conversation.send(bytes).await?,
@@ -34,14 +34,14 @@ async fn carry_out(conversation: &mut Conversation, steps: &[Step]) -> Outcome {
     Ok(())
 }
 
-/// A server that needs a password refuses the `PING`.
+/// Sends `PING`. A server that needs a password refuses it.
 async fn redis(conversation: &mut Conversation) -> Outcome {
     conversation.send(b"PING\r\n").await?;
     let answer = conversation.receive(|answer| answer.ends_with(b"\n")).await?;
     if answer.starts_with(b"+PONG") { Ok(()) } else { Err(conversation.unexpected()) }
 }
 
-/// RFC 5321
+/// Greets a mail server and leaves (RFC 5321).
 async fn smtp(conversation: &mut Conversation) -> Outcome {
     receive_smtp_reply(conversation, "220").await?;
     conversation.send(b"EHLO localhost\r\n").await?;
@@ -174,6 +174,8 @@ pub fn fuzz(answer: &[u8]) {
     {
         let stream = tokio::io::join(Cursor::new(answer.to_vec()), tokio::io::sink());
         let mut conversation = Conversation::new(Box::new(stream), Instant::now() + Duration::from_secs(1));
-        let _ = runtime.block_on(speak(&protocol, &mut conversation)).map_err(|failure| failure.to_string());
+        let _ = runtime
+            .block_on(check_protocol(&protocol, &mut conversation))
+            .map_err(|failure| failure.to_string());
     }
 }

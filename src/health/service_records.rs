@@ -6,10 +6,9 @@ use hickory_resolver::proto::rr::RData;
 use hickory_resolver::{ResolverBuilder, TokioResolver};
 use tokio::time::timeout;
 
-/// One SRV record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServiceRecord {
-    /// The lowest one is the best.
+    /// The lowest priority is the best.
     pub(super) priority: u16,
     pub(super) weight: u16,
     pub(super) host: String,

@@ -57,6 +57,7 @@ fn check_interface(name: String) -> Result<(), CommandFailure> {
 
 fn check_file(path: &Path) -> Result<(), CommandFailure> {
     let mut start = [0; 128];
+    // Without `O_NONBLOCK`, a named pipe at this path would block the thread.
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     match file.and_then(|mut file| file.read(&mut start)).map(|length| parse_number(&start[..length])) {
         Ok(0) => Ok(()),

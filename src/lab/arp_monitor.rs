@@ -21,7 +21,6 @@ use super::discovery::{self, ALL_NODES, Advertisement, IPV6};
 use super::machine::{INTERFACE, Machine, address, ipv6};
 use super::net::Mac;
 
-/// The time between two requests.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Each request has another source address, so that an answer shows which request it belongs to. Two answers to one request

@@ -127,7 +127,6 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts a client in a network namespace.
     pub(super) fn start(space: &Namespace, plan: ClientPlan) -> Result<Self, LabError> {
         let record = Arc::new(Mutex::new(Record::default()));
         let (stop, stopped) = oneshot::channel();

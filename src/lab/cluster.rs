@@ -40,13 +40,13 @@ pub enum ConfigSource {
     /// The default cluster: one VIP and one service with all backends.
     #[default]
     Default,
-    /// The same with an additional IPv6 address and a second service. The kernel forwards the connections.
+    /// The default cluster with an additional IPv6 address and a second service. The kernel forwards the connections.
     Kernel,
-    /// The same, but the proxy relays the connections.
+    /// The cluster of `Kernel`, but the proxy relays the connections.
     Proxied,
     /// The cluster of `--script demo`.
     Demo,
-    /// The same text for every node.
+    /// One text for all nodes.
     Text(String),
     /// One text per node, in order. Further nodes use the last one.
     Texts(Vec<String>),

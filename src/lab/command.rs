@@ -160,7 +160,6 @@ fn fail(report: &ErrorReport) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// An error inside the sandbox.
 #[derive(Debug, thiserror::Error)]
 enum SandboxError {
     #[error(transparent)]

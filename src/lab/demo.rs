@@ -24,7 +24,7 @@ pub(super) const BACKENDS: usize = 2;
 /// The time for reading the result of a step, and for reading the title of the next one.
 const READ_RESULT: Duration = Duration::from_millis(1600);
 const READ_TITLE: Duration = Duration::from_millis(700);
-/// This limit only matters on a very busy machine.
+/// The time limit for each observation only matters on a very busy machine.
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The pause between two requests for a status, so that these requests don't slow the nodes down.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);

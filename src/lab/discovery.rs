@@ -6,14 +6,12 @@ use super::net::Mac;
 
 /// The `EtherType` of IPv6.
 pub(super) const IPV6: u16 = 0x86dd;
-/// The multicast address of all nodes.
 pub(super) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 
-/// A neighbour advertisement.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Advertisement {
     pub(super) to: Ipv6Addr,

@@ -31,7 +31,6 @@ pub(super) struct Links {
 }
 
 impl Links {
-    /// Opens a netlink socket in `space`.
     pub(super) fn open(runtime: &Arc<Runtime>, space: &Namespace) -> Result<Self, LabError> {
         let (connection, handle, _) = space
             .within(|| {

@@ -21,7 +21,6 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// The processes in a network namespace.
 pub(super) fn in_network(space: &Namespace) -> Vec<Pid> {
     // All links to a namespace have the same target.
     let name = |link: PathBuf| fs::read_link(link).ok();
@@ -53,11 +52,10 @@ fn find(id: Pid) -> Option<Process> {
     all().into_iter().find(|process| process.id == id.as_raw_pid())
 }
 
-/// A process.
 struct Process {
     /// The id in the mounted `/proc`, which may belong to another pid namespace.
     listed_as: RawPid,
-    /// The parent's id there.
+    /// The parent's id in that `/proc`.
     parent: RawPid,
     /// The id in the sandbox's pid namespace.
     id: RawPid,

@@ -83,6 +83,7 @@ impl Runner {
         // A gap is measured from the last answer, so there has to be one.
         holds_within(FIRST_ANSWER, || client.total().answered() > 0);
         let outcome = self.perform(action).and_then(|()| match action {
+            // Only a fault of the holder causes a takeover.
             Action::Do(act, _) if act.is_fault() && self.victim == self.holder_before => {
                 self.perform(&Action::Expect(Expectation::Takeover, TAKEOVER))
             }

@@ -88,12 +88,14 @@ pub fn enter(inside: impl FnOnce(Sandbox) -> u8) -> Result<ExitCode, EnterError>
     let system = |doing| move |source: io::Error| EnterError::System { doing, source };
     // Blocked from here on in all three processes, so that no signal is lost.
     let signals = Signals::block().map_err(system("block signals"))?;
+    // Only the outer process keeps the writing end, so pid 1 can see whether that process is alive.
     let (outer_pipe, lifeline) = io::pipe().map_err(system("make a pipe"))?;
     let host_proc =
         rustix::fs::open("/proc", rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::CLOEXEC, 0.into())
             .map_err(|e| EnterError::System { doing: "open /proc", source: e.into() })?;
 
     if let Some(first) = fork().map_err(system("fork"))? {
+        // This also closes the outer process's copies of the sockets that `inside` owns.
         drop((inside, outer_pipe));
         let status = signals.wait_for(first);
         drop(lifeline);

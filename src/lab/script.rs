@@ -22,7 +22,6 @@ unplug holder
 expect takeover within 3s
 ";
 
-/// The script of `--script survive`.
 pub(super) const SURVIVE: &str = "\
 say The kernel of two nodes forwards the connections of one virtual IP.
 expect answer within 10s
@@ -43,7 +42,6 @@ expect takeover within 3s
 expect progress within 2s
 ";
 
-/// The text of `help`.
 pub(super) const HELP: &str = "\
 \x20 kill NODE       kill -9 of its daemon       start NODE    start its daemon
   killall NODE    also of its guard           term NODE     SIGTERM: stop it
@@ -105,7 +103,6 @@ pub(super) enum Act {
     Start,
 }
 
-/// An expected condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Expectation {
     /// This node holds the VIP and serves the client.

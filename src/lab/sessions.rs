@@ -22,7 +22,6 @@ use super::settings::{TARGET, TARGET_IPV6};
 /// The port of the servers, on each web server's machine.
 pub const SESSIONS_PORT: u16 = 9000;
 
-/// The length of the accept queue.
 const BACKLOG: i32 = 1024;
 /// The time between two numbers on up to [`FEW`] connections. With more of them, each is used less often, so that two cores are
 /// enough.

@@ -45,10 +45,9 @@ pub(super) fn default_cluster(nodes: &[(String, Ipv4Addr)], backends: &[(String,
 
 /// The file of the demo's check, in the run folder of a node. The check fails when the file has the number 1.
 pub(super) const DEMO_CHECK_FILE: &str = "check";
-/// The weight of that check.
 pub(super) const DEMO_WEIGHT: i8 = -10;
 
-/// The same cluster with only the address of its first node, a `[[check]]`, and frequent health checks.
+/// The default cluster with only the address of its first node, a `[[check]]`, and frequent health checks.
 pub(super) fn demo(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]) -> String {
     let text = default_cluster(nodes, backends);
     let vip_and_service = text.find("\n[[vip]]").map_or("", |start| &text[start..]);
@@ -62,7 +61,7 @@ pub(super) fn demo(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]
     )
 }
 
-/// The same cluster with an IPv4 and an IPv6 address. A second service is for [`Sessions`](super::Sessions). `forward` is `kernel` or
+/// The default cluster with an IPv4 and an IPv6 address. A second service is for [`Sessions`](super::Sessions). `forward` is `kernel` or
 /// `proxy`.
 pub(super) fn with_sessions(
     nodes: &[(String, Ipv4Addr)],

@@ -25,7 +25,6 @@ const BACKLOG: i32 = 1024;
 /// The largest number of simultaneous connections; further ones wait in the accept queue.
 const MOST_CONNECTIONS: usize = 1024;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// The longest request head in bytes; a longer one ends the connection.
 const LONGEST_HEAD: usize = 8 * 1024;

@@ -19,7 +19,7 @@ pub type Pools = BTreeMap<ServiceId, Pool>;
 /// The backends that may receive new connections of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pool {
-    /// How they share the connections.
+    /// How the backends share the connections.
     pub balance: Balance,
     /// Share the connections by weight. A target with weight 0 receives none.
     pub targets: Vec<Target>,
@@ -42,7 +42,7 @@ impl Pool {
         self.cycle().into_iter().map(|index| self.targets[index].address).collect()
     }
 
-    /// The same as indexes into `targets`.
+    /// The order of [`turns`](Self::turns), as indexes into `targets`.
     fn cycle(&self) -> Vec<usize> {
         let weights: Vec<u16> = self.targets.iter().map(|target| target.weight).collect();
         balance::cycle(&weights)
@@ -60,7 +60,7 @@ pub struct Target {
     pub weight: u16,
     /// How many connections the backend may have at once, over all workers. `None` means no limit.
     pub max_connections: Option<usize>,
-    /// The header that tells it the client's address.
+    /// The header with the client's address, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
 }
 
@@ -88,7 +88,7 @@ struct BalancedPool {
     balance: Balance,
     /// The pool's `targets`, and then its `fallback`.
     targets: Vec<(Target, Arc<Load>)>,
-    /// How many of them are from `fallback`.
+    /// How many of the targets are from `fallback`.
     fallback: usize,
     /// The weight of each target's whole backend, which can have several addresses.
     backend_weights: Vec<usize>,
@@ -110,7 +110,7 @@ type Tried = (BackendId, SocketAddr);
 struct Client {
     /// The connection's number within its service.
     turn: usize,
-    /// Its address, if the service needs it.
+    /// The client's address, if the service needs it.
     address: Option<IpAddr>,
 }
 
@@ -270,6 +270,7 @@ impl BalancedPool {
                 rotated.filter(weighted).filter_map(usable).min_by(|a, b| self.compare_connections(*a, *b))
             }
             (Balance::Random, _) => {
+                // The power of two choices: of two random backends, the one with fewer connections.
                 let two = [0, 1].map(|which| in_turn(mix((2 * client.turn + which) as u64) as usize));
                 two.into_iter().flatten().min_by(|a, b| self.compare_connections(*a, *b))
             }
@@ -323,7 +324,7 @@ impl Load {
         self.0.fetch_add(1, Relaxed);
     }
 
-    /// Fails if the number is not `open` any more.
+    /// Counts one more connection. False if another worker has changed the number from `open`.
     fn add_one_to(&self, open: usize) -> bool {
         self.0.compare_exchange(open, open + 1, Relaxed, Relaxed).is_ok()
     }
@@ -333,7 +334,7 @@ impl Load {
     }
 }
 
-/// Counts a connection to a backend until it is dropped.
+/// Counts a connection towards the limit of its backend until it is dropped.
 #[derive(Debug)]
 pub(super) struct BackendPermit(Option<Arc<Load>>);
 

@@ -34,7 +34,6 @@ impl ConnectAttempt {
     }
 }
 
-/// Why a connect could not be started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartError {
     /// The backend can't be reached.
@@ -64,7 +63,6 @@ pub(super) fn start(address: SocketAddr, congestion_control: Option<&str>) -> Re
 /// A successful connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connected {
-    /// The connection is open.
     Open,
     /// The backend sent data and then reset the connection. The client still receives the data.
     Reset,
@@ -100,7 +98,7 @@ fn is_connected_to_itself(socket: &TcpStream, address: SocketAddr) -> bool {
     address.port() >= UNPRIVILEGED_PORTS && socket.local_addr().is_ok_and(|local| local == address)
 }
 
-/// Tells a backend the client's address.
+/// Sends the PROXY header with the client's address.
 pub(super) fn send_header(
     header: ProxyHeader,
     addresses: Option<(SocketAddr, SocketAddr)>,

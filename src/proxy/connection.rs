@@ -43,7 +43,7 @@ pub(super) struct Connection {
     origin: Option<Box<Origin>>,
     /// Only with a connection log.
     record: Option<Box<ConnectionRecord>>,
-    /// Whether it is in the worker's queue of connections that can continue immediately.
+    /// Whether the connection is in the worker's queue of connections that can continue immediately.
     pub(super) is_queued: bool,
 }
 
@@ -88,7 +88,7 @@ struct Connecting {
 pub(super) enum Outcome {
     /// Wait for an event or the deadline.
     Wait,
-    /// Give it another turn soon.
+    /// Give the connection another turn soon.
     Continue,
     /// Call [`Connection::close`].
     Close(End),
@@ -121,6 +121,7 @@ impl Connection {
     ) -> Option<Self> {
         context.counters(service).connections.add(1);
         let (mut origin, mut needs_header) = (None, false);
+        // A client that has waited in the queue may be gone. `peer_addr` shows that before a backend gets a connection for it.
         if has_waited || context.has_rules_for_addresses(service) {
             let permit = client.peer_addr().map_err(|_| Rejection::ClientGone).and_then(|address| {
                 needs_header = context.needs_header(service, address.ip());
@@ -160,6 +161,7 @@ impl Connection {
     fn admit(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         self.begin_selection(context);
         self.record = context.begin_record(self.service, || self.client_address());
+        // A new client must not overtake those that wait for the free permit.
         if context.has_queue(self.service) {
             self.wait_for_backend(slot, context)
         } else {
@@ -190,6 +192,7 @@ impl Connection {
             Ok(permit) => self.origin.get_or_insert_default().permit = permit,
             Err(rejection) => return Outcome::Close(End::Rejected(rejection)),
         }
+        // The wait for the header does not count towards the timeouts for a backend.
         self.accepted_at = context.now;
         self.admit(slot, context)
     }
@@ -329,7 +332,7 @@ impl Connection {
         self.client.socket().local_addr().is_ok_and(|address| addresses.contains(&address.ip()))
     }
 
-    /// Whether its backend has one of these addresses.
+    /// Whether the connection's backend has one of these addresses.
     pub(super) fn is_at(&self, addresses: &[(ServiceIndex, SocketAddr)], context: &WorkerContext) -> bool {
         let address = match &self.stage {
             Stage::Connecting(connecting) => {
@@ -404,7 +407,7 @@ impl Connection {
         matches!(self.stage, Stage::Waiting { .. })
     }
 
-    /// The same, but only if a backend has reached its limit of connections. The others have refused this client.
+    /// Whether the client waits because a backend has reached its limit of connections. The other backends have refused this client.
     pub(super) fn is_waiting_for_permit(&self) -> bool {
         matches!(self.stage, Stage::Waiting { awaited: Awaited::Permit, .. })
     }
@@ -530,6 +533,7 @@ impl Connection {
         if let Some(counters) = &counters {
             counters.connections.add(1);
             counters.active.add(1);
+            // `Relay::close` gives the permit back through these counters.
             permit.keep();
         }
         self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
@@ -572,7 +576,7 @@ impl Connection {
         self.connect(slot, context)
     }
 
-    /// Relays data in both directions.
+    /// Relays data in both directions, and counts it.
     fn relay(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let Stage::Relaying(relay) = &mut self.stage else { return Outcome::Wait };
         let (bytes, outcome) = relay.advance(&mut self.client, context);

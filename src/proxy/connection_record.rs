@@ -1,4 +1,4 @@
-//! What the connection log says about one connection.
+//! The entry of the connection log for one connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub struct ConnectionRecord {
     pub bytes: Bytes,
     /// From the accepted client to the end.
     pub duration: Duration,
-    /// Why it has ended.
+    /// Why the connection has ended.
     pub end: End,
     /// Open connections to the backend at the end, this one included.
     pub backend_connections: usize,
@@ -53,9 +53,9 @@ impl ConnectionRecord {
 /// The backend of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Served {
-    /// Its id.
+    /// The backend's id.
     pub backend: BackendId,
-    /// Its address.
+    /// The backend's address.
     pub address: SocketAddr,
     /// From the accepted client to the start of the successful attempt to connect.
     pub waited: Duration,

@@ -52,7 +52,6 @@ impl ConnectionTable {
         Some(connection)
     }
 
-    /// Number of connections.
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }

@@ -192,6 +192,7 @@ impl Flow {
                 }
                 self.method = self.method.after_copy(count == buffer.len());
                 let bytes = &buffer[..count];
+                // With `last`, the kernel sends the end of the stream in the same segment as these bytes.
                 let written = to.write(bytes, last);
                 progress.add_written(written);
                 progress.is_active = true;

@@ -356,7 +356,7 @@ impl WorkerHandle {
     }
 }
 
-/// The same for all workers, and constant.
+/// The constant settings of all workers.
 struct WorkerConfig {
     settings: config::Proxy,
     report: Box<dyn Fn(ProxyReport) + Send + Sync>,

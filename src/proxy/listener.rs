@@ -28,7 +28,7 @@ pub fn listen(
     Ok(listener)
 }
 
-/// The same as [`listen`], but the socket gets no clients before a call of listen(2).
+/// Opens a listener as [`listen`] does, but the socket gets no clients before a call of listen(2).
 pub fn prepare_listener(
     address: SocketAddr,
     congestion_control: Option<&str>,
@@ -46,7 +46,7 @@ pub fn prepare_listener(
     Ok(socket)
 }
 
-/// The same for a UDP service. The kernel gives all datagrams of one client address and port to the same worker.
+/// Opens the socket of a UDP service for one worker. The kernel gives all datagrams of one client address and port to the same worker.
 pub fn listen_udp(
     address: SocketAddr,
     bind: impl FnOnce(&Socket, SocketAddr) -> io::Result<()>,
@@ -62,12 +62,12 @@ pub fn listen_udp(
     Ok(socket)
 }
 
-/// Fails with [`io::ErrorKind::AddrInUse`] if any process, including this one, listens at `address`.
+/// Checks that no process, including this one, listens at `address`. The error is [`io::ErrorKind::AddrInUse`] otherwise.
 pub fn check_port_is_free(transport: Transport, address: SocketAddr) -> io::Result<()> {
     new_socket(transport, address)?.bind(&address.into())
 }
 
-/// Fails with [`io::ErrorKind::NotFound`] if the kernel does not have this TCP congestion control, and with
+/// Checks a TCP congestion control. The error is [`io::ErrorKind::NotFound`] if the kernel does not have it, and
 /// [`io::ErrorKind::PermissionDenied`] if it is reserved for privileged users.
 pub fn check_congestion_control(name: &str) -> io::Result<()> {
     Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?.set_tcp_congestion(name.as_bytes())
@@ -132,7 +132,7 @@ fn connections_for(descriptors: u64, reserved: u64) -> usize {
 
 /// File descriptors for listeners, health checks, peers, the admin server and logs.
 const RESERVED_DESCRIPTORS: u64 = 256;
-/// This many of them are for listeners.
+/// The part of the reserved descriptors that is for listeners.
 const USUAL_LISTENERS: usize = 64;
 
 /// Limit where the number of open files is unlimited. A connection takes about 16 kB of kernel memory.

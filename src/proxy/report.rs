@@ -16,7 +16,7 @@ pub enum ProxyReport {
         backend: BackendId,
         /// The address of the backend that failed.
         address: SocketAddr,
-        /// Why it failed.
+        /// Why the connect failed.
         reason: ConnectFailure,
     },
     /// A connect takes much longer than usual for this backend. The proxy tries the next backend for this client if

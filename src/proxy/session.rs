@@ -220,7 +220,7 @@ impl Session {
         self.last_activity + timeouts.client.min(timeouts.server)
     }
 
-    /// Whether its backend is down, in maintenance or removed.
+    /// Whether the session's backend is down, in maintenance or removed.
     pub(super) fn has_lost_backend(&self, context: &WorkerContext) -> bool {
         !context.pools.is_alive(self.service, self.backend.target.address)
     }

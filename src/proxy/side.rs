@@ -14,9 +14,9 @@ use rustix::net::{RecvFlags, SendFlags};
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use socket2::{SockRef, TcpKeepalive};
 
-/// A connection has failed after this many without an answer.
+/// A connection has failed after this many keepalive probes without an answer.
 const KEEPALIVES: u32 = 3;
-/// The kernel's limit.
+/// The kernel's limit for `TCP_KEEPIDLE`.
 const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
 
 /// A socket and its readiness.
@@ -45,12 +45,13 @@ pub(super) struct Side {
     pub(super) is_reset: bool,
 }
 
-/// Result of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Read {
     /// `last` means that the end of the stream follows immediately.
-    Bytes { count: usize, last: bool },
-    /// End of stream.
+    Bytes {
+        count: usize,
+        last: bool,
+    },
     End,
     /// No data yet.
     WouldBlock,
@@ -61,7 +62,7 @@ pub(super) enum Read {
 impl Side {
     /// Registers a connected socket.
     ///
-    /// It is writable, so epoll watches for that only after the send buffer was full: every acknowledgement could
+    /// The socket is writable, so epoll watches for that only after the send buffer was full: every acknowledgement could
     /// otherwise wake the worker. See [`watch_writable`](Self::watch_writable).
     pub(super) fn connected(
         socket: TcpStream,
@@ -252,7 +253,7 @@ impl Side {
         }
     }
 
-    /// The same for a backend's side, whose local port must be free for the next connection: after an end of stream, the
+    /// Closes a backend's side, whose local port must be free for the next connection: after an end of stream, the
     /// kernel sends the reset as soon as the backend has acknowledged everything.
     pub(super) fn close_and_free_port(self) {
         match unacknowledged_bytes(&self.socket) {

@@ -75,7 +75,7 @@ impl Count {
 }
 
 const SECOND: Duration = Duration::from_secs(1);
-/// So many sources are never too many.
+/// Below this number, sources without connections stay in the table.
 const FEW_SOURCES: usize = 1024;
 
 /// Counts one connection until it is dropped.

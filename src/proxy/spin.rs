@@ -26,7 +26,6 @@ pub(super) struct Spin {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LoopStats {
     pub(super) events: usize,
-    /// Open connections.
     pub(super) connections: usize,
     /// Whether data was spliced, which means a large transfer.
     pub(super) was_spliced: bool,
@@ -54,12 +53,10 @@ impl Spin {
         SPIN
     }
 
-    /// Polling has found an event.
     pub(super) fn record_success(&mut self) {
         self.failures = 0;
     }
 
-    /// Polling has found no event.
     pub(super) fn record_failure(&mut self) {
         self.failures = (self.failures + 1).min(MAX_FAILURES);
         self.sleeps_to_skip = 1 << self.failures;

@@ -162,7 +162,7 @@ fn bucket(tick: u64) -> usize {
     tick as usize % BUCKETS
 }
 
-/// Resolution of the timers.
+/// The resolution of the timers.
 const TICK: Duration = Duration::from_millis(16);
 
 const TICK_NANOSECONDS: u64 = TICK.as_nanos() as u64;

@@ -31,7 +31,7 @@ pub(super) struct Worker {
     poll: Poll,
     /// Ordered by their numbers.
     listeners: Vec<Listener>,
-    /// False if none of them is ready. That saves the search through a range of ports.
+    /// False if no listener is ready. That saves the search through a range of ports.
     has_ready_listener: bool,
     next_listener: usize,
     connections: ConnectionTable,
@@ -55,7 +55,7 @@ struct Listener {
     number: usize,
     service: ServiceIndex,
     socket: Socket,
-    /// Its port, if it receives datagrams.
+    /// The port, if the listener receives datagrams.
     udp_port: Option<u16>,
     /// Clients may be waiting: set by an event, reset when `accept` finds none.
     is_ready: bool,
@@ -184,6 +184,7 @@ impl Worker {
             if inbox_changed {
                 self.read_inbox();
             }
+            // A connection that enters the queue again waits for the next loop, so it can't starve the others.
             for _ in 0..self.queue.len() {
                 if let Some(slot) = self.queue.pop_front() {
                     self.advance_queued(slot);
@@ -356,6 +357,7 @@ impl Worker {
         let listener = &mut self.listeners[index];
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let service = listener.service;
+        // Counted before the accept, because the other workers share the limit. Above it, the client stays in the kernel's queue.
         if !self.context.add_connection(service) {
             return;
         }
@@ -576,7 +578,7 @@ const EVENTS_PER_LOOP: usize = 1024;
 /// Clients accepted from one listener before the connections get their turn.
 const ACCEPTS_PER_TURN: usize = 64;
 
-/// The address of each costs a system call.
+/// How many connections `main_source` looks at. The address of each costs a system call.
 const SAMPLED_SOURCES: usize = 256;
 
 /// Time for connections to end and release file descriptors or memory.

@@ -132,7 +132,7 @@ impl WorkerContext {
         Err(Rejection::SourceLimit)
     }
 
-    /// Whether it depends on the client's address whether it is served.
+    /// Whether the service has an option that depends on the client's address.
     pub(super) fn has_rules_for_addresses(&self, service: ServiceIndex) -> bool {
         let plan = &self.plan.services[service.position()];
         self.limits_sources(service) || !plan.allow.is_empty() || !plan.accept_proxy.is_empty()
@@ -143,7 +143,6 @@ impl WorkerContext {
         self.plan.services[service.position()].accept_proxy.iter().any(|network| network.contains(address))
     }
 
-    /// Whether the service has limits per source.
     pub(super) fn limits_sources(&self, service: ServiceIndex) -> bool {
         self.plan.services[service.position()].source_limits != SourceLimits::NONE
     }

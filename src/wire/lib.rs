@@ -19,9 +19,9 @@ pub use ids::{backend_id, check_id, member_id, secret_id, service_id, vip_id};
 /// What an ARP or ND packet shows about the machine that has sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressUse {
-    /// It has this address.
+    /// The machine has this address.
     Claimed(IpAddr),
-    /// It checks whether another machine has this address, because it is about to use it.
+    /// The machine checks whether another one has this address, because it is about to use it.
     Probed(IpAddr),
 }
 

@@ -168,7 +168,7 @@ struct Sender {
     cipher: (Secret, XChaCha20Poly1305),
     /// The incarnation that is accepted.
     incarnation: Option<Incarnation>,
-    /// The highest counter received from it.
+    /// The highest counter received from that incarnation.
     highest: u64,
     /// The last [`WINDOW`] counters up to `highest`: bit 0 is `highest`, and a bit is set if it was received.
     received: u128,
@@ -350,6 +350,7 @@ impl Envelope {
         }
         known.challenged = Some((incarnation, now));
         let cookie = cookie(&cookie_key, sender, incarnation, known.proofs);
+        // The challenge names the incarnation, so that a later run of the sender does not answer a recorded one.
         let challenge = [cookie, incarnation.0].concat();
         Ok(Opened::Reply(self.sealer.seal_as(DatagramKind::Challenge, &challenge, route.back())))
     }

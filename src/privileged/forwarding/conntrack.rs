@@ -170,6 +170,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };
+        // `AF_INET` or `AF_INET6`.
         let family = if frontend.is_ipv4() { 2 } else { 10 };
         bytes.extend(message(NFNL_SUBSYS_CTNETLINK | kind, flags, index, [family, 0, 0, 0], &attributes));
     }

@@ -88,7 +88,7 @@ struct Forwarder {
     port: u32,
     /// The kernel's reports of connections.
     reports: OwnedFd,
-    /// Its reports of changed firewall rules.
+    /// The kernel's reports of changed firewall rules.
     rule_changes: Changes,
     task: Task,
     replica: Replica,
@@ -105,7 +105,7 @@ struct Forwarder {
     is_list_due: bool,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
     has_closed_connections: bool,
-    /// The requests that remove them, and that are not sent yet.
+    /// The unsent requests that remove those entries.
     removals: Vec<Vec<u8>>,
     /// Why the kernel does not forward; `None` if it does.
     missing: Option<Missing>,
@@ -252,7 +252,6 @@ impl Forwarder {
         }
     }
 
-    /// Reads the kernel's reports of connections.
     fn read_reports(&mut self) -> io::Result<()> {
         let mut packet = vec![0; MAX_PACKET];
         loop {

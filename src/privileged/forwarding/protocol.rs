@@ -61,7 +61,7 @@ pub enum ForwarderReport {
     Send {
         /// The node's own address.
         to: IpAddr,
-        /// What only forwarders understand.
+        /// An encoded [`Message`], which the daemon does not read.
         message: Vec<u8>,
     },
     /// The state: after each change, and every second while connections come and go.
@@ -90,7 +90,7 @@ pub struct ForwarderState {
 /// What the kernel needs to forward.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Missing {
-    /// Why it does not forward.
+    /// Why the kernel does not forward.
     pub reason: String,
     /// What an operator can do.
     pub hint: String,

@@ -1,7 +1,7 @@
-//! All connections of the cluster, as this node knows them.
+//! This node's copy of all connections of the cluster.
 //!
 //! Each node has the kernel's entries of all connections, also of those that another node forwards. So a takeover costs no time,
-//! however many there are: the packets arrive, and the kernel knows what to do with them.
+//! however many there are: the kernel has an entry for each packet that arrives.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ pub enum KernelChange {
     Add(Connection),
     /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
     AcceptAnySequence(Key),
-    /// The same, and keep the entry for a long time.
+    /// Accept any sequence number, and restart the entry's timeout.
     Renew(Key),
     /// Remove the entry.
     Remove(Key),
@@ -200,7 +200,7 @@ impl Replica {
         }
     }
 
-    /// Whether this node or a peer that has sent its connections holds the VIP with this address. It knows them best.
+    /// Whether this node or a peer that has sent its connections holds the VIP with this address. The holder's list counts.
     fn is_known_by_holder(&self, vip: IpAddr) -> bool {
         self.held.contains(&vip) && !self.lacks_connections
             || self.peers.values().any(|peer| peer.is_complete && peer.held.contains(&vip))
@@ -294,6 +294,7 @@ impl Replica {
 
     /// Removes all connections from this node's kernel. The other nodes keep them.
     pub(super) fn remove_all(&mut self) {
+        // This replaces the waiting changes, which could add entries again.
         self.kernel_changes = self.open.drain().map(|(key, _)| KernelChange::Remove(key)).collect();
         self.counts.clear();
     }

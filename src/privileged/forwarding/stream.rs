@@ -28,7 +28,7 @@ const REPEAT_AFTER: Duration = Duration::from_millis(10);
 /// A recipient that has not confirmed a message after this time is behind.
 const MAX_DELAY: Duration = Duration::from_millis(100);
 /// How often the recipient repeats its last message while nothing arrives.
-const ASK_INTERVAL: Duration = Duration::from_millis(250);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
 /// A stream with more waiting changes than this, beside those of the transfer, [is too long](Outgoing::is_too_long).
 const MAX_WAITING: usize = 1_000_000;
 
@@ -49,7 +49,6 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    /// A stream that begins with these changes.
     pub(super) fn new(stream: u64, changes: Vec<Change>) -> Self {
         let max_waiting = changes.len() + MAX_WAITING;
         Self {
@@ -142,12 +141,11 @@ pub(super) struct Incoming {
     stream: u64,
     /// Whether a message has arrived.
     has_begun: bool,
-    /// The number of the next message.
     next: u64,
     /// Messages that arrived before an earlier one.
     early: BTreeMap<u64, Vec<Change>>,
     /// When the last message was sent to the sender.
-    asked_at: Option<Instant>,
+    sent_at: Option<Instant>,
     /// A message has arrived since then.
     has_received: bool,
 }
@@ -155,14 +153,7 @@ pub(super) struct Incoming {
 impl Incoming {
     /// `stream` has to be random: this node may have used small numbers before it was restarted.
     pub(super) fn new(stream: u64) -> Self {
-        Self {
-            stream,
-            has_begun: false,
-            next: 0,
-            early: BTreeMap::new(),
-            asked_at: None,
-            has_received: false,
-        }
+        Self { stream, has_begun: false, next: 0, early: BTreeMap::new(), sent_at: None, has_received: false }
     }
 
     /// Starts another stream if the sender does not know this one.
@@ -192,9 +183,9 @@ impl Incoming {
     /// The message that confirms what has arrived, if it is time for one.
     pub(super) fn due(&mut self, now: Instant) -> Option<Message> {
         let is_due =
-            self.has_received || self.asked_at.is_none_or(|at| now.duration_since(at) >= ASK_INTERVAL);
+            self.has_received || self.sent_at.is_none_or(|at| now.duration_since(at) >= CONFIRM_INTERVAL);
         is_due.then(|| {
-            (self.asked_at, self.has_received) = (Some(now), false);
+            (self.sent_at, self.has_received) = (Some(now), false);
             if self.has_begun {
                 Message::Next { stream: self.stream, number: self.next }
             } else {

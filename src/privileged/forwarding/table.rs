@@ -34,7 +34,7 @@ pub(super) const FAMILY: Family = Family::Inet;
 
 /// The bit of a connection's mark that is set when the client has ended its direction. Other software may use lower bits.
 const CLIENT_ENDED: u32 = 1 << 29;
-/// The same for the backend.
+/// The bit that is set when the backend has ended its direction.
 const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
@@ -138,7 +138,7 @@ impl Traffic {
         address.load(Header::Transport, 2, 2, address_length / 4)
     }
 
-    /// The same for the sender.
+    /// Loads the sender's address and port after the comparisons of `rule`.
     fn from(self, rule: Rule) -> Rule {
         let Version { source_offset, address_length, .. } = self.version;
         let address = rule.load(Header::Network, source_offset, address_length, 0);
@@ -252,6 +252,7 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> V
     let listening: BTreeSet<SocketAddr> = frontends().map(|frontend| frontend.address).collect();
     let backends: BTreeSet<SocketAddr> =
         frontends().flat_map(|frontend| &frontend.all_backends).copied().collect();
+    // nft(8) numbers a concatenation of types with six bits for each part.
     let key = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     for (name, addresses) in [(traffic.frontends(), &listening), (traffic.backends(), &backends)] {
         batch.add_set(&name, 0, key, None);
@@ -321,6 +322,7 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
 
 /// The rules for TCP, which has a beginning and an end.
 fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
+    // The flags are in byte 13 of the TCP header.
     let with = |flag: &[u8]| traffic.packet().load(Header::Transport, 13, 1, 0).has_any(flag);
     let from_client = |flag: &[u8]| traffic.to(with(flag)).in_set(&traffic.frontends());
     let backend_status =

@@ -55,14 +55,14 @@ impl Channel {
         Ok((Self::new(ours), theirs))
     }
 
-    /// The end that `socket` is.
+    /// Uses `socket` as this process's end.
     pub fn new(socket: OwnedFd) -> Self {
         Self { socket, buffer: vec![0; MAX_PACKET], waiting: RefCell::default() }
     }
 
     /// Adds a message to the next packet. [`flush`](Self::flush) sends it.
     ///
-    /// Fails if the other process has left too many messages unread.
+    /// The result is an error if the other process has left too many messages unread.
     pub(crate) fn add(&self, message: &impl Serialize) -> io::Result<()> {
         let bytes = encode(message)?;
         let mut waiting = self.waiting.borrow_mut();
@@ -159,7 +159,6 @@ pub(super) fn send_packet(
     Ok(())
 }
 
-/// A message as bytes.
 pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
     if bytes.len() > MAX_PACKET {

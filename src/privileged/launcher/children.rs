@@ -32,7 +32,7 @@ impl Child {
         let _ = self.id().map(|id| kill_process(id, signal));
     }
 
-    /// Its exit status, if it has ended.
+    /// The exit status, if the process has ended.
     pub(super) fn collect(self) -> io::Result<Option<WaitStatus>> {
         Ok(waitpid(Some(self.id()?), WaitOptions::NOHANG)?.map(|(_, status)| status))
     }

@@ -82,6 +82,7 @@ impl FileCopy {
     fn read(path: &Path) -> Self {
         let read = |file: File| {
             let (mode, mut bytes) = (file.metadata()?.permissions().mode() & 0o777, Vec::new());
+            // One byte more, so that the reader of the copy can see that the file is too large.
             file.take(LARGEST_FILE as u64 + 1).read_to_end(&mut bytes)?;
             Ok(Content::Read { mode, bytes })
         };

@@ -12,12 +12,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 /// A pipe that is ready takes this many bytes without blocking (`PIPE_BUF`).
 const LONGEST_LINE: usize = 4096;
 
-/// Writes `error: …` to standard error.
 pub(crate) fn error(message: impl Display) {
     write_line(&format!("error: {message}\n"));
 }
 
-/// Writes `warning: …` to standard error.
 pub(crate) fn warn(message: impl Display) {
     write_line(&format!("warning: {message}\n"));
 }

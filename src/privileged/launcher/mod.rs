@@ -76,7 +76,7 @@ enum Request {
     Bind(SocketAddr),
     /// From a daemon of an earlier version. It is refused.
     Open(PathBuf),
-    /// Fails unless the installed program is the running one.
+    /// Answer with an error unless the installed program is the running one.
     CheckProgram,
     /// Start a new daemon, which gets the attached socket in a first [`Answer`]. With `upgrade` it is the installed program.
     StartNewDaemon { upgrade: bool },
@@ -110,7 +110,7 @@ pub struct Launcher {
     socket: OwnedFd,
     /// Locked from a request to its answer.
     answers: Mutex<Answers>,
-    /// The process id.
+    /// The launcher's process id.
     id: Option<Pid>,
 }
 

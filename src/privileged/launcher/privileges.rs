@@ -82,9 +82,7 @@ impl Ids {
 }
 
 impl User {
-    /// The user with this name, or else the first one of `chinthe` and `nobody` that exists.
-    ///
-    /// Fails if there is no such user.
+    /// The user with this name, or else the first one of `chinthe` and `nobody` that exists. A missing user is an error.
     pub fn find(name: Option<&str>) -> io::Result<Self> {
         if !geteuid().is_root() {
             return Ok(Self(None));

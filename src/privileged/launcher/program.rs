@@ -16,7 +16,7 @@ pub(super) const FILES: &str = "CHINTHE_LAUNCHER_FILES";
 
 /// The file from which processes are started. It stays the same even if an update replaces the installed one.
 pub(super) enum Program {
-    /// That of the launcher.
+    /// The launcher's own program.
     Running,
     Opened(File),
 }

@@ -26,9 +26,9 @@ use rustix::net::{
 pub(crate) use self::attributes::{Attributes, attributes, message};
 pub(crate) use chinthe_wire::octets;
 
-/// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`.
+/// The size of a socket's buffer for the kernel's answers and reports.
 const SOCKET_BUFFER: usize = 1 << 20;
-/// The same for requests. The rules for 1000 addresses are a single one.
+/// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`. The rules for 1000 addresses are one request.
 const REQUEST_BUFFER: usize = 4 << 20;
 /// The kernel never sends a larger packet.
 pub(crate) const MAX_PACKET: usize = 32 * 1024;
@@ -125,7 +125,6 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Discards all packets that have arrived.
 pub(crate) fn discard_packets(socket: &OwnedFd) -> io::Result<()> {
     loop {
         match recv(socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC) {

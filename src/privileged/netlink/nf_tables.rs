@@ -58,9 +58,7 @@ const MAX_ELEMENTS: usize = 500;
 pub(crate) enum Family {
     /// IPv4 and IPv6, on their way through the machine.
     Inet,
-    /// Only IPv4.
     Ipv4,
-    /// Only IPv6.
     Ipv6,
     /// ARP from and to this machine.
     Arp,

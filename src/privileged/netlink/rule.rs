@@ -103,9 +103,9 @@ impl Tracked {
 /// The address that the kernel replaces in a connection. The number of the IP family is that of [`Meta::Family`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Translate {
-    /// That of the sender, by the loaded one.
+    /// The loaded address replaces the sender's.
     Source { family: u32 },
-    /// That of the recipient, by the loaded one and the port behind it.
+    /// The loaded address and the port behind it replace the recipient's.
     Target { family: u32 },
 }
 
@@ -209,7 +209,7 @@ impl Rule {
         self.expression("payload", &store.number(5, NFT_REG32_00))
     }
 
-    /// The same for the IPv4 header, whose checksum is corrected. `offset` has to be even.
+    /// Replaces bytes of the IPv4 header by the loaded ones, and corrects the checksum. `offset` has to be even.
     pub(crate) fn store_with_checksum(self, offset: u32, length: u32) -> Self {
         let store = Attributes::new().number(2, Header::Network.base()).number(3, offset).number(4, length);
         let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, IPV4_CHECKSUM);
@@ -222,8 +222,8 @@ impl Rule {
         self.expression("socket", &load).compare(&[1])
     }
 
-    /// The same, but only for connections, including half-open and ended ones. The expression `tproxy` looks for the connection first,
-    /// and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
+    /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended one. The expression `tproxy` looks for
+    /// the connection first, and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
         let lookup = Attributes::new().number(1, family).number(3, NFT_REG32_00);
         self.load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
@@ -361,7 +361,7 @@ impl Rule {
         self.search(Attributes::new().name(1, map), NFT_REG32_00, NFT_REG32_00)
     }
 
-    /// The same for a map that is a part of this rule, and for the registers from number `register` on.
+    /// Looks the registers from number `register` on up in a map that is a part of this rule, and loads the result there.
     pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
         let register = NFT_REG32_00 + register;
         self.search(Attributes::new().name(1, ANONYMOUS_MAP).number(4, map.0), register, register)
@@ -372,7 +372,7 @@ impl Rule {
         self.search(Attributes::new().name(1, map), NFT_REG32_00, NFT_REG_VERDICT)
     }
 
-    /// The same for a map that is a part of this rule.
+    /// Follows the verdict for the loaded value in a map that is a part of this rule, if there is one.
     pub(crate) fn verdict_in(self, map: AnonymousMap) -> Self {
         self.search(Attributes::new().name(1, ANONYMOUS_MAP).number(4, map.0), NFT_REG32_00, NFT_REG_VERDICT)
     }

@@ -13,7 +13,7 @@ use chinthe_wire::proxy_header;
 const FIRST: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const SECOND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// Fails if the proxy resets the connection before this function returns.
+/// Connects from `host`. The result is an error if the proxy resets the connection before this function returns.
 fn try_connect(host: Ipv4Addr, service: &Service) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.bind(&SocketAddr::from((host, 0)).into())?;

@@ -1,4 +1,4 @@
-//! Who may change something: every user of the Unix socket, and TCP clients with the token.
+//! The clients that may change something: every user of the Unix socket, and TCP clients with the token.
 
 use std::fmt;
 use std::fs::File;
@@ -89,7 +89,7 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// Who asks for a change.
+/// The client that asks for a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operator {
     /// A local user, over the Unix socket.

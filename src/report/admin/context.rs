@@ -30,7 +30,7 @@ pub(super) struct Client {
     pub(super) access: Access,
     /// How many clients of the same listener follow the events.
     pub(super) subscribers: Rc<Cell<usize>>,
-    /// When it last sent a request or took an event.
+    /// When the client last sent a request or took an event.
     pub(super) last_active: Rc<Cell<Instant>>,
     /// After this time without activity the connection is closed.
     pub(super) idle_timeout: Duration,

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 const MAX_EVENTS: usize = 1000;
-/// For each listener.
+/// The limit for each listener.
 const MAX_SUBSCRIBERS: usize = 32;
 /// After this time a browser connects again, in milliseconds.
 const RETRY_MS: u32 = 1000;
@@ -28,7 +28,7 @@ const RETRY_MS: u32 = 1000;
 /// An event before it has an id.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NewEvent {
-    /// When it was logged.
+    /// When the event was logged.
     pub time: Timestamp,
     /// `timestamp`, `level`, `event`, and the fields of this kind of event.
     pub fields: Map<String, Value>,
@@ -39,7 +39,7 @@ pub struct NewEvent {
 pub struct Event {
     /// Microseconds of the Unix epoch, or more if that id is taken. So ids ascend even across restarts.
     pub id: u64,
-    /// As in [`NewEvent`].
+    /// The fields of the [`NewEvent`].
     #[serde(flatten)]
     pub fields: Map<String, Value>,
 }
@@ -55,7 +55,6 @@ pub struct EventList {
     pub events: Vec<Event>,
 }
 
-/// The latest events.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     events: RefCell<VecDeque<Rc<Event>>>,
@@ -114,7 +113,7 @@ impl Drop for Subscription {
 impl Subscription {
     /// The body of an endless reply: server-sent events (WHATWG HTML, section 9.2).
     ///
-    /// It sends a comment after each `keepalive` without an event. `last_active` is set whenever the client has taken
+    /// The stream has a comment after each `keepalive` without an event. `last_active` is set whenever the client has taken
     /// the previous part, so that the server notices a client that is gone.
     pub(super) fn into_stream(
         self,

@@ -16,7 +16,7 @@ use chinthe_wire::member_id;
 const MIN_DURATION: Duration = Duration::from_secs(1);
 const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// The same limit as for a weight in the configuration.
+/// The configuration has the same limit for a weight.
 const MAX_WEIGHT: u16 = 256;
 
 /// Stands for all services in place of a service's name.
@@ -67,9 +67,9 @@ pub struct OverrideEntry {
     /// The overridden setting.
     #[serde(flatten)]
     pub setting: OverrideSetting,
-    /// When the operator set it.
+    /// When the operator set the override.
     pub since: Timestamp,
-    /// When it ends by itself.
+    /// When the override ends by itself.
     pub expires: Option<Timestamp>,
     /// The node that received the request.
     pub by: String,

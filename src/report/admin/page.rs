@@ -75,7 +75,6 @@ fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
     reply
 }
 
-/// The data of the page.
 struct Page<'a> {
     status: &'a Status,
     overrides: &'a OverrideList,
@@ -83,7 +82,7 @@ struct Page<'a> {
     has_token: bool,
     /// The latest first.
     events: &'a [Rc<Event>],
-    /// The id of the latest event.
+    /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
     now: Timestamp,
 }

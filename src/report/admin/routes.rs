@@ -136,6 +136,7 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
         "/metrics" => monitoring_api::metrics(request.headers(), context),
         "/api/v1/status" => json(&context.daemon.status()),
         "/api/v1/prometheus/targets" => monitoring_api::scrape_targets(context),
+        // A reply to `HEAD` has no body, so it needs no subscription.
         EVENTS if request.method() == Method::GET && events_api::wants_stream(request) => {
             events_api::stream(request, client, context)
         }

@@ -157,6 +157,7 @@ async fn serve_node(
             let tcp = bind_when_possible(node).await;
             let certificate = || {
                 let renewed = settings.borrow().as_ref().and_then(|latest| latest.certificate.clone());
+                // A reload that removes the certificate ends this loop. Until then, no client gets a connection without TLS.
                 renewed.or_else(|| node.certificate.clone())
             };
             accept(async || accept_tcp(&tcp, limits).await, node.access, certificate, context, limits).await
@@ -305,6 +306,7 @@ where
                 return;
             }
             () = sleep_until(last_active.get() + idle_timeout) => {
+                // The client may have been active during the sleep.
                 if last_active.get().elapsed() >= idle_timeout {
                     return;
                 }

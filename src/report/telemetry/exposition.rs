@@ -38,7 +38,7 @@ struct Exemplar {
 }
 
 impl Exemplars {
-    /// Adds one that was observed just now. `labels` are all labels of the histogram, in its order.
+    /// Adds an exemplar that was observed just now. `labels` are all labels of the histogram, in its order.
     pub(super) fn add(&self, family: &str, labels: &[(&str, &str)], value: Duration, trace: FailoverTrace) {
         let labels: String = labels.iter().map(|(name, value)| format!("{name}=\"{value}\",")).collect();
         let mut exemplars = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -47,7 +47,7 @@ impl Exemplars {
         latest.push_front(Exemplar { seconds: value.as_secs_f64(), trace, at: SystemTime::now() });
     }
 
-    /// The latest one above `below` and up to `bound`. `series` is the text in front of the label `le`.
+    /// The latest exemplar above `below` and up to `bound`. `series` is the text in front of the label `le`.
     fn latest(&self, series: &str, below: f64, bound: f64) -> Option<Exemplar> {
         let exemplars = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         exemplars.get(series)?.iter().find(|e| below < e.seconds && e.seconds <= bound).copied()
@@ -68,6 +68,7 @@ pub(super) fn encode(families: &[MetricFamily], format: MetricsFormat, exemplars
             if open_metrics && let Some(exemplar) = exemplars.latest(series, below, bound) {
                 write_exemplar(&mut text, &exemplar);
             }
+            // `+Inf` is the last bucket of a series, so the next line begins another one.
             below = if bound.is_finite() { bound } else { f64::NEG_INFINITY };
         } else if let (true, Some((name, rest))) = (open_metrics, split_comment(line)) {
             // A counter's family has no `_total` there, only its series have.

@@ -37,7 +37,7 @@ impl Families {
         self.add_series(name, kind, labels, metric, help);
     }
 
-    /// Adds a histogram.
+    /// Adds a series to a histogram.
     pub(super) fn add_durations(
         &mut self,
         name: &str,

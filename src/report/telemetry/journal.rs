@@ -59,7 +59,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Fails if nothing listens at `path`.
+    /// Opens the writer. The result is an error if no journal listens at `path`.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         UnixDatagram::unbound()?.connect(path)?;
         // Not connected: after a restart the journal has another socket at the same path.

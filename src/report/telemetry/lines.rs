@@ -60,6 +60,7 @@ impl Lines {
         }
         render(&mut self.buffer, self.log.format == Format::Json, &self.time, message, fields);
         if self.buffer.len() > LONGEST_WRITE {
+            // The new line stays in the buffer, so that the write is not too long.
             self.write(before);
             self.read_clock();
         }

@@ -69,7 +69,7 @@ impl Metrics {
         metrics
     }
 
-    /// The same metrics for another configuration. Series whose names are still configured continue; series of new
+    /// Continues these metrics with another configuration. Series whose names are still configured continue; series of new
     /// names start at zero.
     #[must_use]
     pub fn with_config(&self, config: &Config, config_digest: &str) -> Self {

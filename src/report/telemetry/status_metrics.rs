@@ -7,7 +7,6 @@ use super::metrics::{REVISION, VERSION};
 use crate::status::{Backend, ProblemKind, Service, Status, Vip};
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
-/// Adds all of them.
 pub(super) fn add(families: &mut Families, status: &Status) {
     add_node(families, status);
     add_cluster(families, status);

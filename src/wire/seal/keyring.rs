@@ -19,7 +19,7 @@ pub struct Keyring {
     cluster_name: String,
 }
 
-/// The first one seals, and all are accepted.
+/// The first secret seals, and all are accepted.
 pub(super) type Secrets = Arc<[Secret]>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
