@@ -65,7 +65,7 @@ fn rejected(service: &Service) -> u64 {
 /// In its own process, because the limit of open files applies to the whole process.
 #[test]
 fn without_file_descriptors_clients_wait_and_the_worker_sleeps() {
-    let this = "proxy::tests::stress::without_file_descriptors_clients_wait_and_the_worker_sleeps";
+    let this = "tests::stress::without_file_descriptors_clients_wait_and_the_worker_sleeps";
     in_own_process(this, use_all_descriptors);
 }
 

@@ -207,7 +207,7 @@ fn connect_with_small_buffer(address: SocketAddr) -> TcpStream {
 #[test]
 fn a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory() {
     in_own_process(
-        "proxy::tests::transfers::a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory",
+        "tests::transfers::a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory",
         || {
             const HALF: usize = 50_000;
             // Each pair of addresses has too few ports, because closed connections block theirs for a minute.
