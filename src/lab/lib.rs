@@ -55,7 +55,7 @@ pub use machine::{INTERFACE, Machine};
 pub use namespace::Namespace;
 pub use net::Mac;
 pub use node::{Node, PrepareHost};
-pub use preflight::Step;
+pub use preflight::SandboxStep;
 pub use sandbox::{EnterError, Sandbox, enter};
 pub use sessions::{SESSIONS_PORT, Sessions, Survivors};
 pub use settings::{TARGET, TARGET_IPV6};

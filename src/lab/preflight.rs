@@ -8,7 +8,7 @@ use super::sandbox::EnterError;
 
 /// A step of [`enter`](super::enter).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum SandboxStep {
     /// Create new namespaces.
     Unshare,
     /// Disable `setgroups(2)`, which the kernel requires before the group map.
@@ -17,7 +17,7 @@ pub enum Step {
     MapUser,
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for SandboxStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unshare => "unshare",
@@ -28,7 +28,7 @@ impl fmt::Display for Step {
 }
 
 /// Finds the cause of an error, with a hint.
-pub(super) fn explain(step: Step, source: io::Error) -> EnterError {
+pub(super) fn explain(step: SandboxStep, source: io::Error) -> EnterError {
     let setting = |name: &str| {
         let text = fs::read_to_string(format!("/proc/sys/{name}")).ok()?;
         text.trim().parse::<u64>().ok()
@@ -51,8 +51,8 @@ struct Host {
 }
 
 impl Host {
-    fn cause(&self, step: Step, error: Option<i32>) -> (&'static str, &'static str) {
-        let none_left = step == Step::Unshare && matches!(error, Some(libc::ENOSPC | libc::EUSERS));
+    fn cause(&self, step: SandboxStep, error: Option<i32>) -> (&'static str, &'static str) {
+        let none_left = step == SandboxStep::Unshare && matches!(error, Some(libc::ENOSPC | libc::EUSERS));
         if none_left || self.most_namespaces == Some(0) {
             return (
                 "this host doesn't allow any more user namespaces",
@@ -86,32 +86,32 @@ mod tests {
     fn every_cause_has_an_explanation_and_a_hint() {
         let plain = Host::default();
         let table = [
-            (&plain, Step::Unshare, libc::ENOSPC, "any more", "max_user_namespaces"),
-            (&plain, Step::Unshare, libc::EPERM, "seccomp", "--privileged"),
+            (&plain, SandboxStep::Unshare, libc::ENOSPC, "any more", "max_user_namespaces"),
+            (&plain, SandboxStep::Unshare, libc::EPERM, "seccomp", "--privileged"),
             (
                 &Host { most_namespaces: Some(0), ..Host::default() },
-                Step::Unshare,
+                SandboxStep::Unshare,
                 libc::EPERM,
                 "any more",
                 "max_user_namespaces",
             ),
             (
                 &Host { clone_allowed: Some(0), ..Host::default() },
-                Step::Unshare,
+                SandboxStep::Unshare,
                 libc::EPERM,
                 "root",
                 "unprivileged_userns_clone=1",
             ),
             (
                 &Host { apparmor_restricts: Some(1), ..Host::default() },
-                Step::DenySetgroups,
+                SandboxStep::DenySetgroups,
                 libc::EACCES,
                 "AppArmor",
                 "sudo",
             ),
             (
                 &Host { apparmor_restricts: Some(1), ..Host::default() },
-                Step::MapUser,
+                SandboxStep::MapUser,
                 libc::EPERM,
                 "AppArmor",
                 "sudo",

@@ -23,7 +23,7 @@ use rustix::thread::UnshareFlags;
 
 use super::namespace::unshare;
 use super::node::PrepareHost;
-use super::preflight::{self, Step};
+use super::preflight::{self, SandboxStep};
 use super::signals::Signals;
 
 /// The folder of the sandbox's files, in a file system in memory that only the sandbox sees.
@@ -54,7 +54,7 @@ pub enum EnterError {
     #[error("{step}: {source}: {cause}\nhint: {hint}")]
     Forbidden {
         /// The failed step.
-        step: Step,
+        step: SandboxStep,
         /// The kernel's error.
         source: io::Error,
         /// The cause.
@@ -145,13 +145,14 @@ fn create_namespaces() -> Result<bool, EnterError> {
     if uid.is_root() && unshare(spaces).is_ok() {
         return Ok(false);
     }
-    unshare(spaces | UnshareFlags::NEWUSER).map_err(|e| preflight::explain(Step::Unshare, e))?;
+    unshare(spaces | UnshareFlags::NEWUSER).map_err(|e| preflight::explain(SandboxStep::Unshare, e))?;
     // Without privileges, the kernel only accepts a gid_map after setgroups is denied.
-    fs::write("/proc/self/setgroups", "deny").map_err(|e| preflight::explain(Step::DenySetgroups, e))?;
+    fs::write("/proc/self/setgroups", "deny")
+        .map_err(|e| preflight::explain(SandboxStep::DenySetgroups, e))?;
     let uids = format!("0 {} 1", uid.as_raw());
-    fs::write("/proc/self/uid_map", uids).map_err(|e| preflight::explain(Step::MapUser, e))?;
+    fs::write("/proc/self/uid_map", uids).map_err(|e| preflight::explain(SandboxStep::MapUser, e))?;
     let gids = format!("0 {} 1", gid.as_raw());
-    fs::write("/proc/self/gid_map", gids).map_err(|e| preflight::explain(Step::MapUser, e))?;
+    fs::write("/proc/self/gid_map", gids).map_err(|e| preflight::explain(SandboxStep::MapUser, e))?;
     Ok(true)
 }
 
