@@ -9,7 +9,7 @@ use super::output::{print, print_report};
 use chinthe_config::Failure;
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{self, OverrideSetting, Target};
-use chinthe_report::status::{Candidate, Explanation, Status, Vip};
+use chinthe_report::status::{Candidate, Status, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest interval is 40 s.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -148,7 +148,7 @@ fn delay_of_home(vip: &Vip) -> Option<Delay> {
 }
 
 fn delay_of_return(vip: &Vip, node: &Candidate) -> Option<Delay> {
-    if !node.eligible || reason(node) == Explanation::TAKES_OVER {
+    if !node.eligible || takes_over(node) {
         return Some(not_returned(vip, node));
     }
     let is_best = vip.candidates.iter().find(|best| best.eligible) == Some(node);
@@ -157,7 +157,7 @@ fn delay_of_return(vip: &Vip, node: &Candidate) -> Option<Delay> {
 
 fn not_returned(vip: &Vip, node: &Candidate) -> Delay {
     let text = format!("`{}` does not hold `{}`: {}", node.node, vip.name, reason(node));
-    Delay { is_obstacle: reason(node) != Explanation::TAKES_OVER, text }
+    Delay { is_obstacle: !takes_over(node), text }
 }
 
 fn without_holder(vip: &Vip) -> Delay {
@@ -175,6 +175,10 @@ fn candidate<'a>(vip: &'a Vip, node: &str) -> Option<&'a Candidate> {
 
 fn reason(node: &Candidate) -> &str {
     node.explanation.as_ref().map_or("the reason is unknown", |explanation| &explanation.reason)
+}
+
+fn takes_over(node: &Candidate) -> bool {
+    node.explanation.as_ref().is_some_and(|explanation| explanation.takes_over)
 }
 
 fn holder<'a>(status: &'a Status, vip: &str) -> Option<&'a String> {
@@ -197,6 +201,7 @@ fn new_holders(before: &Status, status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use chinthe_report::status::Explanation;
 
     /// One word for each VIP, with one letter for `ha1` and one for `ha2`, which has the lower priority: `H` holds, `c` is a
     /// candidate, `t` takes over in a moment, `-` can't hold the VIP. The VIPs `v1` and `v2` are a group.
@@ -207,7 +212,8 @@ mod tests {
                 effective_priority: 100 - node,
                 eligible: role != '-',
                 explanation: (role == 't').then(|| Explanation {
-                    reason: Explanation::TAKES_OVER.into(),
+                    reason: "it takes over in a moment".into(),
+                    takes_over: true,
                     ..Explanation::default()
                 }),
             });

@@ -47,8 +47,6 @@ mod reliable;
 mod saved;
 mod services;
 mod settings;
-#[cfg(test)]
-mod tests;
 mod time;
 pub mod timing;
 mod transition;
@@ -81,7 +79,7 @@ pub use self::settings::{
 };
 pub use self::time::Time;
 pub use self::transition::{Cause, Phases, Transition, Verdict, VipState};
-pub use self::vip::{Candidacy, Contribution, Damping, Standing, VipInstance};
+pub use self::vip::{Candidacy, Contribution, Damping, VipInstance};
 
 use self::advertise::Advertiser;
 use self::event::Effects;
@@ -379,8 +377,8 @@ impl Core {
     }
 
     /// Why this node is no candidate for a VIP; `None` if it is one.
-    pub fn obstacle_to(&self, vip: VipId, _now: Time) -> Option<Cause> {
-        self.vip(vip)?.standing().obstacle
+    pub fn obstacle_to(&self, vip: VipId, now: Time) -> Option<Cause> {
+        self.advertised(vip, now)?.obstacle
     }
 
     /// Whether this node can have only some of a VIP's addresses.
@@ -484,3 +482,6 @@ impl Core {
         fence_time(self.interval())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -80,7 +80,6 @@ pub use self::handback::Damping;
 use self::ranking::{Ranking, Turn};
 use self::reach::Reach;
 use self::standing::Candidate;
-pub use self::standing::Standing;
 use self::vacancy::VacancyCheck;
 
 /// One VIP on this node.
@@ -252,11 +251,6 @@ impl VipInstance {
         self.candidate.link.unwrap_or_default()
     }
 
-    /// Whether this node is a candidate, and how good a one.
-    pub fn standing(&self) -> Standing {
-        self.candidate.standing
-    }
-
     /// The state as RFC 9568 names it.
     pub fn state(&self) -> VipState {
         match self.state {
@@ -270,7 +264,7 @@ impl VipInstance {
 
     /// This node's priority and eligibility.
     pub fn candidacy(&self) -> Candidacy {
-        self.standing().candidacy
+        self.candidate.standing.candidacy
     }
 
     /// The term of the current hold, or the highest term that any node has advertised.

@@ -34,11 +34,11 @@ const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// This node's chances in the election of one VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub(super) struct Standing {
     /// Why this node is no candidate; `None` if it is one.
-    pub obstacle: Option<Cause>,
+    pub(super) obstacle: Option<Cause>,
     /// The effective priority, and whether everything tracked with weight 0 is healthy.
-    pub candidacy: Candidacy,
+    pub(super) candidacy: Candidacy,
     /// Another node's effective priority has to be higher than this to get the VIP from this node.
     priority_to_exceed: u8,
 }

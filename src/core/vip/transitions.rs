@@ -294,7 +294,7 @@ impl VipInstance {
         }
         self.outputs.extend(self.candidate.reach.update(&self.candidate.settings, context));
         self.candidate.standing = self.candidate.calculate_standing(self.is_holding(), context);
-        match (self.state(), self.standing().obstacle) {
+        match (self.state(), self.candidate.standing.obstacle) {
             (VipState::Initialize, None) => {
                 self.state = self.follow_or_suspect(None, context);
                 self.report_transition(VipState::Initialize, Cause::Ready, None, now);
@@ -529,7 +529,7 @@ impl VipInstance {
         last_backup_sequence: u64,
         context: &ElectionContext<'_>,
     ) -> Option<(Cause, Option<MemberId>)> {
-        if let Some(cause) = self.standing().obstacle {
+        if let Some(cause) = self.candidate.standing.obstacle {
             return Some((cause, self.candidate.successor(self.term, self.agreement, context)));
         }
         if let Some(cause) =

@@ -35,13 +35,13 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// All nodes of a forecast have the same configuration.
 const DIGEST: &str = "0000000000000000";
 
-/// A copy of what a node knows of its cluster.
+/// A copy of a node's state, from which a forecast starts.
 #[derive(Debug)]
 pub(crate) struct Situation {
     pub(crate) core: Core,
     pub(crate) config: Config,
     pub(crate) identity: Identity,
-    /// Of the other members.
+    /// The other members' results of `[[check]]`.
     pub(crate) check_results: CheckResults,
     pub(crate) now: Time,
 }
@@ -68,14 +68,14 @@ enum NodeChange {
     Drained,
 }
 
-/// What decides about one node's part in the election.
+/// The assumed state of one node.
 #[derive(Debug, Clone)]
 struct Node {
     address: IpAddr,
     is_running: bool,
-    /// Why it can't hold a VIP, apart from what the rehearsal finds out itself.
+    /// Why the node can't hold a VIP, apart from what the rehearsal finds out itself.
     obstacles: BTreeMap<VipId, Cause>,
-    /// Whether it reaches each backend, by service.
+    /// Whether the node reaches each backend, by service.
     backends: Vec<Vec<bool>>,
     /// The result of each check.
     checks: Vec<CheckResult>,
@@ -83,7 +83,7 @@ struct Node {
 
 type Nodes = BTreeMap<String, Node>;
 
-/// The result of a check that works or fails. A file that fails has the number 1.
+/// The assumed result of a check. A check that reads a file gets the number 0 if it works, and 1 if it fails.
 fn assumed(check: &config::Check, works: bool) -> CheckResult {
     let number = matches!(check.kind, config::CheckKind::File(_)).then_some((!works).into());
     CheckResult { verdict: if works { Verdict::Up } else { Verdict::Down }, number }
@@ -123,7 +123,7 @@ impl Situation {
         let Some(index) = vips.iter().position(|vip| vip.name == name) else {
             return Err(format!("there is no VIP `{name}`"));
         };
-        // It has the priorities of its group already.
+        // The configuration has already given the VIP the priorities of its group.
         let chosen = config::Vip { leader: None, ..vips.remove(index) };
         let is_spread = chosen.placement == Placement::Spread;
         vips.retain(|vip| is_spread && vip.placement == Placement::Spread);
@@ -397,7 +397,7 @@ impl Situation {
                 node: name.clone(),
                 effective_priority: base_priority,
                 eligible: false,
-                explanation: Some(Explanation { base_priority, contributions: Vec::new(), reason }),
+                explanation: Some(Explanation { base_priority, reason, ..Explanation::default() }),
             });
         }
         result

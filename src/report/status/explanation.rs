@@ -55,7 +55,12 @@ mod tests {
         let mut status = pair();
         let explanation = |points, reason: &str| {
             let contributions = vec![Contribution { name: "myweb".to_owned(), points }];
-            Some(Explanation { base_priority: 101, contributions, reason: reason.to_owned() })
+            Some(Explanation {
+                base_priority: 101,
+                contributions,
+                reason: reason.to_owned(),
+                takes_over: false,
+            })
         };
         let vip = &mut status.vips[0];
         vip.candidates[0].explanation = explanation(2, "it is the best");

@@ -267,11 +267,9 @@ pub struct Explanation {
     pub contributions: Vec<Contribution>,
     /// Why it holds the VIP or doesn't.
     pub reason: String,
-}
-
-impl Explanation {
-    /// The reason of a candidate to which the holder is about to hand the VIP.
-    pub const TAKES_OVER: &str = "it takes over in a moment";
+    /// The holder is about to hand the VIP to the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_over: bool,
 }
 
 /// What a tracked service or check adds to a node's priority.
