@@ -52,7 +52,8 @@ const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 /// All other nodes from which this node has received an advertisement.
 #[derive(Debug, Clone, Default)]
 pub struct Members {
-    members: BTreeMap<MemberId, Member>,
+    /// Sorted by id. Every input leads to several passes, which are much faster over a list than over a map.
+    members: Vec<(MemberId, Member)>,
     revision: u64,
 }
 
@@ -83,7 +84,7 @@ impl Members {
         mut advertisement: Advertisement,
         now: Time,
     ) -> bool {
-        let mut known = self.members.get_mut(&id).filter(|member| member.incarnation == incarnation);
+        let mut known = self.get_mut(id).filter(|member| member.incarnation == incarnation);
         let mut losses = known.as_ref().map_or_else(Losses::default, |member| member.losses);
         if let Some(number) = advertisement.broadcast_sequence {
             losses.record(number);
@@ -117,16 +118,19 @@ impl Members {
             resigned,
             confirmed_dead: false,
         };
-        if self.members.get(&id).is_none_or(|before| member.differs_from(before)) {
+        if self.get(id).is_none_or(|before| member.differs_from(before)) {
             self.revision += 1;
         }
-        self.members.insert(id, member);
+        match self.position(id) {
+            Ok(index) => self.members[index].1 = member,
+            Err(index) => self.members.insert(index, (id, member)),
+        }
         true
     }
 
     /// Stores that a member has released a VIP. Returns `false` if it advertises a later term, or not this VIP.
     pub fn record_resignation(&mut self, id: MemberId, vip: VipId, term: u32) -> bool {
-        let Some(member) = self.members.get_mut(&id) else { return false };
+        let Some(member) = self.get_mut(id) else { return false };
         let Some(advertised) = member.advertisement.vips.iter_mut().find(|v| v.vip == vip) else {
             return false;
         };
@@ -158,14 +162,14 @@ impl Members {
 
     /// For a VIP that a reload has removed. If it is added again, its terms can start at 0.
     pub(super) fn forget_resignations(&mut self, vip: VipId) {
-        for member in self.members.values_mut() {
+        for (_, member) in &mut self.members {
             member.resigned.remove(&vip);
         }
     }
 
     /// Stores that a member's guard has resigned in its name.
     pub fn confirm_dead(&mut self, id: MemberId) {
-        if let Some(member) = self.members.get_mut(&id) {
+        if let Some(member) = self.get_mut(id) {
             member.confirmed_dead = true;
             self.revision += 1;
         }
@@ -174,7 +178,7 @@ impl Members {
     /// Removes the members that left or died long ago, and returns them with their last addresses.
     pub fn remove_expired(&mut self, now: Time) -> Vec<(MemberId, IpAddr)> {
         let mut removed = Vec::new();
-        self.members.retain(|id, member| {
+        self.members.retain(|(id, member)| {
             let is_expired = match member.state(now) {
                 MemberState::Alive | MemberState::Suspect => false,
                 MemberState::Dead => now.since(member.last_seen_at) > DEAD_EXPIRY,
@@ -201,7 +205,19 @@ impl Members {
 
     /// The member with this id.
     pub fn get(&self, id: MemberId) -> Option<&Member> {
-        self.members.get(&id)
+        self.position(id).ok().map(|index| &self.members[index].1)
+    }
+
+    fn get_mut(&mut self, id: MemberId) -> Option<&mut Member> {
+        self.position(id).ok().map(|index| &mut self.members[index].1)
+    }
+
+    fn position(&self, id: MemberId) -> Result<usize, usize> {
+        self.members.binary_search_by_key(&id, |(id, _)| *id)
+    }
+
+    fn values(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().map(|(_, member)| member)
     }
 
     /// The members in state `Alive`, in the order of their ids.
@@ -244,12 +260,13 @@ impl Members {
 
     /// The member that advertises that it holds the VIP, if it is alive.
     pub(super) fn alive_holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
-        self.holder(vip, now).filter(|holder| self.members[holder].is_alive(now))
+        self.holder(vip, now).filter(|holder| self.get(*holder).is_some_and(|member| member.is_alive(now)))
     }
 
     /// The member that advertises that it holds the VIP, if it is alive or suspect.
     pub(super) fn present_holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
-        self.holder(vip, now).filter(|holder| self.members[holder].state(now) <= MemberState::Suspect)
+        let holder = self.holder(vip, now)?;
+        (self.get(holder)?.state(now) <= MemberState::Suspect).then_some(holder)
     }
 
     /// Whether a member receives the advertisements of a holder other than `me`, or answers from the address.
@@ -351,7 +368,7 @@ impl Members {
     /// The highest packet loss in one direction, per mille, that this node measures. Right after its start it has to be
     /// estimated. If this node has seen no member lately, it is the highest loss that it can assume.
     pub fn packet_loss(&self, now: Time) -> u32 {
-        let recent = self.members.values().filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
+        let recent = self.values().filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
         let losses = recent.map(|member| (member.losses.is_measured(), member.losses.per_mille()));
         losses.max().map_or(MAX_LOSS, |(_, loss)| loss)
     }
@@ -359,7 +376,7 @@ impl Members {
     /// The highest packet loss, per mille, that members' reports show for the advertisements that `me` sends every
     /// `interval`. Losses that have just begun may show here first.
     pub fn reported_packet_loss(&self, me: MemberId, interval: Duration, now: Time) -> u32 {
-        let recent = self.members.values().filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
+        let recent = self.values().filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
         recent.map(|member| loss_of_run(member.missed_advertisements(me, interval))).max().unwrap_or(0)
     }
 
@@ -368,7 +385,7 @@ impl Members {
         self.alive(now).any(|(_, member)| {
             let recent = member.advertisement.interval * DEAD_INTERVALS;
             let mut seen = member.advertisement.last_seen.iter().filter(|seen| seen.age < recent);
-            seen.any(|seen| seen.member != me && !self.members.contains_key(&seen.member))
+            seen.any(|seen| seen.member != me && self.get(seen.member).is_none())
         })
     }
 
@@ -378,7 +395,7 @@ impl Members {
         let is_unreachable = |id: MemberId| {
             self.get(id).is_none_or(|m| m.state(now) == MemberState::Dead && !m.confirmed_dead)
         };
-        self.members.values().any(|member| {
+        self.values().any(|member| {
             let recent = member.advertisement.interval * DEAD_INTERVALS;
             member.advertisement.last_seen.iter().any(|seen| {
                 seen.member != me
@@ -391,13 +408,13 @@ impl Members {
 
     /// Whether there are members, and all of them have left or are dead.
     pub fn all_gone(&self, now: Time) -> bool {
-        !self.members.is_empty() && self.members.values().all(|member| member.state(now) >= MemberState::Dead)
+        !self.members.is_empty() && self.values().all(|member| member.state(now) >= MemberState::Dead)
     }
 
     /// Whether all members are gone, and at least one of them disappeared without a resignation.
     pub fn all_lost(&self, now: Time) -> bool {
         let is_lost = |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
-        self.all_gone(now) && self.members.values().any(is_lost)
+        self.all_gone(now) && self.values().any(is_lost)
     }
 }
 
