@@ -139,7 +139,7 @@ impl Node {
         self.core.vips()[0].candidacy().effective_priority
     }
 
-    /// Whether it holds the VIP and has not released it since the last reload.
+    /// Whether the node holds the VIP and has not released it since the last reload.
     fn has_kept_vip(&self) -> bool {
         self.core.vips()[0].state() == VipState::Active
             && !self.outputs.iter().any(|output| matches!(output, Output::Release { .. }))

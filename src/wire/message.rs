@@ -41,10 +41,10 @@ const GRANT: u8 = 6;
 /// Why a body is not a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// It has another version.
+    /// The body has another version.
     #[error("unknown version {0}")]
     Version(u8),
-    /// It is too short, or a field is out of its range.
+    /// The body is too short, or a field is out of its range.
     #[error("malformed message")]
     Malformed,
 }

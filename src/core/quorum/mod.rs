@@ -60,7 +60,7 @@ pub struct Quorum {
 /// What this node needs the votes for a VIP for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Intent {
-    /// It needs none.
+    /// This node needs none.
     None,
     /// To acquire the VIP. Its guard has not been asked to hold it yet.
     Acquire,

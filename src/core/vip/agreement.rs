@@ -114,7 +114,7 @@ impl Agreement {
         self.grants(context).map(|grants| grants.until - RELEASE_MARGIN)
     }
 
-    /// Why a holder can't continue: it loses its votes, or has sent no beacon for so long that the fence has closed.
+    /// Why a holder can't continue: it loses its votes, or the fence has closed for lack of beacons.
     pub(super) fn expiry(self, context: &ElectionContext<'_>) -> Option<Cause> {
         let is_fenced = context.node.is_fenced(context.now);
         match self.release_at(context) {

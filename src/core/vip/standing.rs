@@ -120,7 +120,7 @@ impl Candidate {
             .or(self.group.has_obstacle.then_some(Cause::Group))
     }
 
-    /// Why the node or its interface can't have the VIP, whatever the VIP tracks. The first reason that applies counts.
+    /// Why the node or its interface can't have the VIP, apart from tracked services and checks. The first reason that applies counts.
     pub(super) fn host_obstacle(&self, context: &ElectionContext<'_>) -> Option<Cause> {
         let (node, link) = (context.node, self.link.unwrap_or_default());
         if node.settings.witness {
