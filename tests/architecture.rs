@@ -63,3 +63,22 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
         assert!(!is_nameless, "{}: put the code where it is used", path.display());
     }
 }
+
+#[test]
+fn the_modules_of_the_node_import_only_from_earlier_ones() {
+    let root = fs::read_to_string("src/node/lib.rs").expect("the crate's root file");
+    let order: Vec<&str> =
+        root.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';')).collect();
+    for path in sources(Path::new("src/node")).into_iter().filter(|path| !path.ends_with("node/lib.rs")) {
+        let name = path.with_extension("");
+        let module = name.iter().nth(2).expect("a path below the crate");
+        let rank = order.iter().position(|known| module == *known).expect("a module of the root file");
+        let text = fs::read_to_string(&path).expect("source is UTF-8 text");
+        let is_top = name.iter().count() == 3 || name.ends_with("mod");
+        assert!(!(is_top && text.contains("\nuse super::")), "{} imports from the root file", path.display());
+        for rest in text.split("crate::").skip(1) {
+            let used = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+            assert!(order[..=rank].contains(&used), "{} imports `crate::{used}`", path.display());
+        }
+    }
+}

@@ -57,11 +57,6 @@ pub struct Service {
 }
 
 impl Service {
-    /// Whether the proxy has this socket for the service.
-    pub fn has_listener(&self, transport: Transport, address: &SocketAddr) -> bool {
-        self.transport == transport && self.listeners().contains(address)
-    }
-
     /// The addresses on which the proxy listens.
     pub fn listeners(&self) -> &[SocketAddr] {
         match self.forward {

@@ -512,7 +512,7 @@ impl GuardedVip {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_core::{Output, VipState};
 
     /// A supervisor without a guard process, for a node that holds its VIP.

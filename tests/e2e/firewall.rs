@@ -21,6 +21,10 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("firewall::draining_connections_continue_while_saved_listings_are_loaded", draining),
     Test::inside("firewall::rules_for_a_service_that_is_not_forwarded_any_more_are_removed", unused_rules),
     Test::inside("firewall::no_client_is_refused_while_a_service_changes_its_forwarding", changed_forwarding),
+    Test::inside(
+        "firewall::a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules",
+        undone_forwarding,
+    ),
     Test::inside("firewall::an_old_holder_whose_rules_are_refused_ends_the_draining", refused_rules),
     Test::inside("firewall::an_old_holder_neither_forwards_nor_answers_late_packets", late_packets),
 ];
@@ -162,6 +166,27 @@ fn changed_forwarding(sandbox: Sandbox) -> Outcome {
     scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
     change(ha1, &with(&file(ha1)?, "'proxy'", "\"kernel\""))?;
     await_table(&scene, ha1, "inet chinthe_spare")?;
+    scene.await_home()?;
+    let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
+    assert_eq!(scene.client.exchanges(began).iter().filter(is_refused).count(), 0);
+    Ok(())
+}
+
+fn undone_forwarding(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
+    let ha1 = scene.node("ha1")?;
+    let kernel = file(ha1)?;
+    let proxy = with(&kernel, "\"kernel\"", "'proxy'");
+    change(ha1, &proxy)?;
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
+    let began = Instant::now();
+    for _ in 0..10 {
+        for config in [&kernel, &proxy] {
+            fs::write(ha1.config(), config)?;
+            ha1.command().arg("reload").succeed()?;
+        }
+    }
+    scene.lab.wait_for("the forwarder's end", PATIENCE, || ha1.processes("forwarder").is_empty())?;
     scene.await_home()?;
     let is_refused = |exchange: &&Exchange| matches!(exchange.outcome, Err(ExchangeFailure::Refused));
     assert_eq!(scene.client.exchanges(began).iter().filter(is_refused).count(), 0);

@@ -4,18 +4,22 @@ use std::error::Error;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
+use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::{await_none, await_problem};
 use crate::program::Program;
+use crate::reload::{answers, term};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("notify::a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop", arguments),
     Test::inside("notify::a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next", hanging),
     Test::inside("notify::a_script_that_others_can_write_is_refused_and_a_reload_repeats_it", writable),
+    Test::inside("notify::an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late", late_daemon),
 ];
 
 fn file(node: &Node, name: &str) -> PathBuf {
@@ -60,6 +64,36 @@ fn arguments(sandbox: Sandbox) -> Outcome {
     await_last_call(&scene, "ha1", "INSTANCE vi_1 FAULT 103 ha1 192.168.56.69")?;
     let calls = fs::read_to_string(file(ha1, "calls"))?;
     assert!(calls.starts_with("stop 0\nINSTANCE vi_1 FAULT"), "the upgrade must add no call: {calls}");
+    Ok(())
+}
+
+fn late_daemon(sandbox: Sandbox) -> Outcome {
+    let scene =
+        start(sandbox, "", "echo $3; until [ -e /run/chinthe/$3 ]; do sleep 0.05; done; echo done", 0o755)?;
+    let ha1 = scene.node("ha1")?;
+    await_last_call(&scene, "ha1", "MASTER")?;
+    let (old, began, first_term) = (ha1.daemon()?, Instant::now(), term(ha1)?);
+    kill_process(ha1.launcher()?, Signal::USR2)?;
+    // This thread ends when the new daemon is ready. The script keeps the old one from offering its state.
+    let is_starting = || {
+        let mut threads = fs::read_dir(format!("/proc/{old}/task")).into_iter().flatten().flatten();
+        threads.any(|thread| {
+            fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name == "upgrade\n")
+        })
+    };
+    scene
+        .lab
+        .wait_for("a new daemon", PATIENCE, || ha1.daemon().is_ok_and(|new| new != old) && !is_starting())?;
+    let new = ha1.daemon()?;
+    kill_process(new, Signal::STOP)?;
+    fs::write(file(ha1, "MASTER"), "")?;
+    await_last_call(&scene, "ha1", "done")?;
+    // Longer than any offer of the state lasts.
+    answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
+    kill_process(new, Signal::CONT)?;
+    scene.lab.wait_for("the old daemon to end", PATIENCE, || test_kill_process(old).is_err())?;
+    answers(&scene, began, 1)?;
+    assert_eq!((ha1.daemon()?, term(ha1)?), (new, first_term));
     Ok(())
 }
 

@@ -15,13 +15,13 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::{Reloads, no_answer};
 use crate::cluster::gossip_keys;
+use crate::cluster::reload_messages::{Answer, Member, Outcome, Request, Requests, Step, View};
 use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
 use chinthe_report::admin::{ReloadResult, Reloaded};
@@ -32,58 +32,12 @@ use chinthe_wire::random;
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the operator's node requests from all others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Request {
-    /// A random number, the same in both steps.
-    pub(crate) id: u64,
-    pub(crate) step: Step,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Step {
-    Check,
-    Apply,
-}
-
-/// The current requests of other nodes, by their names.
-pub(crate) type Requests = BTreeMap<String, Request>;
-
-/// The digest of the configuration that a node has checked or applied, or its first error.
-type Outcome = Result<String, String>;
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Answer {
-    pub(crate) request: Request,
-    pub(crate) outcome: Outcome,
-    /// The digest of `admin.listen` and `admin.socket` in the checked file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) admin_listeners: Option<String>,
-}
-
 /// What a reload of the cluster needs from the driver.
 #[derive(Debug)]
 pub(crate) enum Order {
     /// Publish a key and its value by gossip.
     Publish((String, String)),
     View(oneshot::Sender<View>),
-}
-
-/// The cluster as this node sees it.
-#[derive(Debug)]
-pub(crate) struct View {
-    /// The digest of this node's running configuration.
-    pub(crate) digest: String,
-    /// The other members that have not left, by name. Missing nodes of the configuration count as dead.
-    pub(crate) members: BTreeMap<String, Member>,
-}
-
-#[derive(Debug)]
-pub(crate) struct Member {
-    pub(crate) is_dead: bool,
-    pub(crate) has_same_config: bool,
-    /// Its answer to the latest request of this node.
-    pub(crate) answer: Option<Answer>,
 }
 
 /// Files that this node can apply.
@@ -174,7 +128,7 @@ impl<'a> ClusterReload<'a> {
                     }
                     Some(Member { is_dead: true, .. }) => break Err("it is dead or can't be reached".into()),
                     _ if Instant::now() > deadline => {
-                        break Err(format!("no answer within {STEP_TIMEOUT:?}; it may run an older version"));
+                        break Err(format!("no answer within {STEP_TIMEOUT:?}"));
                     }
                     _ => sleep(POLL_INTERVAL).await,
                 }

@@ -19,9 +19,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::background::cluster_reload::{ClusterReload, Requests};
+use crate::background::cluster_reload::ClusterReload;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::Reloads;
+use crate::cluster::reload_messages::Requests;
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::FilesDigest;
@@ -76,16 +77,6 @@ pub(super) struct Tasks {
 
 impl Background {
     pub(super) fn start(tasks: Tasks) -> io::Result<Self> {
-        let Tasks {
-            restored,
-            admin,
-            sources,
-            seed_names,
-            reload_requests,
-            cluster_requests,
-            inbox,
-            launcher,
-        } = tasks;
         let (stop, stopped) = oneshot::channel();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The handlers have to exist before the node runs, or a signal would kill it.
@@ -100,20 +91,20 @@ impl Background {
         };
         let thread = std::thread::Builder::new().name("background".into()).spawn(move || {
             runtime.block_on(async move {
-                let (request_reload, reload_requests) = reload_requests;
-                let reloads = Reloads::new(launcher, inbox.clone());
+                let (inbox, (request_reload, reload_requests)) = (&tasks.inbox, tasks.reload_requests);
+                let reloads = Reloads::new(tasks.launcher, inbox.clone());
                 let cluster_reload = ClusterReload::new(&reloads, inbox.clone());
-                let tasks = async {
+                let all = async {
                     tokio::join!(
-                        serve_admin(admin, sources),
-                        resolve_seeds(seed_names, &inbox),
-                        read_configuration(reload_requests, restored, &reloads, &cluster_reload),
-                        cluster_reload.answer_requests(cluster_requests),
-                        handle_signals(signals, &request_reload, &inbox),
+                        serve_admin(tasks.admin, tasks.sources),
+                        resolve_seeds(tasks.seed_names, inbox),
+                        read_configuration(reload_requests, tasks.restored, &reloads, &cluster_reload),
+                        cluster_reload.answer_requests(tasks.cluster_requests),
+                        handle_signals(signals, &request_reload, inbox),
                     )
                 };
                 tokio::select! {
-                    _ = tasks => {}
+                    _ = all => {}
                     _ = stopped => {}
                 }
             });

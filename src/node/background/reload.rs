@@ -3,21 +3,20 @@
 //! This runs on the background thread, because reading the files and opening listeners wait for the launcher.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
 use crate::background::inbox::{InboxSender, Notification};
-use crate::setup::node_port;
+use crate::setup::Node;
+use crate::setup::errors::launcher_error;
+use crate::setup::listeners::{self, Listener, Opened};
 use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::start;
-use chinthe_config::{self as config, Config, ErrorReport, Failure, Identity};
-use chinthe_core::ServiceId;
+use crate::upgrade::check_node_port_is_free;
+use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
-use chinthe_proxy::Listeners;
 use chinthe_report::admin::ReloadResult;
 
 /// A configuration that the running node can apply.
@@ -32,13 +31,13 @@ pub(crate) struct Checked {
 /// How a running node applies a configuration.
 #[derive(Debug)]
 pub(crate) enum Method {
-    InPlace(Listeners),
+    InPlace(Opened),
     /// A new daemon has to replace this one.
     NewDaemon,
 }
 
-/// The running configuration and the node's identity, or why they can't change now.
-pub(crate) type Current = Result<(Config, Identity), ErrorReport>;
+/// The running node with its listeners, or why its configuration can't change now.
+pub(crate) type Current = Result<(Node, BTreeSet<Listener>), ErrorReport>;
 
 /// Checks files, and passes the result to the driver.
 pub(crate) struct Reloads {
@@ -56,7 +55,7 @@ impl Reloads {
     pub(crate) async fn read(&self) -> Result<Files, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         let read = spawn_blocking(move || launcher.read_files()).await.map_err(|_| no_answer())?;
-        read.map_err(|error| start::launcher_error(&error).into())
+        read.map_err(|error| launcher_error(&error).into())
     }
 
     /// Lets the driver apply the files, or report why they are refused. A signal has no `answer`.
@@ -81,14 +80,14 @@ impl Reloads {
         let current = self.current(false).await.ok_or_else(no_answer)?;
         let Checked { valid, method, .. } = *self.check(files, current, true).await?;
         let digest = match method {
-            Method::InPlace(_) => config::hex(&valid.digest)[..16].to_owned(),
+            Method::InPlace(_) => valid.node.digest,
             Method::NewDaemon => {
                 let (answer, result) = oneshot::channel();
                 self.inbox.send(Notification::TryNewDaemon(answer));
                 result.await.map_err(|_| no_answer())??
             }
         };
-        Ok((valid.config, digest))
+        Ok((valid.node.config, digest))
     }
 
     /// Reports a refused reload if the disk has other files than those that were `restored` after a crash.
@@ -116,13 +115,13 @@ impl Reloads {
         current: Current,
         is_trial: bool,
     ) -> Result<Box<Checked>, ErrorReport> {
-        let ((current, identity), launcher) = (current?, Arc::clone(&self.launcher));
+        let ((node, in_use), launcher) = (current?, Arc::clone(&self.launcher));
         let check = move || {
-            let running = Running::new(&current, &identity.name);
+            let running = Running::new(&node, in_use.iter().map(Listener::port).collect());
             // A change of the node's entry in `cluster.nodes` needs a new daemon, which identifies the node again.
-            let valid = validate(&files, |_| Ok(identity), Before::Running(&running))?;
+            let valid = validate(&files, |_| Ok(node.identity), Before::Running(&running))?;
             valid.log_warnings();
-            Ok(Box::new(prepare(&current, &running, valid, &launcher, is_trial)?))
+            Ok(Box::new(prepare(&node.config, &in_use, &running, valid, &launcher, is_trial)?))
         };
         spawn_blocking(check).await.map_err(|_| no_answer())?
     }
@@ -133,83 +132,69 @@ pub(crate) fn no_answer() -> ErrorReport {
     Failure::new("the daemon is stopping or overloaded", hint).into()
 }
 
-/// Decides how the node applies a configuration, and opens the new listeners. Those of a trial are not for use.
+/// Decides how the node applies a configuration, and opens the listeners that are not `in_use`. Those of a trial get no clients.
 fn prepare(
     current: &Config,
+    in_use: &BTreeSet<Listener>,
     running: &Running,
     valid: Valid,
     launcher: &Launcher,
     is_trial: bool,
 ) -> Result<Checked, Failure> {
-    let Valid { config, identity, .. } = &valid;
+    let Node { config, identity, .. } = &valid.node;
     let difference = config::difference(current, config, identity);
     if !difference.needs_restart.is_empty() {
         let options = difference.needs_restart.iter().map(|option| option.replace('`', ""));
         let changed = options.chain(difference.changed).collect();
         return Ok(Checked { valid, changed, method: Method::NewDaemon });
     }
-    node_port::check_is_free(&current.admin, &config.admin, identity.address)?;
-    let method = match start::open_new_listeners(current, running, config, launcher, is_trial) {
+    check_node_port_is_free(&current.admin, &config.admin, identity.address)?;
+    let configured: BTreeSet<Listener> = listeners::configured(config).collect();
+    let new = configured.difference(in_use).filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
+    // For example, a service listens at one address instead of all.
+    let keeps_port =
+        |closed: &Listener| configured.iter().any(|other| other.address.port() == closed.address.port());
+    let method = match new
+        .map(|new| Ok((*new, new.open(&config.proxy, launcher, !is_trial)?)))
+        .collect::<Result<_, Failure>>()
+    {
         // Only sockets of one user can share a port. A new daemon opens them before it changes its user, as this one has.
-        Err(_) if is_port_taken_over(current, config) => Method::NewDaemon,
-        opened => Method::InPlace(Listeners { opened: opened?, closed: listeners_only_in(current, config) }),
+        Err(_) if in_use.difference(&configured).any(keeps_port) => Method::NewDaemon,
+        opened => Method::InPlace(opened?),
     };
     Ok(Checked { valid, changed: difference.changed, method })
-}
-
-/// Whether the port of a closed listener stays in use, for example at one address instead of all.
-fn is_port_taken_over(before: &Config, after: &Config) -> bool {
-    let ports: BTreeSet<u16> =
-        after.services.iter().flat_map(config::Service::listeners).map(SocketAddr::port).collect();
-    listeners_only_in(before, after).iter().any(|(_, address)| ports.contains(&address.port()))
-}
-
-/// The addresses on which services listen with the first configuration, but not with the second.
-fn listeners_only_in(before: &Config, after: &Config) -> Vec<(ServiceId, SocketAddr)> {
-    let mut closed = Vec::new();
-    for service in &before.services {
-        let after = after.services.iter().find(|after| after.name == service.name);
-        for address in service.listeners() {
-            if after.is_none_or(|after| !after.has_listener(service.transport, address)) {
-                closed.push((service.id, *address));
-            }
-        }
-    }
-    closed
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
+    use chinthe_config::Identity;
 
     fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
-        let running = Running::new(current, &identity.name);
+        let in_use = listeners::configured(current).collect();
         let valid = Valid {
-            config,
+            node: Node { config, identity, digest: String::new() },
             digest: [0; 32],
             files: [0; 32],
             lints: Vec::new(),
-            identity,
             secrets: Vec::new(),
             token: None,
             certificate: None,
             interfaces: Vec::new(),
         };
-        prepare(current, &running, valid, &Launcher::missing(), false)
+        prepare(current, &in_use, &Running::default(), valid, &Launcher::missing(), false)
     }
 
     #[test]
-    fn a_reload_finds_closed_listeners() {
+    fn a_reload_that_closes_a_listener_opens_none() {
         let two_listeners = config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
         let (before, identity, _) = example::started(&two_listeners);
         let (after, ..) = example::started(&config::example());
-        let Ok(Checked { method: Method::InPlace(listeners), .. }) = check(&before, after, identity) else {
+        let Ok(Checked { method: Method::InPlace(opened), .. }) = check(&before, after, identity) else {
             panic!("it is not applied in place")
         };
-        let service = before.services[0].id;
-        assert_eq!(listeners.closed, [(service, "0.0.0.0:81".parse().expect("an address"))]);
-        assert!(listeners.opened.iter().all(Vec::is_empty));
+        assert!(opened.is_empty());
     }
 
     #[test]

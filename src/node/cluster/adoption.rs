@@ -112,31 +112,32 @@ impl Router {
 }
 
 impl Adoption {
-    /// Begins an operator's request, or refuses it.
+    /// Begins an operator's request, or refuses it. Returns the inputs for the core.
     pub(crate) fn begin(
         &mut self,
         request: AdoptRequest,
         answer: oneshot::Sender<AdoptResult>,
-        core: &mut Core,
+        core: &Core,
         config: &Config,
         now: Time,
-    ) {
+    ) -> Vec<Input> {
         let vips = match self.check(&request, core, config, now) {
-            Ok(vips) => vips,
-            Err(report) => return drop(answer.send(Err(report))),
+            Ok(vips) if request.undo || vips.iter().any(|vip| core.holder(*vip, now).is_none()) => vips,
+            outcome => {
+                // Fails if the client has closed its connection.
+                let _ = answer.send(outcome.map(|_| format!("chinthe holds `{}` already", request.vip)));
+                return Vec::new();
+            }
         };
         let (step, time) = if request.undo {
             (Step::Offering, STEP_TIME)
-        } else if vips.iter().all(|vip| core.holder(*vip, now).is_some()) {
-            return drop(answer.send(Ok(format!("chinthe holds `{}` already", request.vip))));
         } else {
             (Step::Testing { number: 1 }, ANSWER_TIME)
         };
-        for vip in &vips {
-            core.handle(Input::Offer { vip: *vip, is_offered: request.undo }, now);
-        }
+        let inputs = vips.iter().map(|&vip| Input::Offer { vip, is_offered: request.undo }).collect();
         self.routers_of(&vips).for_each(|router| router.resign(now));
         self.request = Some(Request { name: request.vip, vips, step, ends_at: now + time, answer });
+        inputs
     }
 
     /// The VIPs that a request moves.
@@ -215,7 +216,7 @@ impl Adoption {
     }
 
     /// Sends the advertisements that are due, and continues a request. The control loop runs often enough for both.
-    pub(crate) fn update(&mut self, core: &mut Core, now: Time) {
+    pub(crate) fn update(&mut self, core: &Core, now: Time) -> Vec<Input> {
         for (vip, router) in &mut self.routers {
             let request = self.request.as_ref().filter(|request| request.vips.contains(vip));
             let is_master = match request.map(|request| request.step) {
@@ -235,21 +236,20 @@ impl Adoption {
                 router.advertise_at = router.socket.as_ref().map(|socket| now + socket.interval());
             }
         }
-        let Some(mut request) = self.request.take() else { return };
-        match self.advance(&mut request, core, now) {
-            None => self.request = Some(request),
-            Some(result) => {
-                for vip in request.vips {
-                    core.handle(Input::Offer { vip, is_offered: false }, now);
-                }
-                // Fails if the client has closed its connection.
-                let _ = request.answer.send(result);
-            }
+        let Some(mut request) = self.request.take() else { return Vec::new() };
+        let step = request.step;
+        if let Some(result) = self.advance(&mut request, core, now) {
+            // Fails if the client has closed its connection.
+            let _ = request.answer.send(result);
+            return request.vips.into_iter().map(|vip| Input::Offer { vip, is_offered: false }).collect();
         }
+        let request = self.request.insert(request);
+        let has_passed_tests = request.step == Step::Acquiring && step != Step::Acquiring;
+        request.vips.iter().filter(|_| has_passed_tests).map(|vip| Input::Adopt(*vip)).collect()
     }
 
     /// Returns the result when the request has ended.
-    fn advance(&mut self, request: &mut Request, core: &mut Core, now: Time) -> Option<AdoptResult> {
+    fn advance(&mut self, request: &mut Request, core: &Core, now: Time) -> Option<AdoptResult> {
         let Request { name, vips, step, ends_at, .. } = request;
         self.routers_of(vips).for_each(Router::read);
         let is_answered = self.routers_of(vips).all(|router| router.received == Some(Ok(())));
@@ -257,9 +257,6 @@ impl Adoption {
         let next = "stop keepalived on all nodes before you remove `vrrp`";
         match *step {
             Step::Testing { number: TESTS } if is_answered => {
-                for vip in vips {
-                    core.handle(Input::Adopt(*vip), now);
-                }
                 (*step, *ends_at) = (Step::Acquiring, now + STEP_TIME);
             }
             Step::Testing { number } if is_answered => {

@@ -93,7 +93,7 @@ impl ExpectedNodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
 
     /// The names of the nodes that ha1 misses, without any member.
     fn missing(cluster: &str, expected: &ExpectedNodes) -> Vec<String> {

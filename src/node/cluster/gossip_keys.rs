@@ -13,7 +13,7 @@
 //! | `pb/N` | a problem that only this node may see, as JSON; empty if there is none any more |
 //! | `rl` | this node's request in a reload of all nodes, as JSON; empty if there is none any more |
 //! | `rl/ID` | its answer to the request of another node, in the same way |
-//! | `adm/PLACE` | an operator override: `TARGET;KIND;VALUE;EXPIRES;STAMP;WRITER` |
+//! | `adm/SLOT` | an operator override: `TARGET;KIND;VALUE;EXPIRES;STAMP;WRITER` |
 //!
 //! `ID` is the hash of a name, 16 digits, so that keys stay short. Keys and values that this version does not know are
 //! ignored.
@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use crate::background::cluster_reload::{Answer, Request};
+use crate::cluster::reload_messages::{Answer, Request};
 use chinthe_config::{Config, Identity, Service, is_name};
 use chinthe_core::{
-    CheckResult, Core, Health, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue, Stamp, Time,
-    Verdict, VipId,
+    CheckResult, Core, Health, Member, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue,
+    Stamp, Time, Verdict, VipId,
 };
 use chinthe_peers::gossip::{MAX_VALUE_LENGTH, STATE};
 use chinthe_report::status::ProblemText;
@@ -52,7 +52,7 @@ const ALL_SERVICES: &str = "*";
 /// The end of the year 9999. A later stamp of an override is ignored: none could follow it. In milliseconds.
 const LATEST_STAMP: u64 = 253_402_300_799_999;
 
-/// The same moment on the clocks of all nodes.
+/// One moment on the clocks of all nodes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clocks<'a> {
     /// Milliseconds since the epoch.
@@ -68,6 +68,19 @@ impl Clocks<'_> {
     pub(crate) fn wall_of(self, member: MemberId) -> u64 {
         self.wall.saturating_add_signed(self.ahead.get(&member).copied().unwrap_or(0))
     }
+}
+
+/// Milliseconds since the epoch.
+pub(crate) fn wall_clock() -> u64 {
+    u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default()
+}
+
+/// How many milliseconds a member's wall clock is ahead of this node's, which is `wall_clock` at the time `now`.
+pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) -> i64 {
+    let age = now.since(member.advertised_at()).as_millis() as u64;
+    let difference =
+        i128::from(member.advertisement().wall_clock) - i128::from(wall_clock.saturating_sub(age));
+    i64::try_from(difference).unwrap_or(i64::MAX)
 }
 
 /// A complete takeover, as the new holder publishes it.
@@ -103,11 +116,10 @@ pub(crate) fn node_values(
         let letters = service.backends().iter().map(|backend| letter(backend.views().get(me)));
         values.insert(health_key(&configured.name), letters.collect());
     }
-    // An override that is replaced leaves its place to another one: the other nodes read a limited number of keys.
+    // An override that is replaced leaves its slot to another one: the other nodes read a limited number of keys.
     let overrides = core.overrides().iter().enumerate();
     values.extend(
-        overrides
-            .map(|(place, (target, entry))| (format!("{OVERRIDE}{place}"), override_value(target, entry))),
+        overrides.map(|(slot, (target, entry))| (format!("{OVERRIDE}{slot}"), override_value(target, entry))),
     );
     values
 }
@@ -127,7 +139,7 @@ pub(crate) fn failovers(
     })
 }
 
-/// All places for problems. Those that are not needed are empty.
+/// All slots for problems. Those that are not needed are empty.
 pub(crate) fn problem_values(problems: &[ProblemText]) -> impl Iterator<Item = (String, String)> {
     let shared = problems.iter().filter(|problem| problem.kind.is_shared()).map(problem_value);
     let values = shared.chain(std::iter::repeat_with(String::new)).take(MAX_PROBLEMS);
@@ -446,7 +458,7 @@ mod tests {
 
     #[test]
     fn a_long_answer_to_a_reload_request_fits_into_a_value() {
-        let request = Request { id: u64::MAX, step: crate::background::cluster_reload::Step::Check };
+        let request = Request { id: u64::MAX, step: crate::cluster::reload_messages::Step::Check };
         let answer =
             Answer { request, outcome: Err(format!("é\n{}", "\"".repeat(900))), admin_listeners: None };
         let values = BTreeMap::from([reload_request(Some(request)), reload_answer("ha1", Some(answer))]);

@@ -3,5 +3,6 @@
 pub(crate) mod adoption;
 pub(crate) mod expected_nodes;
 pub(crate) mod gossip_keys;
-pub(crate) mod scrape_targets;
+pub(crate) mod reload_messages;
+mod scrape_targets;
 pub(crate) mod state;

@@ -6,9 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use crate::background::cluster_reload::Requests;
+use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::gossip_keys::{self, Clocks, Failover};
+use crate::cluster::reload_messages::{Member, Requests, View};
 use crate::cluster::scrape_targets::{ScrapeTargets, reachable_address};
+use crate::setup::Node;
 use chinthe_config::{Config, Identity};
 use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
@@ -33,6 +35,7 @@ pub(crate) struct ClusterState {
     received: BTreeSet<MemberId>,
     is_synced: bool,
     scrape_targets: ScrapeTargets,
+    pub(crate) expected_nodes: ExpectedNodes,
 }
 
 /// Each other member's results of the checks, in the file's order. Members with another configuration are missing.
@@ -69,6 +72,7 @@ impl ClusterState {
             received: BTreeSet::new(),
             is_synced: false,
             scrape_targets: ScrapeTargets::new(&identity.name, admin_address),
+            expected_nodes: ExpectedNodes::default(),
         }
     }
 
@@ -180,9 +184,23 @@ impl ClusterState {
         self.is_synced
     }
 
-    /// The values that another member has published.
-    pub(crate) fn values_of(&self, name: &str) -> Option<&BTreeMap<String, String>> {
-        self.directory.members.get(name).map(|entry| &entry.values)
+    /// The members with their answers to a reload of the cluster.
+    pub(crate) fn reload_view(&self, core: &Core, node: &Node, now: Time) -> View {
+        let members = core.members().iter().filter(|(_, member)| member.state(now) != MemberState::Left);
+        let members = members.map(|(_, member)| {
+            let values = self.directory.members.get(member.name()).map(|entry| &entry.values);
+            let view = Member {
+                is_dead: member.state(now) == MemberState::Dead,
+                has_same_config: values.is_none_or(|values| gossip_keys::has_digest(values, &node.digest)),
+                answer: values
+                    .and_then(|values| gossip_keys::parse_reload_answer(values, &node.identity.name)),
+            };
+            (member.name().to_owned(), view)
+        });
+        let missing = self.expected_nodes.missing(core, &node.config, &node.identity).into_iter();
+        let missing =
+            missing.map(|peer| (peer.name, Member { is_dead: true, has_same_config: true, answer: None }));
+        View { digest: node.digest.clone(), members: members.chain(missing).collect() }
     }
 
     /// The values of this node that differ from those of the last call. The value of a removed service stays published: the
@@ -243,7 +261,7 @@ fn admin_address(config: &Config, identity: &Identity) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
 
     const DIGEST: &str = "0123456789abcdef";
     const CLOCKS: Clocks<'static> =

@@ -8,57 +8,60 @@
 //!                                └── state ──> status, log, metrics, gossip
 //! ```
 //!
-//! `inputs` has the left side of the picture, `outputs` the right side. The loop blocks only while it waits for the next
-//! event or deadline.
+//! This file has the flow between the core and the parts. What concerns one part alone is in that part.
 
-mod cluster_reload;
-mod inputs;
-mod network;
-mod notify;
-mod outputs;
+pub(crate) mod health;
+pub(crate) mod network;
 mod overrides;
-mod proxy_reports;
-pub(super) mod upgrade;
+mod saved;
 
-use std::iter;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{io, iter};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::sync::watch;
+use rustix::process::{Signal, getpid, kill_process};
+use tokio::sync::oneshot;
 
-use crate::background::SeedName;
-use crate::background::cluster_reload::Requests;
-use crate::background::inbox::DriverInbox;
+use self::health::Health;
+use self::network::Network;
+use self::saved::State;
+use crate::background::cluster_reload::Order;
+use crate::background::inbox::{DriverInbox, Notification};
+use crate::background::reload::{Checked, Method};
 use crate::cluster::adoption::Adoption;
-use crate::cluster::expected_nodes::ExpectedNodes;
-use crate::cluster::gossip_keys;
-use crate::cluster::state::ClusterState;
+use crate::cluster::gossip_keys::wall_clock;
 use crate::guard_supervisor::GuardSupervisor;
-use crate::report::failovers::FailoverReport;
-use crate::report::incidents::Incidents;
-use crate::report::problems;
-use crate::report::publisher::StatusPublisher;
-use crate::report::snapshot::StatusSource;
-use crate::report::systemd::Systemd;
-use crate::report::throttle::Throttle;
-use crate::services::draining::Draining;
-use crate::services::forwarding::Forwarding;
-use crate::services::worker_watch::WorkerWatch;
-use crate::setup::node_port::NodePort;
-use crate::upgrade::{OldDaemons, Replaced};
-use chinthe_config::{Config, Failure, Forward, Identity};
+use crate::report::forecast::Situation;
+use crate::report::{Reporter, snapshot};
+use crate::services::Services;
+use crate::services::pools::pools;
+use crate::setup::listeners::{Opened, Ports};
+use crate::setup::settings::core_settings;
+use crate::setup::validation::{Running, Valid};
+use crate::setup::{Node, vip_addresses};
+use crate::upgrade::{
+    AdminListeners, Attempt, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Predecessor, Purpose,
+    Reason, Replaced, Sockets, failure,
+};
+use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
-use chinthe_core::{Core, Input, ProbeMethod, ServiceId, Time, VipId};
-use chinthe_health::HealthChecks;
-use chinthe_peers::Peers;
-use chinthe_peers::gossip::Gossip;
-use chinthe_privileged::guard::clock;
-use chinthe_privileged::launcher::Launcher;
-use chinthe_proxy::{Forwarded, Proxy};
-use chinthe_report::telemetry::{Event, Metrics, milliseconds};
+use chinthe_core::{self as core, Core, Input, Output, ProbeMethod, Time, VipId};
+use chinthe_health::HealthReport;
+use chinthe_privileged::forwarding::ForwarderReport;
+use chinthe_privileged::guard::{OldHolders, Report, SpareOwner, VipReport, clock};
+use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_privileged::launcher::{Launcher, Role};
+use chinthe_proxy::Forwarded;
+use chinthe_report::admin::{
+    Operator, OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
+};
+use chinthe_report::telemetry::{Event, VERSION, milliseconds};
+use chinthe_wire::seal::Channel;
 
+/// The number of datagrams or reports that are handled before the loop turns to its other inputs.
+const READ_LIMIT: usize = 256;
 /// Members fall silent without an event, so the status is compared at least this often.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// How soon the node stops after its launcher.
@@ -69,43 +72,28 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The control loop with everything that it drives.
 pub(super) struct Driver {
     pub(super) core: Core,
-    pub(super) identity: Identity,
-    /// An operator has chosen the node's name with `--node`.
-    pub(super) is_name_chosen: bool,
-    pub(super) config: Config,
-    /// The first 16 digits of the configuration's digest.
-    pub(super) digest: String,
-    pub(super) metrics: Arc<Metrics>,
-
+    pub(super) node: Node,
     pub(super) inbox: DriverInbox,
     pub(super) launcher: Arc<Launcher>,
-    pub(super) check_launcher_at: Time,
     pub(super) guard: GuardSupervisor,
-    pub(super) forwarding: Forwarding,
-    pub(super) draining: Draining,
-    pub(super) peers: Peers,
-    pub(super) gossip: Gossip,
-    pub(super) proxy: Arc<Proxy>,
-    pub(super) health_checks: HealthChecks,
-    pub(super) node_port: NodePort,
-    pub(super) seed_names: watch::Sender<Vec<SeedName>>,
-    pub(super) reload_requests: watch::Sender<Requests>,
-
+    pub(super) network: Network,
+    pub(super) services: Services,
+    pub(super) health: Health,
     pub(super) adoption: Adoption,
-    pub(super) workers: WorkerWatch,
-    pub(super) cluster: ClusterState,
-    pub(super) failovers: FailoverReport,
-    pub(super) status: StatusPublisher,
-    pub(super) systemd: Systemd,
-    pub(super) incidents: Incidents,
-    pub(super) expected_nodes: ExpectedNodes,
-    pub(super) started_at: Time,
-    pub(super) throttle: Throttle,
-    /// When this node looks for another own address, because its own one is missing.
-    pub(super) check_address_at: Option<Time>,
+    pub(super) admin: AdminListeners,
+    pub(super) report: Reporter,
+    pub(super) upgrade: Option<Attempt>,
+    pub(super) check_launcher_at: Time,
     pub(super) pacing: Pacing,
     pub(super) stop: Option<Stop>,
-    pub(super) upgrades: upgrade::Upgrades,
+}
+
+/// What a new daemon has prepared, and uses only after it has taken over.
+pub(super) struct Inheritance {
+    pub(super) link: Link,
+    pub(super) sockets: Sockets,
+    pub(super) listeners: Opened,
+    pub(super) files: FilesDigest,
 }
 
 /// Why the control loop has ended.
@@ -128,16 +116,20 @@ pub(super) struct Stop {
 }
 
 impl Driver {
-    /// Runs the loop. A new daemon first takes over with what it has `prepared`.
-    pub(super) fn run(mut self, prepared: Option<upgrade::Prepared>) -> End {
-        if let Some(Err(error)) = prepared.map(|prepared| self.take_over(prepared)) {
+    /// Runs the loop. A new daemon first takes over from the old one.
+    pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> End {
+        // The outputs wait: a new daemon must send nothing before it has the state.
+        self.core.handle_all(self.services.listening_changes(&self.core, &self.node), clock::now());
+        if let Some(Err(error)) = inheritance.map(|inheritance| self.take_over(inheritance)) {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
             return End::Unused;
         }
-        self.update_peers();
-        self.update_pools();
+        self.services.update_pools(&self.core, &self.node);
+        self.carry_out_outputs();
         // Reports that arrived while the node started do not wake the loop.
         self.read_guard();
+        self.publish_status();
+        self.admin.pause.send_replace(false);
         while !self.has_stopped() {
             let deadline = self.next_deadline();
             self.guard.send_orders();
@@ -149,8 +141,7 @@ impl Driver {
             self.read_peers();
             self.guard.update_nodes(self.core.members());
             self.read_inbox();
-            self.read_forwarder();
-            self.read_connections();
+            self.update_services();
             self.check_sync();
             self.check_address();
             self.update_draining();
@@ -158,25 +149,21 @@ impl Driver {
                 self.handle(Input::Deadline);
             }
             self.update_adoption();
-            self.supervise_workers();
             self.supervise_guard(woke_at);
             self.publish_status_if_idle();
-            self.systemd.tick(self.stop.is_some(), woke_at);
+            self.report.systemd.tick(self.stop.is_some(), woke_at);
             if let Some((new, reason)) = self.continue_upgrade() {
                 return End::Replaced(Box::new(self.retire(new, reason)));
             }
         }
         self.guard.stop();
-        self.forwarding.stop();
-        self.proxy.close_listeners();
+        self.services.forwarding.stop();
+        self.services.proxy.close_listeners();
         // Connections through the VIPs have had their time, or their packets now reach another node.
-        let vips: Vec<_> =
-            self.config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect();
-        self.proxy.abandon_connections(None, &vips);
-        self.upgrades.old_daemons.abandon_connections(&vips);
+        self.services.abandon_connections(&vip_addresses(&self.node.config));
         // Other nodes continue them.
-        self.proxy.set_forwarded(Forwarded::default());
-        End::Stopped(self.stop.and_then(|stop| stop.error), self.upgrades.old_daemons)
+        self.services.proxy.set_forwarded(Forwarded::default());
+        End::Stopped(self.stop.and_then(|stop| stop.error), self.services.old_daemons)
     }
 
     fn next_deadline(&self) -> Time {
@@ -186,8 +173,8 @@ impl Driver {
     }
 
     fn wait(&self, deadline: Time) {
-        let sockets = iter::once(self.inbox.as_fd()).chain(self.peers.sockets());
-        let sockets = sockets.chain(self.guard.socket()).chain(self.forwarding.socket());
+        let sockets = iter::once(self.inbox.as_fd()).chain(self.network.peers.sockets());
+        let sockets = sockets.chain(self.guard.socket()).chain(self.services.forwarding.socket());
         let mut polled: Vec<_> = sockets.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
         let left = deadline.since(clock::now());
         let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
@@ -211,160 +198,740 @@ impl Driver {
     fn check_lateness(&mut self, deadline: Time, woke_at: Time) {
         let late = woke_at.since(deadline);
         if woke_at >= deadline {
-            self.metrics.counters.driver_lateness.with([]).observe(late.as_secs_f64());
+            self.report.metrics.counters.driver_lateness.with([]).observe(late.as_secs_f64());
         }
         if self.pacing.wake(&self.core, deadline, woke_at) {
-            if let Some(more) = self.throttle.admit(("late", ""), woke_at) {
+            if let Some(more) = self.report.throttle.admit(("late", ""), woke_at) {
                 Event::NodeLate { late_ms: milliseconds(late), more }.emit();
             }
-            self.metrics.counters.driver_stalls.with([]).inc();
-            self.workers.extend_time(woke_at);
+            self.report.metrics.counters.driver_stalls.with([]).inc();
+            self.services.workers.extend_time(woke_at);
             self.guard.extend_answer_time(woke_at);
             self.handle(Input::Stalled);
         }
     }
 
+    // From the parts to the core.
+
     fn handle(&mut self, input: Input) {
-        self.handle_all([input]);
+        self.handle_all(vec![input]);
     }
 
-    fn handle_all(&mut self, inputs: impl IntoIterator<Item = Input>) {
-        self.core.handle_all(inputs, clock::now());
-        self.carry_out_outputs();
+    fn handle_all(&mut self, inputs: Vec<Input>) {
+        if !inputs.is_empty() {
+            self.core.handle_all(inputs, clock::now());
+            self.carry_out_outputs();
+        }
+    }
+
+    fn read_guard(&mut self) {
+        for _ in 0..READ_LIMIT {
+            let reports = self.guard.receive();
+            if reports.is_empty() {
+                return;
+            }
+            let (mut inputs, mut announcements) = (Vec::new(), Vec::new());
+            for report in reports {
+                if changes_status(&report) {
+                    self.report.status.mark_changed();
+                }
+                match report {
+                    Report::Vip(vip, VipReport::Announced { failed, first }) => {
+                        announcements.push((vip, failed, first));
+                    }
+                    Report::Vip(vip, VipReport::NotDraining) => self.services.draining.end(vip),
+                    Report::NetworkChanged => self.handle_network_change(),
+                    _ => {}
+                }
+                inputs.extend(self.guard.handle_report(report, &self.core, &self.report.metrics));
+            }
+            self.handle_all(inputs);
+            for (id, failed, completes_takeover) in announcements {
+                let Some(vip) = self.node.vip(id) else { continue };
+                self.report.count_announcement(vip, failed);
+                if completes_takeover {
+                    let Reporter { failovers, metrics, .. } = &mut self.report;
+                    failovers.complete_takeover(id, &self.core, metrics, &self.services.proxy, clock::now());
+                }
+            }
+        }
+    }
+
+    fn handle_network_change(&mut self) {
+        if let Err(error) = self.network.follow_host(&self.node) {
+            self.begin_stop(Some(error));
+        }
+        // Clients that wait because there was no route try again.
+        self.services.update_pools(&self.core, &self.node);
+    }
+
+    fn check_address(&mut self) {
+        let Some(address) = self.network.check_address(&mut self.node, clock::now()) else { return };
+        self.guard.set_address(address);
+        self.admin.set_address(address);
+        self.handle(Input::OwnAddress(address));
+        self.report.status.mark_changed();
+        self.introduce();
+    }
+
+    fn read_peers(&mut self) {
+        let (inputs, is_awaited) = self.network.read(&self.services.forwarding, &mut self.report);
+        self.handle_all(inputs);
+        if is_awaited {
+            self.introduce();
+        }
+    }
+
+    /// Sends an advertisement outside the schedule, so that new peers learn of this node at once.
+    fn introduce(&mut self) {
+        let advertisement = self.core.introduce(clock::now());
+        self.carry_out(Output::Advertise(advertisement));
     }
 
     /// A starting node takes no VIP before it has the health views and overrides of its peers.
     fn check_sync(&mut self) {
-        if self.cluster.becomes_synced(&self.core, clock::now()) {
+        if self.network.cluster.becomes_synced(&self.core, clock::now()) {
             self.handle(Input::Synced);
         }
     }
 
-    /// Clients that the kernel assigns to a hung worker get no service, so the VIPs move to another node.
-    fn supervise_workers(&mut self) {
-        let Some(are_running) = self.workers.update(&self.proxy.loop_counts(), clock::now()) else { return };
-        if are_running {
-            Event::WorkerTurns {}.emit();
-        } else {
-            Event::WorkerStuck {}.emit();
+    fn update_services(&mut self) {
+        for report in self.services.forwarding.receive() {
+            match report {
+                ForwarderReport::Send { to, message } => {
+                    self.network.peers.send_connections(to, &message);
+                    self.report.count_messages(Channel::Connections, "out", 1);
+                }
+                ForwarderReport::State(state) => {
+                    self.services.forwarding.set_state(state);
+                    self.services.count_other_connections();
+                    self.report.status.mark_changed();
+                }
+            }
         }
-        self.set_listening(Forward::Proxy, are_running);
-    }
-
-    /// Whether this node accepts clients of the services that are forwarded in this way.
-    pub(super) fn set_listening(&mut self, by: Forward, listening: bool) {
-        let services = self.config.services.iter().filter(|service| service.forward == by);
-        let services: Vec<ServiceId> = services.map(|service| service.id).collect();
-        self.handle_all(services.into_iter().map(|service| Input::Listening { service, listening }));
+        self.guard.update_forwarding(self.services.forwarding.has_rules());
+        self.services.update(&self.core, &self.node, &self.launcher, clock::now());
+        let mut inputs = Vec::from_iter(self.services.forwarding.take_transfers());
+        inputs.extend(self.services.listening_changes(&self.core, &self.node));
+        // The core needs the number of connections only if a hand-back waits for their end.
+        if self.node.config.vips.iter().any(|vip| vip.preempt_when_connections_below.is_some()) {
+            let services = self.services.proxy.counters().services.into_iter();
+            inputs.extend(
+                services.map(|(service, counters)| Input::Connections { service, active: counters.active }),
+            );
+        }
+        self.handle_all(inputs);
     }
 
     /// Ends the draining of VIPs that have no connections left here.
     fn update_draining(&mut self) {
-        let connections = self.draining.all_connections();
-        for vip in
-            self.draining.update(&self.proxy, &self.upgrades.old_daemons, &self.config.services, clock::now())
-        {
-            self.guard.release(vip, false);
-            self.status.mark_changed();
+        let Services { draining, proxy, old_daemons, .. } = &mut self.services;
+        let connections = draining.all_connections();
+        let ended = draining.update(proxy, old_daemons, &self.node.config.services, clock::now());
+        if !ended.is_empty() || connections != draining.all_connections() {
+            self.report.status.mark_changed();
         }
-        if connections != self.draining.all_connections() {
-            self.status.mark_changed();
+        for vip in ended {
+            self.guard.release(vip, false);
         }
         self.carry_out_outputs();
     }
 
     fn update_adoption(&mut self) {
-        self.adoption.update_sockets(&self.config.vips, &self.identity.name, &self.launcher, clock::now());
-        self.adoption.update(&mut self.core, clock::now());
-        self.carry_out_outputs();
+        self.adoption.update_sockets(
+            &self.node.config.vips,
+            &self.node.identity.name,
+            &self.launcher,
+            clock::now(),
+        );
+        let inputs = self.adoption.update(&self.core, clock::now());
+        self.handle_all(inputs);
     }
 
     fn supervise_guard(&mut self, woke_at: Time) {
         if self.guard.supervise(&mut self.core, woke_at) {
-            self.update_peers();
+            self.guard.set_peers(self.network.peers.addresses());
         }
         self.carry_out_outputs();
+    }
+
+    fn read_inbox(&mut self) {
+        for notification in self.inbox.take() {
+            match notification {
+                Notification::Health(result) => self.handle_health(result),
+                Notification::Proxy(report) => {
+                    let input = self.report.handle_proxy_report(report, &self.core);
+                    self.handle_all(Vec::from_iter(input));
+                }
+                Notification::Gossip(news) => {
+                    match self.network.handle_gossip(news, &self.core, &self.node, &mut self.report) {
+                        Ok(inputs) => self.handle_all(inputs),
+                        Err(error) => self.begin_stop(Some(error)),
+                    }
+                }
+                Notification::Seed { name, addresses } => self.network.add_seed(name, addresses),
+                // The client has given up, and was told that nothing has changed.
+                Notification::SetOverride { answer, .. } if answer.is_closed() => {}
+                Notification::SetOverride { request, operator, answer, span } => {
+                    // By reference: this may be the last handle of the parent, if the client has closed its connection.
+                    let _span = tracing::info_span!(parent: &span, "driver.said").entered();
+                    let outcome = self.set_override(&request, operator);
+                    self.answer(Some(answer), outcome);
+                }
+                Notification::BeginReload { is_signal: true, .. } if self.postpone_reload() => {}
+                Notification::BeginReload { answer, .. } => {
+                    let current = || (self.node.clone(), self.services.listeners.in_use());
+                    // Fails if the background thread has ended.
+                    let _ = answer.send(self.check_can_change().map(|()| current()));
+                }
+                Notification::TryNewDaemon(answer) => self.start_new_daemon(Reason::Trial(answer)),
+                Notification::Reload { checked, by, answer } => self.reload(checked, by, answer),
+                Notification::Upgrade { by, answer } => {
+                    self.start_new_daemon(Reason::Replace { changed: None, by, answer });
+                }
+                Notification::ClusterReload(Order::Publish((key, value))) => {
+                    self.network.gossip.publish(key, value)
+                }
+                Notification::ClusterReload(Order::View(answer)) => {
+                    // Fails if the background thread has ended.
+                    let _ =
+                        answer.send(self.network.cluster.reload_view(&self.core, &self.node, clock::now()));
+                }
+                Notification::Adopt(request, answer) => {
+                    self.update_adoption();
+                    let inputs =
+                        self.adoption.begin(request, answer, &self.core, &self.node.config, clock::now());
+                    self.handle_all(inputs);
+                }
+                Notification::CopyState(recipient) => {
+                    // Fails if the client has closed its connection.
+                    let _ = recipient.send(Situation {
+                        core: self.core.clone(),
+                        config: self.node.config.clone(),
+                        identity: self.node.identity.clone(),
+                        check_results: self.network.cluster.check_results().clone(),
+                        now: clock::now(),
+                    });
+                }
+                Notification::Terminate => self.begin_stop(None),
+            }
+        }
+    }
+
+    fn handle_health(&mut self, result: HealthReport) {
+        let (core, report) = (&self.core, &mut self.report);
+        let input = match result {
+            HealthReport::Backend(result) => health::read_health_check(&result, core, report),
+            HealthReport::Agent(agent) => health::read_agent(agent, core, report),
+            HealthReport::Lookup(result) => {
+                let (has_changed, input) = (result.has_changed, health::read_lookup(result, core, report));
+                self.handle_all(Vec::from_iter(input));
+                if has_changed {
+                    self.report.incidents.retain(&self.core);
+                }
+                return;
+            }
+            HealthReport::Command { check, outcome } => {
+                let from = core.check_result(check).verdict;
+                let input = health::read_check(check, &outcome, &self.node.config, report);
+                self.handle_all(Vec::from_iter(input));
+                if from != self.core.check_result(check).verdict {
+                    self.report.status.mark_changed();
+                    health::report_check(check, from, outcome, &self.node.config);
+                }
+                return;
+            }
+            HealthReport::Notified { change, failure } => {
+                return self.health.handle_notified(&change, failure, core, report);
+            }
+        };
+        self.handle_all(Vec::from_iter(input));
+    }
+
+    /// Returns all overrides of the same target that are then in force.
+    fn set_override(&mut self, request: &OverrideRequest, operator: Operator) -> OverrideResult {
+        let (target, now) = (overrides::check(&self.core, &self.node, request)?, clock::now());
+        for setting in &request.settings {
+            let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
+            self.core.handle(Input::Override { target: target.clone(), entry }, now);
+            if !self.core.overrides().iter().any(|known| known == (&target, &entry)) {
+                return Err(OverrideRefused::TooMany);
+            }
+            let lasting = &request.duration.map_or_else(|| "until changed".into(), duration_text);
+            let (of, says, by) = (&target_text(&target), &setting.to_string(), &operator.to_string());
+            Event::OperatorSaid { of, says, lasting, by }.emit();
+        }
+        let mut overrides = snapshot::overrides(&self.core, &self.node.identity, now);
+        overrides.entries.retain(|entry| entry.target == target);
+        Ok(overrides)
+    }
+
+    // From the core to the parts.
+
+    fn carry_out_outputs(&mut self) {
+        loop {
+            while let Some(output) = self.core.poll_output() {
+                self.carry_out(output);
+            }
+            if let Some(peers) = self.network.take_changed_peers() {
+                self.guard.set_peers(peers);
+            }
+            self.guard.send_orders();
+            // All together: the core advertises all VIPs and renews all holds after each call.
+            let changes = self.services.draining.take_changes();
+            if changes.is_empty() {
+                return;
+            }
+            self.core.handle_all(changes, clock::now());
+        }
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Advertise(advertisement) => {
+                self.network.advertise(advertisement, &self.core, &self.report)
+            }
+            Output::Reply { to, mut advertisement } => {
+                advertisement.wall_clock = wall_clock();
+                self.network.send(to, &core::Message::Advertisement(advertisement), &self.core, &self.report);
+            }
+            Output::QueryPeer { to } => {
+                self.network.send(to, &core::Message::Query, &self.core, &self.report)
+            }
+            Output::Send { to, message } => self.network.send(to, &message, &self.core, &self.report),
+            Output::Hold { vip, until, term } => {
+                self.services.draining.end(vip);
+                let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));
+                self.guard.hold(vip, until, term, old_holders);
+            }
+            Output::Release { vip, planned } => {
+                let now = clock::now();
+                self.report.failovers.record_release_order(vip, now);
+                let planned = planned && !self.node.config.services.is_empty();
+                if planned {
+                    self.services.draining.begin(vip, self.node.addresses_of(vip), now);
+                }
+                self.guard.release(vip, planned);
+            }
+            Output::Announce { vip, anew } => self.guard.announce(vip, anew),
+            Output::ProbeAddress { vip, mac } => self.guard.probe(vip, mac),
+            Output::TryNeighbour { vip, address } => self.guard.try_neighbour(vip, address),
+            Output::PoolsChanged => {
+                self.report.status.mark_changed();
+                self.services.update_pools(&self.core, &self.node);
+            }
+            Output::BackendChanged { backend, change } => {
+                self.report.status.mark_changed();
+                self.report.report_verdict(backend, change, &self.core);
+            }
+            Output::CheckBackend { backend } => self.health.checks.check_now(backend),
+            Output::PauseHealthChecks { backend, pause } => self.health.checks.pause(backend, pause),
+            Output::OverrideChanged { entry, .. } => {
+                self.report.status.mark_changed();
+                self.report.measure_convergence(entry, &self.core, &self.node);
+            }
+            Output::MemberRemoved { member, address } => {
+                self.network.cluster.remove_member(member);
+                self.network.peers.remove(address);
+            }
+            Output::Conflict { vip, by } => self.report.report_conflict(vip, by, &self.core),
+            Output::Transition(transition) => {
+                self.report.status.mark_changed();
+                self.health.notify(&transition, &self.node, &mut self.report);
+                self.report.failovers.record_transition(transition, &self.report.metrics, clock::now());
+            }
+        }
     }
 
     /// A due deadline of the core, for example a takeover, comes before the status.
     fn publish_status_if_idle(&mut self) {
         let now = clock::now();
-        if now < self.core.next_deadline(now) || self.status.is_overdue(now) {
+        if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
             self.publish_status();
         }
     }
 
     /// Reports what has changed, and publishes it to the admin server and to the other nodes.
     fn publish_status(&mut self) {
-        let now = clock::now();
-        if self.failovers.report_moves(&self.core, now) {
-            self.status.mark_changed();
+        let (is_stopping, now) = (self.stop.is_some(), clock::now());
+        if self.report.report_changes(&self.core, &self.node, &self.services, is_stopping) {
+            self.look_for_foreign_hosts(now);
+            let Self { core, node, guard, network, services, report, .. } = self;
+            network.cluster.expected_nodes.update(core, &node.config, now);
+            let values = report.publish(core, node, guard, &network.cluster, services, is_stopping);
+            network.publish(values, core, node);
         }
-        self.failovers.report_connections(&self.proxy, &self.config, &self.metrics, now);
-        self.status.report_readiness(&self.core, &self.identity.name, self.stop.is_some());
-        self.status.report_members(&self.core, &self.metrics, now);
-        if !self.status.is_due(&self.core, now) {
-            return;
-        }
-        self.look_for_foreign_hosts(now);
-        let counters = self.proxy.counters();
-        self.incidents.count_shortages(counters.shortages, now);
-        self.expected_nodes.update(&self.core, &self.config, now);
-        let source = StatusSource {
-            core: &self.core,
-            config: &self.config,
-            identity: &self.identity,
-            digest: &self.digest,
-            guard: &self.guard,
-            cluster: &self.cluster,
-            expected_nodes: &self.expected_nodes,
-            forwarding: &self.forwarding,
-            draining: &self.draining,
-            failovers: &self.failovers,
-            incidents: &self.incidents,
-            started_at: self.started_at,
-            now,
-        };
-        let others = self.cluster.problems(&self.core, now);
-        let snapshot = source.snapshot(&self.metrics);
-        let found = problems::find(&source, &snapshot.status, &counters);
-        let problems = self.status.publish(snapshot, found, others, &self.core);
-        if self.stop.is_none() {
-            self.status.report_problems(&problems);
-        }
-        let takeovers = self.failovers.own_takeovers();
-        let Self { core, config, identity, digest, .. } = self;
-        let further = takeovers
-            .map(|(vip, failover)| gossip_keys::failover(vip, failover))
-            .chain(gossip_keys::problem_values(&problems))
-            .chain([gossip_keys::secret_value(&self.guard.secret_ids())]);
-        let values = self.cluster.values_to_publish(core, config, identity, digest, further);
-        for (key, value) in values {
-            self.gossip.publish(key, value);
-        }
+    }
+
+    /// Answers an operator. The status comes first, so that the client finds its change there.
+    fn answer<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
+        self.carry_out_outputs();
+        self.report.status.mark_changed();
+        self.publish_status();
+        // Fails if the client has closed its connection. The log has the result.
+        let _ = client.map(|client| client.send(outcome));
     }
 
     /// Another machine that uses a held VIP may be silent until it is asked. The core reports its answer as a conflict.
     fn look_for_foreign_hosts(&mut self, now: Time) {
-        let vips = self.core.vips().iter().zip(&self.config.vips);
+        let vips = self.core.vips().iter().zip(&self.node.config.vips);
         let held = vips
             .filter(|(vip, configured)| vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp);
         let held: Vec<VipId> = held.map(|(vip, _)| vip.id()).collect();
-        if let Some(vip) = self.incidents.next_probe(&held, now) {
+        if let Some(vip) = self.report.incidents.next_probe(&held, now) {
             self.guard.probe(vip, None);
         }
     }
+
+    // Reloads.
+
+    /// Checks that the configuration can change now.
+    fn check_can_change(&self) -> Result<(), ErrorReport> {
+        if self.stop.is_some() {
+            return Err(Failure::new("the daemon is stopping", "it reads the file at its next start").into());
+        }
+        if self.upgrade.is_some() {
+            return Err(Failure::new("a new daemon is starting", "try again in a few seconds").into());
+        }
+        Ok(())
+    }
+
+    /// Repeats a reload when the start of a new daemon is over. False if none is starting.
+    fn postpone_reload(&mut self) -> bool {
+        self.upgrade.as_mut().map(|attempt| attempt.reload_again = true).is_some()
+    }
+
+    /// Applies a configuration that was read again.
+    fn reload(
+        &mut self,
+        checked: Result<Box<Checked>, ErrorReport>,
+        by: String,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    ) {
+        if answer.is_none() && self.postpone_reload() {
+            return;
+        }
+        let outcome = match checked.and_then(|checked| self.check_can_change().map(|()| *checked)) {
+            Ok(Checked { changed, method: Method::NewDaemon, .. }) => {
+                return self.start_new_daemon(Reason::Replace { changed: Some(changed), by, answer });
+            }
+            Ok(Checked { valid, changed, method: Method::InPlace(listeners) }) => {
+                Ok(self.apply_config(valid, changed, listeners))
+            }
+            Err(refused) => Err(refused),
+        };
+        self.report_reload(outcome, &by, answer);
+    }
+
+    fn report_reload(
+        &mut self,
+        outcome: ReloadResult,
+        by: &str,
+        answer: Option<oneshot::Sender<ReloadResult>>,
+    ) {
+        if outcome.is_ok() {
+            self.health.repeat_failed_notify(&self.node, &mut self.report);
+        }
+        self.report.report_reload(&outcome, by);
+        self.answer(answer, outcome);
+    }
+
+    fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Opened) -> Reloaded {
+        let Valid {
+            node: Node { config, digest: short_digest, .. },
+            digest,
+            files,
+            secrets,
+            certificate,
+            interfaces,
+            ..
+        } = valid;
+        self.launcher.keep_files(files);
+        self.admin.reload(&config.admin, self.node.identity.address, certificate);
+        self.guard.replace_secrets(&secrets, &mut self.core);
+        let reloaded = Reloaded { config: short_digest.clone(), changed, ..Reloaded::default() };
+        if config == self.node.config && short_digest == self.node.digest {
+            return reloaded;
+        }
+        // The node's address may have changed since the check, so its identity stays.
+        let before = std::mem::replace(&mut self.node.config, config);
+        self.node.digest = short_digest;
+        let Self { core, node, services, report, .. } = self;
+        core.reload(core_settings(&node.config, &node.identity, &digest), clock::now());
+        report.metrics = Arc::new(report.metrics.with_config(&node.config, &config::hex(&digest)));
+        report.failovers.reload(&node.config);
+        report.incidents.retain(core);
+        self.health.reload(&node.config, core);
+
+        let (mut removed, addresses) = (vip_addresses(&before), vip_addresses(&node.config));
+        removed.retain(|address| !addresses.contains(address));
+        if !removed.is_empty() {
+            services.abandon_connections(&removed);
+        }
+        for vip in before.vips.iter().map(|vip| vip.id).filter(|vip| core.vip(*vip).is_none()) {
+            services.draining.end(vip);
+        }
+        services.apply(listeners, core, node, clock::now());
+        let mut inputs = services.listening_changes(core, node);
+        inputs.extend(self.network.reload(&interfaces, core, node, report));
+        self.guard.reload(&node.config, interfaces, core);
+        self.handle_all(inputs);
+        reloaded
+    }
+
+    // The replacement of the daemon, in the old daemon. See `crate::upgrade`.
+
+    /// Starts a new daemon. This one works as usual meanwhile.
+    fn start_new_daemon(&mut self, reason: Reason) {
+        if self.upgrade.is_some() && matches!(reason, Reason::Replace { answer: None, .. }) {
+            // A signal to all processes arrives twice.
+            return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
+        }
+        let thread = self.check_can_change().and_then(|()| {
+            if self.services.old_daemons.is_full() {
+                let hint = "wait until one has ended, at most for `drain_timeout`, or restart chinthe";
+                return Err(Failure::new("too many old daemons still have open connections", hint).into());
+            }
+            self.start_thread(&reason).map_err(|error| failure(&error).into())
+        });
+        match thread {
+            Ok(thread) => self.upgrade = Some(Attempt::new(reason, thread)),
+            Err(refused) => self.report_refusal(reason, refused),
+        }
+    }
+
+    fn start_thread(
+        &self,
+        reason: &Reason,
+    ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
+        let mut sockets = self.admin.copy_sockets()?;
+        sockets.add_copy(Purpose::Peers(self.node.identity.address), self.network.peers.own_socket())?;
+        if let Some(socket) = self.guard.instance_socket() {
+            sockets.add_copy(Purpose::Instance, socket)?;
+        }
+        for (role, owner) in
+            [(Role::Guard, &self.guard.spare_owner), (Role::Forwarder, &self.services.forwarding.spare_owner)]
+        {
+            if let Some(SpareOwner(socket)) = owner {
+                sockets.add_copy(Purpose::SpareOwner(role), socket)?;
+            }
+        }
+        self.services.old_daemons.copy_links(&mut sockets)?;
+        let predecessor = Predecessor {
+            node: self.node.identity.name.clone(),
+            node_port: self.node.config.admin.node_port.as_ref().map(|listener| listener.port),
+            is_trial: matches!(reason, Reason::Trial(_)),
+            running: Running::new(&self.node, Ports::new()),
+        };
+        let upgrade = matches!(reason, Reason::Replace { changed: None, .. });
+        NewDaemon::start(
+            Arc::clone(&self.launcher),
+            upgrade,
+            predecessor,
+            sockets,
+            self.services.proxy.copy_listeners(),
+        )
+    }
+
+    /// Passes the state to a new daemon that is ready. After `Some`, this daemon must send nothing to other nodes.
+    fn continue_upgrade(&mut self) -> Option<(NewDaemon, Reason)> {
+        let mut attempt = self.upgrade.take()?;
+        match (self.hand_over(&mut attempt), attempt.reason) {
+            (Ok(false), reason) => {
+                attempt.reason = reason;
+                self.upgrade = Some(attempt);
+                return None;
+            }
+            (Ok(true), Reason::Trial(answer)) => drop(answer.send(Ok(attempt.new?.config))),
+            (Ok(true), reason) => return Some((attempt.new?, reason)),
+            (Err(refused), reason) => {
+                // Fails if the launcher is dead. Then this process dies, too.
+                let _ = self.launcher.kill(Role::NewDaemon);
+                self.report_refusal(reason, refused);
+            }
+        }
+        if attempt.reload_again {
+            request_reload();
+        }
+        None
+    }
+
+    /// True if the new daemon has accepted the state, or has passed its trial. False while the attempt continues.
+    fn hand_over(&mut self, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
+        let Attempt { deadline, reload_again, .. } = *attempt;
+        let (is_trial, now) = (matches!(attempt.reason, Reason::Trial(_)), clock::now());
+        let Some(new) = attempt.ready_daemon(now)? else { return Ok(false) };
+        self.check_can_change()?;
+        let obstacle = if self.health.is_notifying() {
+            Failure::new("a command of `notify` still runs", "try again when it has ended")
+        } else if !self.core.can_save(now) || !self.guard.is_at_rest() {
+            failure(&io::Error::other("a VIP is moving, or the guard does not work"))
+        } else if is_trial {
+            return Ok(true);
+        } else {
+            let state = State { reload_again, ..self.save(now) };
+            // The holds and the fence that `save` has renewed outlast the offer.
+            return Ok(new
+                .offer(&state, now, self.core.fence_time() / 2)
+                .map_err(|error| failure(&error))?);
+        };
+        if now < deadline { Ok(false) } else { Err(obstacle.into()) }
+    }
+
+    fn report_refusal(&mut self, reason: Reason, refused: ErrorReport) {
+        match reason {
+            Reason::Replace { by, answer, .. } => self.report_reload(Err(refused), &by, answer),
+            Reason::Trial(answer) => drop(answer.send(Err(refused))),
+        }
+    }
+
+    fn save(&mut self, now: Time) -> State {
+        let core = self.core.save(now);
+        self.carry_out_outputs();
+        let vips = || self.core.vips().iter().map(core::VipInstance::id);
+        let failed_notify = self.report.incidents.notify_failures.iter();
+        State {
+            version: VERSION.into(),
+            started_at: self.report.started_at.as_nanos(),
+            core,
+            envelopes: self.network.peers.save(),
+            locations: self.guard.places(),
+            fence_missing: self.guard.fence_missing().map(str::to_owned),
+            changed_at: vips().map(|vip| (vip.0, self.report.failovers.state_since(vip))).collect(),
+            draining_since: vips()
+                .filter_map(|vip| Some((vip.0, self.services.draining.since(vip)?.as_nanos())))
+                .collect(),
+            failed_notify: failed_notify
+                .map(|(vip, (transition, _))| (vip.0, transition.cause.as_str().into()))
+                .collect(),
+            left: self.network.cluster.expected_nodes.left.clone(),
+            ..State::of_cluster(&self.core)
+        }
+    }
+
+    /// Ends everything except the open connections, after the new daemon has accepted the state.
+    fn retire(mut self, new: NewDaemon, reason: Reason) -> Replaced {
+        let NewDaemon { mut link, version, config, .. } = new;
+        self.admin.pause.send_replace(true);
+        drop(self.network.gossip);
+        let running = link.receive(clock::now() + PREPARE_TIMEOUT);
+        self.services.proxy.close_listeners();
+        self.services.proxy.set_forwarded(Forwarded::default());
+        if let Ok((Message::Running { has_forwarder: false }, _)) = running {
+            self.services.forwarding.stop();
+        }
+        if let Reason::Replace { changed, by, answer } = reason {
+            let changed = changed.unwrap_or_else(|| vec![format!("version {VERSION} to {version}")]);
+            let outcome = match running {
+                Ok(_) => {
+                    Event::ConfigReloaded { config: &config, changed: &changed.join(", "), by: &by }.emit();
+                    Ok(Reloaded { config, changed, ..Reloaded::default() })
+                }
+                Err(error) => Err(Failure::new(
+                    format!("the new daemon has failed after it took over: {error}"),
+                    "see `chinthe status` and the log",
+                )
+                .into()),
+            };
+            // Fails if the client has closed its connection.
+            let _ = answer.map(|answer| answer.send(outcome));
+        }
+        Replaced {
+            link,
+            pools: pools(&self.core, &self.node.config),
+            services: self.node.config.services,
+            guard: self.guard.into_guard(),
+        }
+    }
+
+    // The replacement of the daemon, in the new daemon.
+
+    /// Waits for the state of the old daemon, and continues its work. Fails if the old daemon continues itself.
+    fn take_over(&mut self, inheritance: Inheritance) -> io::Result<()> {
+        let Inheritance { mut link, mut sockets, listeners, files } = inheritance;
+        let state: State = loop {
+            link.send(&Message::Ready { version: VERSION.into(), config: self.node.digest.clone() })?;
+            if let Some(state) = link.accept_state(clock::now() + PREPARE_TIMEOUT * 2)? {
+                break state;
+            }
+        };
+        self.launcher.take_over()?;
+        if let Some(socket) = sockets.take(&Purpose::SpareOwner(Role::Guard)) {
+            self.guard.spare_owner = Some(SpareOwner(socket));
+        }
+        self.launcher.kill(Role::Guard)?;
+        self.restore(&state, clock::now());
+        self.supervise_guard(clock::now());
+
+        let streams = listeners.iter().filter(|(listener, _)| listener.transport == Transport::Tcp);
+        for socket in streams.flat_map(|(_, sockets)| sockets) {
+            // This also changes the length of an inherited queue.
+            if let Err(error) = socket.listen(self.node.config.proxy.backlog.into()) {
+                tracing::error!(%error, "a proxy worker can't listen");
+            }
+        }
+        self.services.apply(listeners, &self.core, &self.node, clock::now());
+        let has_forwarder = self.services.forwarding.status().is_some();
+        if has_forwarder {
+            // Its rules stay until the new forwarder replaces them.
+            self.services.forwarding.spare_owner =
+                sockets.take(&Purpose::SpareOwner(Role::Forwarder)).map(SpareOwner);
+            self.launcher.kill(Role::Forwarder)?;
+            self.update_services();
+        }
+        self.launcher.upgrade()?;
+        self.launcher.keep_files(files);
+        Event::NodeUpgraded { node: &self.node.identity.name, from: &state.version, to: VERSION }.emit();
+        self.publish_status();
+        self.admin.pause.send_replace(false);
+        // Fails if the old daemon was killed.
+        let _ = link.send(&Message::Running { has_forwarder });
+        self.services.old_daemons.add(link);
+        while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
+            self.services.old_daemons.add(Link::new(socket));
+        }
+        if state.reload_again {
+            request_reload();
+        }
+        Ok(())
+    }
+
+    fn restore(&mut self, state: &State, now: Time) {
+        self.network.peers.restore(&state.envelopes, state.senders().collect(), now);
+        self.core.restore(&state.core, state.inputs(now), now);
+        self.report.started_at = Time::from_nanos(state.started_at);
+        self.network.cluster.expected_nodes.left.clone_from(&state.left);
+        for (vip, cause) in &state.failed_notify {
+            if let Some(transition) = health::repeated_transition(VipId(*vip), cause, &self.core, now) {
+                self.health.notify(&transition, &self.node, &mut self.report);
+            }
+        }
+        for (vip, since) in &state.changed_at {
+            self.report.failovers.restore(VipId(*vip), *since, self.core.holder(VipId(*vip), now));
+        }
+        self.guard.restore(&state.locations, state.fence_missing.clone(), &self.core);
+        for (vip, since) in
+            state.draining_since.iter().map(|(vip, since)| (VipId(*vip), Time::from_nanos(*since)))
+        {
+            if self.core.vip(vip).is_some() {
+                self.services.draining.begin(vip, self.node.addresses_of(vip), since);
+                self.guard.release(vip, true);
+            }
+        }
+    }
+
+    // The stop.
 
     fn begin_stop(&mut self, error: Option<Failure>) {
         let now = clock::now();
         if let Some(stop) = &self.stop {
             if error.is_none() && stop.progress.is_second_request(now) {
-                self.draining.cut(now);
+                self.services.draining.cut(now);
             }
             return;
         }
-        Event::NodeStopping { node: &self.identity.name }.emit();
-        self.draining.stop(now);
+        Event::NodeStopping { node: &self.node.identity.name }.emit();
+        self.services.draining.stop(now);
         self.stop = Some(Stop {
             progress: Shutdown::new(now),
             error,
@@ -378,15 +945,29 @@ impl Driver {
         loop {
             match progress.next_step(
                 &self.core,
-                !self.draining.is_empty(),
-                self.gossip.has_left(),
+                !self.services.draining.is_empty(),
+                self.network.gossip.has_left(),
                 clock::now(),
             ) {
-                Some(ShutdownStep::CloseListeners) => self.proxy.close_listeners(),
-                Some(ShutdownStep::LeaveGossip) => self.gossip.leave(LEAVE_TIMEOUT),
+                Some(ShutdownStep::CloseListeners) => self.services.proxy.close_listeners(),
+                Some(ShutdownStep::LeaveGossip) => self.network.gossip.leave(LEAVE_TIMEOUT),
                 Some(ShutdownStep::Exit) => return true,
                 None => return false,
             }
         }
     }
+}
+
+/// False for the frequent reports of the guard. Only the core's reaction to them can change the status.
+fn changes_status(report: &Report) -> bool {
+    use VipReport::{Answered, Held, Neighbour, Probed};
+    !matches!(
+        report,
+        Report::Waiting | Report::Vip(_, Held { .. } | Probed { .. } | Answered { .. } | Neighbour { .. })
+    )
+}
+
+fn request_reload() {
+    // A process can always send itself a signal.
+    let _ = kill_process(getpid(), Signal::HUP);
 }

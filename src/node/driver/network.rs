@@ -1,94 +1,248 @@
-//! Changes of this machine's interfaces and addresses, as the guard reports them or a reload makes them.
+//! The exchange with the other nodes: sealed messages, gossip, and the addresses of both.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::Driver;
+use tokio::sync::watch;
+
+use super::READ_LIMIT;
+use crate::background::{SeedName, seed_names};
+use crate::cluster::gossip_keys::{Clocks, milliseconds_ahead, wall_clock};
+use crate::cluster::reload_messages::Requests;
+use crate::cluster::state::{Changes, ClusterState};
+use crate::report::Reporter;
+use crate::services::forwarding::Forwarding;
+use crate::setup::Node;
+use crate::setup::settings::known_addresses;
+use chinthe_config::Failure;
 use chinthe_config::identity::{self, ThisHost};
-use chinthe_config::{Config, Failure};
-use chinthe_core::Input;
-use chinthe_peers as peers;
+use chinthe_core::{Advertisement, Core, Input, Member, MemberId, Message, Time};
+use chinthe_peers::gossip::{self, Gossip};
+use chinthe_peers::{self as peers, Peers, Received};
 use chinthe_privileged::guard::clock;
 use chinthe_report::telemetry::Event;
+use chinthe_wire::seal::Channel;
 
 /// How long the own address has to be missing before the node uses another one. A restart of the network or a new DHCP lease
 /// removes an address for a moment.
-const PATIENCE: Duration = Duration::from_secs(3);
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Driver {
-    pub(super) fn handle_network_change(&mut self) {
+pub(crate) struct Network {
+    pub(super) peers: Peers,
+    pub(super) gossip: Gossip,
+    pub(super) cluster: ClusterState,
+    /// The names that the background thread resolves.
+    pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
+    /// The requests of other nodes that the background thread answers.
+    pub(crate) reload_requests: watch::Sender<Requests>,
+    /// Gossip and the guard don't have the current addresses of the peers.
+    has_other_peers: bool,
+    /// An operator has chosen the node's name with `--node`.
+    is_name_chosen: bool,
+    /// When this node looks for another own address, because its own one is missing.
+    check_address_at: Option<Time>,
+}
+
+impl Network {
+    pub(crate) fn new(peers: Peers, gossip: Gossip, node: &Node, is_name_chosen: bool) -> Self {
+        Self {
+            peers,
+            gossip,
+            cluster: ClusterState::new(&node.config, &node.identity),
+            seed_names: watch::Sender::new(seed_names(&node.config)),
+            reload_requests: watch::Sender::default(),
+            has_other_peers: true,
+            is_name_chosen,
+            check_address_at: None,
+        }
+    }
+
+    /// Returns the messages for the core, and whether a peer waits for a first advertisement of this node.
+    pub(super) fn read(&mut self, forwarding: &Forwarding, report: &mut Reporter) -> (Vec<Input>, bool) {
+        let recipients = self.peers.count();
+        let (mut inputs, mut is_proven) = (Vec::new(), false);
+        for _ in 0..READ_LIMIT {
+            match self.peers.receive(clock::now()) {
+                None => break,
+                Some(Received::Input(channel, input)) => {
+                    report.count_messages(channel, "in", 1);
+                    inputs.push(input);
+                }
+                Some(Received::Proven) => is_proven = true,
+                Some(Received::Handshake) => {}
+                Some(Received::Connections(from, message)) => {
+                    report.count_messages(Channel::Connections, "in", 1);
+                    forwarding.deliver(from, message);
+                }
+                Some(Received::Gossip(datagram, from)) => self.gossip.receive(datagram, from),
+                Some(Received::Rejected(channel, reason, from)) => {
+                    // Another cluster may send beacons on the same network.
+                    if channel != Channel::Beacon {
+                        report.incidents.record_rejected(from, reason, clock::now());
+                    }
+                    report.report_rejected(channel, reason);
+                }
+            }
+        }
+        let has_new_peers = self.peers.count() != recipients;
+        self.has_other_peers |= has_new_peers;
+        (inputs, has_new_peers || is_proven)
+    }
+
+    pub(super) fn advertise(&mut self, mut advertisement: Advertisement, core: &Core, report: &Reporter) {
+        advertisement.wall_clock = wall_clock();
+        let (sent, beacons) = self.peers.advertise(advertisement, core.may_beacon(clock::now()));
+        report.count_messages(Channel::Advertisement, "out", sent);
+        report.count_messages(Channel::Beacon, "out", beacons);
+    }
+
+    pub(super) fn send(&mut self, to: MemberId, message: &Message, core: &Core, report: &Reporter) {
+        let Some(address) = core.members().get(to).map(Member::address) else { return };
+        self.peers.send(address, message);
+        report.count_messages(Channel::Advertisement, "out", 1);
+    }
+
+    /// The addresses of the peers, if they have changed since the last call. Gossip gets them, too.
+    pub(super) fn take_changed_peers(&mut self) -> Option<Vec<SocketAddr>> {
+        let peers = std::mem::take(&mut self.has_other_peers).then(|| self.peers.addresses())?;
+        self.gossip.set_peers(peers.iter().copied());
+        Some(peers)
+    }
+
+    pub(super) fn add_seed(&mut self, name: String, addresses: Vec<SocketAddr>) {
+        self.cluster.expected_nodes.resolve(name, addresses.iter().map(SocketAddr::ip).collect());
+        self.has_other_peers |= self.peers.add_configured(addresses);
+    }
+
+    /// Returns the inputs for the core. Fails if the node has to stop.
+    pub(super) fn handle_gossip(
+        &mut self,
+        news: gossip::Report,
+        core: &Core,
+        node: &Node,
+        report: &mut Reporter,
+    ) -> Result<Vec<Input>, Failure> {
+        match news {
+            gossip::Report::Directory(directory) => {
+                let changes = with_clocks(core, |clocks| {
+                    self.cluster.update(directory, &node.config, &node.digest, clocks)
+                });
+                return Ok(self.apply(changes, report));
+            }
+            gossip::Report::NameTaken { address, younger } => {
+                Event::PeerNameTaken { node: &node.identity.name, address: &address.to_string(), younger }
+                    .emit();
+                if younger {
+                    let message =
+                        format!("another node at {} has the same name, and was there first", address.ip());
+                    return Err(Failure::new(
+                        message,
+                        "give each node its own name: `--node NAME`, or the host name",
+                    ));
+                }
+            }
+            gossip::Report::Traffic { received, sent, bytes_received, bytes_sent } => {
+                report.count_messages(Channel::Gossip, "in", received);
+                report.count_messages(Channel::Gossip, "out", sent);
+                report.metrics.counters.gossip_bytes.with(["in"]).inc_by(bytes_received);
+                report.metrics.counters.gossip_bytes.with(["out"]).inc_by(bytes_sent);
+            }
+            gossip::Report::Rejected(reason) => report.report_rejected(Channel::Gossip, reason),
+            gossip::Report::Dropped { why, count } => {
+                let labels = ["gossip", why.as_str()];
+                report.metrics.counters.peer_messages_rejected.with(labels).inc_by(count);
+                tracing::debug!(reason = why.as_str(), count, "gossip dropped something");
+            }
+            gossip::Report::Died { restarts } => Event::GossipDied { restarts }.emit(),
+        }
+        Ok(Vec::new())
+    }
+
+    /// Continues with another configuration, whose VIPs have these `interfaces`. Returns the inputs for the core.
+    pub(super) fn reload(
+        &mut self,
+        interfaces: &[String],
+        core: &Core,
+        node: &Node,
+        report: &mut Reporter,
+    ) -> Vec<Input> {
+        if let Err(error) = self.peers.set_interfaces(interfaces) {
+            tracing::warn!("{error}");
+        }
+        self.seed_names.send_replace(seed_names(&node.config));
+        self.has_other_peers |= self.peers.add_configured(known_addresses(&node.config));
+        self.cluster.set_address(&node.config, &node.identity);
+        let changes = with_clocks(core, |clocks| self.cluster.reload(&node.config, &node.digest, clocks));
+        self.apply(changes, report)
+    }
+
+    fn apply(&mut self, changes: Changes, report: &mut Reporter) -> Vec<Input> {
+        for address in changes.left {
+            self.peers.remove(address);
+        }
+        self.has_other_peers |= self.peers.add(changes.live);
+        self.reload_requests.send_replace(changes.reload_requests);
+        if changes.status {
+            report.status.mark_changed();
+        }
+        changes.inputs
+    }
+
+    /// Publishes the values that have changed. `further` are those that don't come from the core.
+    pub(super) fn publish(&mut self, further: Vec<(String, String)>, core: &Core, node: &Node) {
+        let Node { config, identity, digest } = node;
+        for (key, value) in
+            self.cluster.values_to_publish(core, config, identity, digest, further.into_iter())
+        {
+            self.gossip.publish(key, value);
+        }
+    }
+
+    /// Follows a change of this machine's interfaces or addresses. Fails if the node has to stop.
+    pub(super) fn follow_host(&mut self, node: &Node) -> Result<(), Failure> {
+        let Node { config, identity, .. } = node;
         if let Err(error) = self.peers.follow_interfaces() {
             tracing::warn!("{error}");
         }
-        if !self.is_name_chosen
-            && let Some(name) = identity::late_name(&self.config, &self.identity, &ThisHost)
-        {
-            let message = format!("this node is `{name}`: its address has arrived after the start");
-            self.begin_stop(Some(Failure::new(message, "start chinthe again, as systemd does")));
-        }
-        let address = identity::current_address(&self.config, &self.identity, &ThisHost);
-        self.check_address_at = if address == Some(self.identity.address) {
-            None
-        } else {
-            self.check_address_at.or_else(|| Some(clock::now() + PATIENCE))
+        let is_missing = identity::current_address(config, identity, &ThisHost) != Some(identity.address);
+        self.check_address_at =
+            is_missing.then(|| self.check_address_at.unwrap_or(clock::now() + ADDRESS_TIMEOUT));
+        let Some(name) = identity::late_name(config, identity, &ThisHost).filter(|_| !self.is_name_chosen)
+        else {
+            return Ok(());
         };
-        self.status.mark_changed();
-        // Clients that wait because there was no route try again.
-        self.update_pools();
-    }
-
-    /// Follows a reload, which can add, change and remove VIPs. `interfaces` are those of the new VIPs.
-    pub(super) fn apply_vips(&mut self, before: &Config, interfaces: Vec<String>) {
-        if let Err(error) = self.peers.set_interfaces(&interfaces) {
-            tracing::warn!("{error}");
-        }
-        let addresses = |config: &Config| -> BTreeSet<IpAddr> {
-            config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
-        };
-        let removed = Vec::from_iter(&addresses(before) - &addresses(&self.config));
-        if !removed.is_empty() {
-            self.proxy.abandon_connections(None, &removed);
-            self.upgrades.old_daemons.abandon_connections(&removed);
-        }
-        for vip in before.vips.iter().map(|vip| vip.id) {
-            if self.core.vip(vip).is_none() {
-                self.draining.end(vip);
-            }
-        }
-        self.failovers.reload(&self.config);
-        self.guard.reload(&self.config, interfaces, &self.core);
+        let message = format!("this node is `{name}`: its address has arrived after the start");
+        Err(Failure::new(message, "start chinthe again, as systemd does"))
     }
 
     /// Uses another address of this machine if the own one has been missing for a while, or the configured one is back.
-    pub(super) fn check_address(&mut self) {
-        let now = clock::now();
-        if self.check_address_at.is_none_or(|at| now < at) {
-            return;
+    /// Returns the new address.
+    pub(super) fn check_address(&mut self, node: &mut Node, now: Time) -> Option<IpAddr> {
+        *self.check_address_at.as_mut().filter(|at| now >= **at)? = now + ADDRESS_TIMEOUT;
+        let address = identity::current_address(&node.config, &node.identity, &ThisHost)?;
+        if address == node.identity.address {
+            self.check_address_at = None;
+            return None;
         }
-        self.check_address_at = Some(now + PATIENCE);
-        match identity::current_address(&self.config, &self.identity, &ThisHost) {
-            Some(address) if address == self.identity.address => self.check_address_at = None,
-            Some(address) => self.move_to(address),
-            None => {}
-        }
-    }
-
-    fn move_to(&mut self, address: IpAddr) {
-        if let Err(error) = self.peers.set_address(address) {
-            return tracing::warn!("can't use another address: {error}");
-        }
-        let before = std::mem::replace(&mut self.identity.address, address);
-        let (node, from, to) = (&self.identity.name, &before.to_string(), &address.to_string());
-        Event::NodeMoved { node, from, to }.emit();
-        self.check_address_at = None;
-        self.core.handle(Input::OwnAddress(address), clock::now());
-        self.guard.set_address(address);
-        self.node_port.set_address(address);
+        self.peers
+            .set_address(address)
+            .inspect_err(|error| tracing::warn!("can't use another address: {error}"))
+            .ok()?;
+        let before = std::mem::replace(&mut node.identity.address, address);
+        Event::NodeMoved { node: &node.identity.name, from: &before.to_string(), to: &address.to_string() }
+            .emit();
+        (self.check_address_at, self.has_other_peers) = (None, true);
         self.gossip.set_address(SocketAddr::new(address, peers::PORT));
-        self.cluster.set_address(&self.config, &self.identity);
-        self.status.mark_changed();
-        self.update_peers();
-        self.introduce();
+        self.cluster.set_address(&node.config, &node.identity);
+        Some(address)
     }
+}
+
+/// Calls `read` with the clocks of all members at this moment.
+fn with_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
+    let (wall, now) = (wall_clock(), clock::now());
+    let ahead: BTreeMap<_, _> =
+        core.members().iter().map(|(id, member)| (id, milliseconds_ahead(member, wall, now))).collect();
+    read(Clocks { wall, now, ahead: &ahead })
 }

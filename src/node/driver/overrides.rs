@@ -1,61 +1,52 @@
 //! Operator overrides that are set on this node: checks, and how they reach the core.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use jiff::Timestamp;
-
-use crate::report::snapshot;
-use chinthe_config::{Config, Identity, did_you_mean, duration_text};
-use chinthe_core::{Core, Input, Override, OverrideTarget, Time};
-use chinthe_report::admin::{
-    Operator, OverrideRefused, OverrideRequest, OverrideResult, OverrideSetting, target_text,
-};
-use chinthe_report::telemetry::Event;
+use crate::cluster::gossip_keys::wall_clock;
+use crate::setup::Node;
+use chinthe_config::{Config, Identity, Vip, did_you_mean};
+use chinthe_core::{Core, Override, OverrideTarget, Time};
+use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_wire::member_id;
 
-/// Gives an override to the core. Returns all overrides of the same target that are then in force.
-pub(super) fn apply(
-    core: &mut Core,
-    config: &Config,
-    identity: &Identity,
+/// Checks a request. Returns its target, which is the leader for a VIP of a group.
+pub(super) fn check(
+    core: &Core,
+    node: &Node,
     request: &OverrideRequest,
-    operator: Operator,
-    now: Time,
-) -> OverrideResult {
+) -> Result<OverrideTarget, OverrideRefused> {
+    let Node { config, identity, .. } = node;
     check_target(core, config, identity, &request.target)?;
-    let mut request = request.clone();
-    if let OverrideTarget::Vip { vip } = &mut request.target
-        && let Some(configured) = config.vips.iter().find(|known| known.name == *vip)
-    {
-        configured.elected_as().clone_into(vip);
-    }
-    let wall_clock = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default();
     for setting in &request.settings {
-        if let OverrideSetting::Holder(Some(node)) = setting {
-            check_holder(core, config, identity, node)?;
+        if let OverrideSetting::Holder(Some(holder)) = setting {
+            check_holder(core, config, identity, holder)?;
         }
-        let expires = request.duration.map(|duration| wall_clock.saturating_add(duration.as_millis() as u64));
-        let entry = Override {
-            value: setting.into(),
-            stamp: core.overrides().stamp(wall_clock, member_id(&identity.name)),
-            expires_unix_ms: expires,
-            expires_at: request.duration.map(|duration| now + duration),
-        };
-        core.handle(Input::Override { target: request.target.clone(), entry }, now);
-        if !core.overrides().iter().any(|known| known == (&request.target, &entry)) {
-            return Err(OverrideRefused::TooMany);
-        }
-        Event::OperatorSaid {
-            of: &target_text(&request.target),
-            says: &setting.to_string(),
-            lasting: &request.duration.map_or_else(|| "until changed".into(), duration_text),
-            by: &operator.to_string(),
-        }
-        .emit();
     }
-    let mut overrides = snapshot::overrides(core, identity, now);
-    overrides.entries.retain(|entry| entry.target == request.target);
-    Ok(overrides)
+    Ok(match &request.target {
+        OverrideTarget::Vip { vip } => {
+            let configured = config.vips.iter().find(|known| known.name == *vip);
+            OverrideTarget::Vip { vip: configured.map_or(vip.as_str(), Vip::elected_as).to_owned() }
+        }
+        other => other.clone(),
+    })
+}
+
+/// An override of this node that is later than all that the core has.
+pub(super) fn entry(
+    core: &Core,
+    node: &Node,
+    setting: &OverrideSetting,
+    duration: Option<Duration>,
+    now: Time,
+) -> Override {
+    let wall_clock = wall_clock();
+    Override {
+        value: setting.into(),
+        stamp: core.overrides().stamp(wall_clock, member_id(&node.identity.name)),
+        expires_unix_ms: duration.map(|duration| wall_clock.saturating_add(duration.as_millis() as u64)),
+        expires_at: duration.map(|duration| now + duration),
+    }
 }
 
 /// An override needs an existing target: it would have no effect because of a typing error.
@@ -119,17 +110,19 @@ fn check_name<'n>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_core::AdminState;
     use chinthe_report::admin::OverrideList;
 
     fn drain(target: OverrideTarget) -> Result<OverrideList, String> {
         let (config, identity, mut core) = example::node();
+        let node = Node { config, identity, digest: String::new() };
         let settings = vec![OverrideSetting::State(AdminState::Drain)];
         let request = OverrideRequest { target, settings, duration: None };
-        let operator = Operator::Socket { uid: None };
-        let outcome = apply(&mut core, &config, &identity, &request, operator, Time::ZERO);
-        outcome.map_err(|refusal| refusal.to_string())
+        let target = check(&core, &node, &request).map_err(|refusal| refusal.to_string())?;
+        let entry = entry(&core, &node, &request.settings[0], None, Time::ZERO);
+        core.handle(chinthe_core::Input::Override { target, entry }, Time::ZERO);
+        Ok(crate::report::snapshot::overrides(&core, &node.identity, Time::ZERO))
     }
 
     #[test]

@@ -301,7 +301,7 @@ fn accepted_connections(proxy: &Proxy) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_core::{Cause, Phases};
     use chinthe_proxy::Plan;
 

@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use crate::cluster::state::CheckResults;
 use crate::report::explanation::Explainer;
+use crate::setup::settings::core_settings;
 use crate::setup::validation::reduce_to_witness;
-use crate::start::core_settings;
 use chinthe_config::{self as config, Config, Identity, PerNode};
 use chinthe_core::{
     AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, MemberState, Override, OverrideTarget,
@@ -407,7 +407,7 @@ impl Situation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_core::{Advertisement, Incarnation, Message, Output};
 
     const FILE: &str = r#"

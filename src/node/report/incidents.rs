@@ -27,8 +27,6 @@ pub(crate) struct Incidents {
     lookups: BTreeMap<BackendId, String>,
     /// The latest failure of each `[[check]]`.
     checks: BTreeMap<CheckId, CommandFailure>,
-    /// The latest transition of each VIP whose `notify` still runs.
-    pub(crate) running_notify: BTreeMap<VipId, Transition>,
     /// The VIPs whose `notify` has failed for their latest transition, with the reason.
     pub(crate) notify_failures: BTreeMap<VipId, (Transition, String)>,
     refused: BTreeMap<IpAddr, Refused>,

@@ -1,12 +1,280 @@
 //! What the node reports: status, problems, explanations, takeovers.
 
-pub(crate) mod explanation;
+mod explanation;
 pub(crate) mod failovers;
 pub(crate) mod forecast;
 pub(crate) mod incidents;
-pub(crate) mod problem_watch;
-pub(crate) mod problems;
+mod problem_watch;
+mod problems;
 pub(crate) mod publisher;
 pub(crate) mod snapshot;
 pub(crate) mod systemd;
-pub(crate) mod throttle;
+mod throttle;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use self::failovers::FailoverReport;
+use self::incidents::Incidents;
+use self::publisher::StatusPublisher;
+use self::snapshot::{StatusSource, mac_text};
+use self::systemd::Systemd;
+use self::throttle::Throttle;
+use crate::cluster::gossip_keys::{self, wall_clock};
+use crate::cluster::state::ClusterState;
+use crate::guard_supervisor::GuardSupervisor;
+use crate::services::Services;
+use crate::setup::Node;
+use chinthe_config::Vip;
+use chinthe_core::{
+    AdminState, Backend, BackendId, Claimant, Core, Input, Override, Service, Time, Verdict, VerdictChange,
+    VipId, VipInstance,
+};
+use chinthe_privileged::guard::clock;
+use chinthe_proxy::{ConnectFailure, ProxyReport};
+use chinthe_report::admin::ReloadResult;
+use chinthe_report::telemetry::{Event, Metrics, Tracing};
+use chinthe_wire::{member_id, seal};
+
+/// Turns what happens in the control loop into log lines, metrics, traces and the status.
+pub(crate) struct Reporter {
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) throttle: Throttle,
+    pub(crate) incidents: Incidents,
+    pub(crate) failovers: FailoverReport,
+    pub(crate) status: StatusPublisher,
+    pub(crate) systemd: Systemd,
+    pub(crate) started_at: Time,
+}
+
+impl Reporter {
+    pub(crate) fn start(node: &Node, metrics: Metrics, tracing: Option<Tracing>) -> io::Result<Self> {
+        let metrics = Arc::new(metrics);
+        let status = StatusPublisher::new(Arc::clone(&metrics));
+        Ok(Self {
+            metrics,
+            throttle: Throttle::default(),
+            incidents: Incidents::default(),
+            failovers: FailoverReport::new(&node.config, &node.identity, tracing),
+            systemd: Systemd::start(status.subscribe())?,
+            status,
+            started_at: clock::now(),
+        })
+    }
+
+    /// Logs the changes of holders, readiness and members. True if a new status is due.
+    pub(crate) fn report_changes(
+        &mut self,
+        core: &Core,
+        node: &Node,
+        services: &Services,
+        is_stopping: bool,
+    ) -> bool {
+        let now = clock::now();
+        if self.failovers.report_moves(core, now) {
+            self.status.mark_changed();
+        }
+        self.failovers.report_connections(&services.proxy, &node.config, &self.metrics, now);
+        self.status.report_readiness(core, &node.identity.name, is_stopping);
+        self.status.report_members(core, &self.metrics, now);
+        self.status.is_due(core, now)
+    }
+
+    /// Publishes a new status to the admin server. Returns the values for gossip that don't come from the core.
+    pub(crate) fn publish(
+        &mut self,
+        core: &Core,
+        node: &Node,
+        guard: &GuardSupervisor,
+        cluster: &ClusterState,
+        services: &Services,
+        is_stopping: bool,
+    ) -> Vec<(String, String)> {
+        let (counters, now) = (services.proxy.counters(), clock::now());
+        self.incidents.count_shortages(counters.shortages, now);
+        let (failovers, incidents, started_at) = (&self.failovers, &self.incidents, self.started_at);
+        let source =
+            StatusSource { core, node, guard, cluster, services, failovers, incidents, started_at, now };
+        let snapshot = source.snapshot(&self.metrics);
+        let found = problems::find(&source, &snapshot.status, &counters);
+        let problems = self.status.publish(snapshot, found, cluster.problems(core, now), core);
+        if !is_stopping {
+            self.status.report_problems(&problems);
+        }
+        let takeovers = failovers.own_takeovers().map(|(vip, failover)| gossip_keys::failover(vip, failover));
+        takeovers
+            .chain(gossip_keys::problem_values(&problems))
+            .chain([gossip_keys::secret_value(&guard.secret_ids())])
+            .collect()
+    }
+
+    pub(crate) fn report_reload(&mut self, outcome: &ReloadResult, by: &str) {
+        self.metrics.reloaded(outcome.is_ok());
+        self.incidents.reload_error =
+            outcome.as_ref().err().map(|refused| refused.first_message().to_owned());
+        match outcome {
+            Ok(reloaded) => {
+                let changed =
+                    if reloaded.changed.is_empty() { "nothing".into() } else { reloaded.changed.join(", ") };
+                Event::ConfigReloaded { config: &reloaded.config, changed: &changed, by }.emit();
+            }
+            Err(refused) => Event::ConfigReloadFailed { error: refused.first_message(), by }.emit(),
+        }
+    }
+
+    /// `failed` counts the IPv4 and the IPv6 addresses that could not be announced.
+    pub(crate) fn count_announcement(&self, vip: &Vip, failed: [u32; 2]) {
+        let addresses = &vip.addresses;
+        let ipv6 = addresses.iter().filter(|address| address.ip.is_ipv6()).count();
+        for (kind, all, failed) in [("garp", addresses.len() - ipv6, failed[0]), ("na", ipv6, failed[1])] {
+            let (name, counters) = (&vip.name, &self.metrics.counters);
+            counters.vip_announcements.with([name, kind]).inc_by((all as u64).saturating_sub(failed.into()));
+            counters.vip_announcement_errors.with([name]).inc_by(failed.into());
+        }
+    }
+
+    pub(crate) fn count_messages(&self, channel: seal::Channel, direction: &str, count: u64) {
+        self.metrics.counters.peer_messages.with([metric_label(channel), direction]).inc_by(count);
+    }
+
+    pub(crate) fn report_rejected(&mut self, channel: seal::Channel, reason: seal::Reject) {
+        let labels = [metric_label(channel), reason.as_str()];
+        self.metrics.counters.peer_messages_rejected.with(labels).inc();
+        // The first datagram of each new peer is rejected with this reason.
+        if reason == seal::Reject::Unproven {
+            return;
+        }
+        let (channel, reason) = (channel.as_str(), reason.as_str());
+        if let Some(more) = self.throttle.admit((channel, reason), clock::now()) {
+            Event::PeerRefused { channel, reason, more }.emit();
+        }
+    }
+
+    pub(crate) fn report_verdict(&self, id: BackendId, change: VerdictChange, core: &Core) {
+        let Some((service, backend)) = core.backend(id) else { return };
+        let failure = self.incidents.backend_failure(backend);
+        let (service, backend) = (service.name(), backend.name());
+        self.metrics.backend_changed(service, backend, change.to);
+        let from = change.from.as_str();
+        match change.to {
+            Verdict::Up => Event::BackendUp { service, backend, from }.emit(),
+            Verdict::Down => {
+                let reason = failure.map(ToString::to_string);
+                Event::BackendDown { service, backend, from, reason: reason.as_deref() }.emit();
+            }
+            Verdict::Unknown => Event::BackendUnknown { service, backend, from }.emit(),
+        }
+    }
+
+    /// Measures how long an override of another node took to arrive. A starting node receives old ones.
+    pub(crate) fn measure_convergence(&self, entry: Override, core: &Core, node: &Node) {
+        if entry.stamp.writer != member_id(&node.identity.name) && core.is_ready() {
+            let age = wall_clock().saturating_sub(entry.stamp.milliseconds);
+            self.metrics.counters.gossip_convergence.with([]).observe(age as f64 / 1000.0);
+        }
+    }
+
+    pub(crate) fn report_conflict(&mut self, id: VipId, by: Claimant, core: &Core) {
+        let Some(vip) = core.vip(id).map(VipInstance::name) else { return };
+        let (source, by) = match by {
+            Claimant::Address(mac) => {
+                if !core.members().is_member_mac(id, mac) {
+                    self.incidents.record_foreign_host(id, mac, clock::now());
+                }
+                ("arp", mac_text(mac))
+            }
+            Claimant::Member(id) => {
+                let member = core.members().get(id);
+                ("advertisement", member.map(|member| member.name().to_owned()).unwrap_or_default())
+            }
+        };
+        self.metrics.counters.vip_conflicts.with([vip, source]).inc();
+        if let Some(more) = self.throttle.admit(("conflict", source), clock::now()) {
+            Event::VipConflict { vip, source, by: &by, more }.emit();
+        }
+    }
+
+    /// Reports backends that did not accept a connection, and clients that were not served. Returns what the core has to handle.
+    pub(crate) fn handle_proxy_report(&mut self, report: ProxyReport, core: &Core) -> Option<Input> {
+        match report {
+            // That says nothing about the backend. The health checks notice if it lasts.
+            ProxyReport::ConnectFailed { reason: ConnectFailure::NoRoute, .. } => {}
+            ProxyReport::ConnectFailed { backend, reason: ConnectFailure::NoPort, .. } => {
+                let (service, backend) = core.backend(backend)?;
+                if let Some(more) = self.throttle.admit(("no_port", ""), clock::now()) {
+                    Event::BackendNoLocalPort { service: service.name(), backend: backend.name(), more }
+                        .emit();
+                }
+            }
+            ProxyReport::ConnectFailed { backend, address, reason } => {
+                return self.handle_connect_failure(backend, address, reason.as_str(), core);
+            }
+            ProxyReport::ConnectOverdue { backend, address } => {
+                return self.handle_connect_failure(backend, address, "overdue", core);
+            }
+            ProxyReport::NoBackend { service } => {
+                // Otherwise the health checks show the reason, for as long as it lasts.
+                let passes = |backend: &Backend| {
+                    backend.admin() == AdminState::Ready && backend.verdict() == Verdict::Up
+                };
+                if core.service(service).is_some_and(|service| service.backends().iter().any(passes))
+                    && self.incidents.record_turned_away(service, clock::now())
+                {
+                    self.status.mark_changed();
+                }
+                let service = core.service(service).map(Service::name)?;
+                if let Some(more) = self.throttle.admit(("no_backend", ""), clock::now()) {
+                    Event::ServiceNoBackend { service, more }.emit();
+                }
+            }
+            ProxyReport::Full { service: id, main_source } => {
+                let service = core.service(id).map(Service::name)?;
+                if self.throttle.admit(("full", ""), clock::now()).is_some() {
+                    let source = main_source.map(|source| source.to_string());
+                    Event::ServiceFull { service, source: source.as_deref() }.emit();
+                }
+                if self.incidents.record_main_source(id, main_source) {
+                    self.status.mark_changed();
+                }
+            }
+            ProxyReport::SourceLimit { service, source } => {
+                let service = core.service(service).map(Service::name)?;
+                if self.throttle.admit(("source_limit", ""), clock::now()).is_some() {
+                    Event::ServiceSourceLimit { service, source: &source.to_string() }.emit();
+                }
+            }
+        }
+        None
+    }
+
+    fn handle_connect_failure(
+        &mut self,
+        id: BackendId,
+        address: SocketAddr,
+        reason: &'static str,
+        core: &Core,
+    ) -> Option<Input> {
+        let (service, backend) = core.backend(id)?;
+        // Ignore connections that began before the backend went into maintenance.
+        if backend.admin() == AdminState::Maint {
+            return None;
+        }
+        if let Some(more) = self.throttle.admit(("connect", reason), clock::now()) {
+            let (service, backend) = (service.name(), backend.name());
+            Event::BackendPassedOver { service, backend, reason, more }.emit();
+        }
+        Some(Input::ConnectFailed { backend: id, address })
+    }
+}
+
+/// The metrics count a guard's messages with those of its daemon.
+fn metric_label(channel: seal::Channel) -> &'static str {
+    match channel {
+        seal::Channel::Guard => seal::Channel::Advertisement.as_str(),
+        seal::Channel::Advertisement
+        | seal::Channel::Beacon
+        | seal::Channel::Gossip
+        | seal::Channel::Connections => channel.as_str(),
+    }
+}

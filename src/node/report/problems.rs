@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use jiff::Timestamp;
-
-use super::snapshot::{StatusSource, mac_text, milliseconds_ahead};
+use super::snapshot::{StatusSource, mac_text};
+use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
+use crate::setup::Node;
 use chinthe_config::{self as config, Config, HealthCheckKind};
 use chinthe_core::{
     AdminState, Cause, CheckResult, Contribution, Member, MemberState, Tracked, Verdict, VipId, VipState,
@@ -24,9 +24,10 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
 /// All problems that this node sees, the most urgent first. `status` is the one of `source`.
 pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counters) -> Vec<ProblemText> {
-    let StatusSource { core, config, now, .. } = *source;
-    let mut found = source.incidents.problems(|address| source.expected_nodes.peer(address, config), now);
-    found.extend(source.forwarding.problem());
+    let StatusSource { core, node: Node { config, .. }, now, .. } = *source;
+    let mut found =
+        source.incidents.problems(|address| source.cluster.expected_nodes.peer(address, config), now);
+    found.extend(source.services.problems(core));
     found.extend(missing_nodes(status, &found));
     found.extend(in_status(status, config));
     let knows_cluster = status.ready && status.vips.iter().all(|vip| vip.holder.is_some());
@@ -146,11 +147,12 @@ fn of_member<'a>(
     other: &'a Member,
 ) -> impl Iterator<Item = Problem<'a>> + use<'a> {
     let (member, address) = (other.name(), other.address());
-    let configured = source.config.cluster.nodes.get(member).filter(|configured| **configured != address);
+    let configured =
+        source.node.config.cluster.nodes.get(member).filter(|configured| **configured != address);
     let limit = other.advertisement().interval.max(source.core.interval()) * DEAF_INTERVALS;
-    let last_receipt = other.last_receipt_from(member_id(&source.identity.name));
+    let last_receipt = other.last_receipt_from(member_id(&source.node.identity.name));
     let is_deaf = last_receipt.is_none_or(|(at, _)| other.advertised_at().since(at) > limit);
-    let ahead = milliseconds_ahead(other, Timestamp::now().as_millisecond() as u64, source.now);
+    let ahead = milliseconds_ahead(other, wall_clock(), source.now);
     let found = [
         configured.map(|&configured| Problem::AddressDiffers { member, address, configured }),
         is_deaf.then_some(Problem::OneWayTraffic { member }),
@@ -168,7 +170,7 @@ fn of_vip<'a>(
     shown: &'a Vip,
     id: VipId,
 ) -> impl Iterator<Item = Problem<'a>> + use<'a> {
-    let StatusSource { core, identity, guard, incidents, now, .. } = *source;
+    let StatusSource { core, node: Node { identity, .. }, guard, incidents, now, .. } = *source;
     let (vip, interface) = (&shown.name, &shown.interface);
     let others = core.members().alive(now).map(|(_, member)| member);
     let others =
@@ -231,7 +233,7 @@ fn of_service<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_report::status::{Candidate, Check, Explanation, Majority, Mismatch, ProblemKind};
 
     /// Two healthy nodes.

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::report::problem_watch::{ProblemWatch, merge};
 use crate::report::snapshot::Snapshot;
 use chinthe_core::{Core, MemberState, Time};
-use chinthe_report::status::{Problem, ProblemKind, ProblemText};
+use chinthe_report::status::{ProblemKind, ProblemText};
 use chinthe_report::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older, because some values change with time alone.
@@ -32,13 +32,12 @@ pub(crate) struct StatusPublisher {
 }
 
 impl StatusPublisher {
-    /// Publishes the first snapshot, too.
-    pub(crate) fn new(mut snapshot: Snapshot) -> Self {
-        let status = &mut snapshot.status;
-        status.problems = vec![Problem::NodeStarting {}.describe(&status.node)];
+    /// No reader may use the snapshot before the first [`publish`](Self::publish).
+    pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
+        let (status, overrides, targets) = Default::default();
         Self {
-            published_at: status.taken_at,
-            snapshots: watch::Sender::new(Arc::new(snapshot)),
+            snapshots: watch::Sender::new(Arc::new(Snapshot { status, overrides, targets, metrics })),
+            published_at: Time::ZERO,
             revision: 0,
             has_changed: true,
             was_ready: false,
@@ -141,7 +140,7 @@ impl StatusPublisher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_report::status::Status;
 
     #[test]
@@ -154,7 +153,7 @@ mod tests {
             targets: BTreeMap::new(),
             metrics: Arc::clone(&metrics),
         };
-        let mut publisher = StatusPublisher::new(snapshot(Time::ZERO));
+        let mut publisher = StatusPublisher::new(Arc::clone(&metrics));
         publisher.publish(snapshot(Time::ZERO), Vec::new(), Vec::new(), &core);
         let now = Time::ZERO + MAX_AGE;
         assert!(!publisher.is_due(&core, now));

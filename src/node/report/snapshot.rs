@@ -7,18 +7,17 @@ use std::time::Duration;
 use jiff::Timestamp;
 use strum::VariantArray;
 
-use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::explanation::Explainer;
 use crate::report::failovers::FailoverReport;
 use crate::report::incidents::Incidents;
-use crate::services::draining::Draining;
-use crate::services::forwarding::Forwarding;
-use chinthe_config::{self as config, Config, Identity};
+use crate::services::Services;
+use crate::setup::Node;
+use chinthe_config::{self as config, Identity};
 use chinthe_core::{
-    AdminState, Backend, Contribution, Core, Mac, Member, MemberId, MemberState, OverrideTarget,
-    OverrideValue, Service, Time, Tracked, Verdict, VipId,
+    AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget, OverrideValue,
+    Service, Time, Tracked, Verdict, VipId,
 };
 use chinthe_health::CommandFailure;
 use chinthe_proxy::{
@@ -48,15 +47,10 @@ pub(crate) struct Snapshot {
 /// The parts of the node from which a status is built.
 pub(crate) struct StatusSource<'a> {
     pub(crate) core: &'a Core,
-    pub(crate) config: &'a Config,
-    pub(crate) identity: &'a Identity,
-    /// The digest of the configuration, in hexadecimal digits.
-    pub(crate) digest: &'a str,
+    pub(crate) node: &'a Node,
     pub(crate) guard: &'a GuardSupervisor,
     pub(crate) cluster: &'a ClusterState,
-    pub(crate) expected_nodes: &'a ExpectedNodes,
-    pub(crate) forwarding: &'a Forwarding,
-    pub(crate) draining: &'a Draining,
+    pub(crate) services: &'a Services,
     pub(crate) failovers: &'a FailoverReport,
     pub(crate) incidents: &'a Incidents,
     pub(crate) started_at: Time,
@@ -67,13 +61,13 @@ impl StatusSource<'_> {
     /// A snapshot without problems.
     pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
         let (overrides, targets) =
-            (overrides(self.core, self.identity, self.now), self.cluster.scrape_targets());
+            (overrides(self.core, &self.node.identity, self.now), self.cluster.scrape_targets());
         Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
     }
 
     /// The status without traffic.
     fn status(&self, overrides: &OverrideList) -> Status {
-        let Self { core, config, identity, now, .. } = *self;
+        let Self { core, node: Node { config, identity, .. }, now, .. } = *self;
         let cluster = &config.cluster;
         let named_members = cluster.nodes.len().max(cluster.seeds.len());
         Status {
@@ -93,7 +87,7 @@ impl StatusSource<'_> {
                 .map(shown_override)
                 .collect(),
             problems: Vec::new(),
-            forwarding: self.forwarding.status(),
+            forwarding: self.services.forwarding.status(),
             // Known only when a request arrives.
             age_ms: 0,
             taken_at: now,
@@ -103,7 +97,7 @@ impl StatusSource<'_> {
                 ("cluster state".into(), core.is_ready()),
             ],
             expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
-            missing_nodes: self.expected_nodes.missing(core, config, identity),
+            missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
             proxy: ProxyTraffic::default(),
             daemon: DaemonCounters::default(),
         }
@@ -117,7 +111,7 @@ impl StatusSource<'_> {
             service.backends.iter().any(|known| known.name == backend)
                 && [OverrideSetting::State(state), OverrideSetting::Weight(weight)].contains(&entry.setting)
         };
-        let mut services = self.config.services.iter();
+        let mut services = self.node.config.services.iter();
         match (&entry.setting, &entry.target) {
             (
                 OverrideSetting::State(AdminState::Ready)
@@ -130,14 +124,14 @@ impl StatusSource<'_> {
             }
             (_, OverrideTarget::Everywhere { backend }) => services.any(|known| applies_in(known, backend)),
             (_, OverrideTarget::Vip { vip }) => {
-                self.config.vips.iter().any(|known| known.elected_as() == vip)
+                self.node.config.vips.iter().any(|known| known.elected_as() == vip)
             }
             (_, OverrideTarget::Node { .. }) => true,
         }
     }
 
     fn explainer(&self) -> Explainer<'_> {
-        let Self { core, config, identity, digest, now, .. } = *self;
+        let Self { core, node: Node { config, identity, digest }, now, .. } = *self;
         Explainer { core, config, identity, digest, check_results: self.cluster.check_results(), now }
     }
 
@@ -153,13 +147,13 @@ impl StatusSource<'_> {
     }
 
     fn members(&self) -> Vec<status::Member> {
-        let Self { core, identity, now, .. } = *self;
+        let Self { core, node: Node { identity, .. }, now, .. } = *self;
         let mut members = vec![status::Member {
             name: identity.name.clone(),
             address: identity.address.to_string(),
             state: MemberState::Alive,
             version: telemetry::VERSION.into(),
-            config: self.digest.into(),
+            config: self.node.digest.clone(),
             own: true,
             witness: self.explainer().is_witness(&identity.name),
             admin: Some(core.overrides().node(&identity.name, now)),
@@ -184,7 +178,7 @@ impl StatusSource<'_> {
     }
 
     fn check(&self, index: usize) -> Option<status::Check> {
-        let check = &self.config.checks[index];
+        let check = &self.node.config.checks[index];
         let id = check.id;
         let health = self.core.checks().get(&id)?.verdict();
         Some(status::Check {
@@ -200,8 +194,8 @@ impl StatusSource<'_> {
     }
 
     fn vip(&self, index: usize) -> status::Vip {
-        let Self { core, identity, now, .. } = *self;
-        let (vip, election) = (&self.config.vips[index], &core.vips()[index]);
+        let Self { core, node: Node { identity, .. }, now, .. } = *self;
+        let (vip, election) = (&self.node.config.vips[index], &core.vips()[index]);
         let trace = self.failovers.latest_trace(election, core, self.cluster, now);
         let address = |address: &config::VipAddress| match address.prefix {
             Some(prefix) => format!("{}/{prefix}", address.ip),
@@ -235,7 +229,7 @@ impl StatusSource<'_> {
             damped: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
             candidates: self.explainer().candidates(index),
-            draining_connections: self.draining.connections(election.id()),
+            draining_connections: self.services.draining.connections(election.id()),
             address_present: self.guard.is_present(election.id()),
             tracks: self.tracks(vip, election.id()),
         }
@@ -258,8 +252,8 @@ impl StatusSource<'_> {
     }
 
     fn services(&self) -> Vec<status::Service> {
-        let enabled = (0..self.config.services.len()).map(|service| self.service(service));
-        let disabled = self.config.disabled_services.iter().map(|name| status::Service {
+        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service));
+        let disabled = self.node.config.disabled_services.iter().map(|name| status::Service {
             name: name.clone(),
             enabled: false,
             ..status::Service::default()
@@ -268,7 +262,7 @@ impl StatusSource<'_> {
     }
 
     fn service(&self, index: usize) -> status::Service {
-        let (service, health) = (&self.config.services[index], &self.core.services()[index]);
+        let (service, health) = (&self.node.config.services[index], &self.core.services()[index]);
         let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
             // Ignore the views of members that are gone.
             let views = health.views().filter_members(|id| self.explainer().is_present(id));
@@ -322,7 +316,7 @@ impl StatusSource<'_> {
     }
 
     pub(crate) fn member_name(&self, id: MemberId) -> String {
-        member_name(self.core, self.identity, id)
+        member_name(self.core, &self.node.identity, id)
     }
 }
 
@@ -407,14 +401,6 @@ fn shown_override(entry: &OverrideEntry) -> status::Override {
         until: entry.expires,
         by: entry.by.clone(),
     }
-}
-
-/// How many milliseconds a member's wall clock is ahead of this node's, which is `wall_clock` at the time `now`.
-pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) -> i64 {
-    let age = now.since(member.advertised_at()).as_millis() as u64;
-    let difference =
-        i128::from(member.advertisement().wall_clock) - i128::from(wall_clock.saturating_sub(age));
-    i64::try_from(difference).unwrap_or(i64::MAX)
 }
 
 /// A link-layer address in the usual notation.

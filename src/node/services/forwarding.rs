@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::services::pools::pools;
+use crate::setup::vip_addresses;
 use chinthe_config::{Config, Forward, Service};
 use chinthe_core::{
     self as core, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict,
@@ -25,11 +26,6 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the rules of a removed frontend stay, without backends for new connections. Requests that are on their way can finish.
-const RETIREMENT: Duration = Duration::from_secs(1);
-/// How long a forwarder that runs may need to install changed rules.
-const INSTALL_TIME: Duration = Duration::from_millis(100);
-
 /// The forwarder process, and the state that it has reported.
 pub(crate) struct Forwarding {
     launcher: Arc<Launcher>,
@@ -44,11 +40,6 @@ pub(crate) struct Forwarding {
     task: Task,
     /// The number of the task's frontends that the configuration has. Those after them are retired.
     configured: usize,
-    /// When the retired frontends are removed.
-    remove_retired_at: Option<Time>,
-    /// The proxy's listeners of services that have changed to the kernel, and the earliest time to close them. They serve the clients
-    /// until the rules are installed.
-    replaced_listeners: (Vec<(ServiceId, SocketAddr)>, Time),
     /// The last task that it has received.
     sent: Option<Task>,
     state: ForwarderState,
@@ -69,8 +60,6 @@ impl Forwarding {
             start_at: Time::ZERO,
             task: Task { instance, ..Task::default() },
             configured: 0,
-            remove_retired_at: None,
-            replaced_listeners: (Vec::new(), Time::ZERO),
             sent: None,
             state: Self::initial_state(),
             reported: None,
@@ -83,9 +72,9 @@ impl Forwarding {
         let mut retired = std::mem::take(&mut self.task.frontends);
         self.add_frontends(core, config, node);
         self.configured = self.task.frontends.len();
-        let place = |frontend: &Frontend| (frontend.transport, frontend.address);
-        let places: BTreeSet<_> = self.task.frontends.iter().map(place).collect();
-        retired.retain(|frontend| !places.contains(&place(frontend)));
+        let key = |frontend: &Frontend| (frontend.transport, frontend.address);
+        let configured: BTreeSet<_> = self.task.frontends.iter().map(key).collect();
+        retired.retain(|frontend| !configured.contains(&key(frontend)));
         self.task
             .frontends
             .extend(retired.into_iter().map(|frontend| Frontend { backends: Vec::new(), ..frontend }));
@@ -129,38 +118,19 @@ impl Forwarding {
         !self.task.frontends.is_empty()
     }
 
-    /// Takes the listeners of services that `config` gives to the kernel out of `closed`.
-    pub(crate) fn delay_closing(
-        &mut self,
-        closed: &mut Vec<(ServiceId, SocketAddr)>,
-        config: &Config,
-        now: Time,
-    ) {
-        let is_forwarded = |(id, _): &mut (ServiceId, SocketAddr)| {
-            config.services.iter().any(|service| service.forward == Forward::Kernel && service.id == *id)
-        };
-        self.replaced_listeners.0.extend(closed.extract_if(.., is_forwarded));
-        self.replaced_listeners.1 = now + INSTALL_TIME;
+    /// Whether a needed forwarder has not reported yet.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.is_needed() && self.is_working().is_none()
     }
 
-    /// The listeners from [`delay_closing`](Self::delay_closing) that can be closed now.
-    pub(crate) fn take_replaced_listeners(&mut self, now: Time) -> Vec<(ServiceId, SocketAddr)> {
-        let is_due = now >= self.replaced_listeners.1 && (self.is_working().is_some() || !self.is_needed());
-        if is_due { std::mem::take(&mut self.replaced_listeners.0) } else { Vec::new() }
-    }
-
-    fn remove_retired(&mut self, now: Time) {
-        let has_retired = self.task.frontends.len() > self.configured;
-        if !has_retired || now >= *self.remove_retired_at.get_or_insert(now + RETIREMENT) {
-            self.task.frontends.truncate(self.configured);
-            self.remove_retired_at = None;
-        }
+    /// Removes the rules that the configuration no longer has. Until then they have no backends for new connections.
+    pub(crate) fn remove_retired(&mut self) {
+        self.task.frontends.truncate(self.configured);
     }
 
     /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
     pub(crate) fn update(&mut self, core: &Core, config: &Config, now: Time) {
         self.supervise_stop(now);
-        self.remove_retired(now);
         if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;
@@ -290,9 +260,9 @@ impl Forwarding {
     }
 
     /// Ends the forwarder, and waits until it has removed its rules.
-    pub(crate) fn stop(self) {
-        drop(self.spare_owner);
-        if let Some(forwarder) = self.forwarder {
+    pub(crate) fn stop(&mut self) {
+        self.spare_owner = None;
+        if let Some(forwarder) = self.forwarder.take() {
             forwarder.stop();
         }
     }
@@ -310,8 +280,7 @@ fn down(service: &core::Service) -> BTreeSet<SocketAddr> {
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
 fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
-    let vips: Vec<IpAddr> =
-        config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect();
+    let vips = vip_addresses(config);
     let expand = |listen: &SocketAddr| -> Vec<SocketAddr> {
         let is_meant = |vip: &&IpAddr| {
             listen.ip() == **vip || (listen.ip().is_unspecified() && listen.is_ipv4() == vip.is_ipv4())
@@ -324,7 +293,7 @@ fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_config::Transport;
 
     #[test]

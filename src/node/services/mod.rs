@@ -3,5 +3,146 @@
 pub(crate) mod connection_log;
 pub(crate) mod draining;
 pub(crate) mod forwarding;
+pub(crate) mod listeners;
 pub(crate) mod pools;
-pub(crate) mod worker_watch;
+mod worker_watch;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::draining::Draining;
+use self::forwarding::Forwarding;
+use self::listeners::ProxyListeners;
+use self::pools::pools;
+use self::worker_watch::WorkerWatch;
+use crate::setup::Node;
+use crate::setup::listeners::{Listener, Opened};
+use crate::upgrade::OldDaemons;
+use chinthe_config::{Failure, Forward};
+use chinthe_core::{Core, Input, Time};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy::{Plan, Proxy};
+use chinthe_report::status::Problem;
+use chinthe_report::telemetry::Event;
+
+/// How long a service keeps its listeners or its rules in the kernel after a reload has changed `forward`. Meanwhile the forwarder
+/// installs new rules, and requests that are on their way can finish.
+const OVERLAP: Duration = Duration::from_secs(1);
+
+/// Everything that carries the clients' connections.
+pub(crate) struct Services {
+    pub(crate) proxy: Arc<Proxy>,
+    pub(crate) listeners: ProxyListeners,
+    pub(crate) workers: WorkerWatch,
+    pub(crate) forwarding: Forwarding,
+    pub(crate) draining: Draining,
+    pub(crate) old_daemons: OldDaemons,
+    overlap_until: Option<Time>,
+}
+
+impl Services {
+    pub(crate) fn new(proxy: Proxy, listeners: ProxyListeners, forwarding: Forwarding) -> Self {
+        Self {
+            proxy: Arc::new(proxy),
+            listeners,
+            workers: WorkerWatch::default(),
+            forwarding,
+            draining: Draining::default(),
+            old_daemons: OldDaemons::default(),
+            overlap_until: None,
+        }
+    }
+
+    /// Continues with the configuration of `node`. `opened` are its new listeners.
+    pub(crate) fn apply(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
+        self.overlap_until = Some(now + OVERLAP);
+        self.listeners.set_config(&node.config);
+        self.replan(opened, core, node);
+        self.update_pools(core, node);
+    }
+
+    fn replan(&mut self, opened: Opened, core: &Core, node: &Node) {
+        let services = &node.config.services;
+        let is_forwarded = |listener: &Listener| {
+            services
+                .iter()
+                .any(|service| service.forward == Forward::Kernel && service.id == listener.service)
+        };
+        let keep = |listener: &Listener| self.overlap_until.is_some() && is_forwarded(listener);
+        let listeners = self.listeners.reconcile(opened, self.proxy.loop_counts().len(), keep);
+        self.proxy.replan(Plan::new(services), pools(core, &node.config), listeners);
+    }
+
+    pub(crate) fn update_pools(&mut self, core: &Core, node: &Node) {
+        let pools = pools(core, &node.config);
+        self.old_daemons.set_pools(&pools);
+        self.proxy.set_pools(pools);
+        self.forwarding.set_services(core, &node.config, &node.identity.name);
+    }
+
+    /// Supervises workers, listeners, old daemons and the forwarder.
+    pub(crate) fn update(&mut self, core: &Core, node: &Node, launcher: &Arc<Launcher>, now: Time) {
+        match self.workers.update(&self.proxy.loop_counts(), now) {
+            Some(true) => Event::WorkerTurns {}.emit(),
+            Some(false) => Event::WorkerStuck {}.emit(),
+            None => {}
+        }
+        if self.overlap_until.take_if(|until| now >= *until && !self.forwarding.is_starting()).is_some() {
+            self.forwarding.remove_retired();
+            if self.listeners.has_retired() {
+                self.replan(Opened::new(), core, node);
+            }
+        }
+        if let Some(opened) =
+            self.listeners.retry(&node.config, launcher, now).filter(|opened| !opened.is_empty())
+        {
+            self.replan(opened, core, node);
+        }
+        if self.old_daemons.update(now) {
+            self.count_other_connections();
+        }
+        self.forwarding.update(core, &node.config, now);
+    }
+
+    /// The services for which the core has to learn whether this node accepts their clients.
+    pub(crate) fn listening_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
+        let changes = node.config.services.iter().zip(core.services()).filter_map(|(configured, service)| {
+            let listening = match configured.forward {
+                // Clients that the kernel assigns to a hung worker get no service, so the VIPs move to another node.
+                Forward::Proxy => {
+                    self.workers.are_running()
+                        && self.listeners.failures.keys().all(|missing| missing.service != service.id())
+                }
+                // A forwarder that has just been started reports soon.
+                Forward::Kernel => self.forwarding.is_working()?,
+            };
+            (listening != service.is_listening())
+                .then_some(Input::Listening { service: service.id(), listening })
+        });
+        changes.collect()
+    }
+
+    /// Lets status and metrics include the connections of the kernel and of old daemons.
+    pub(crate) fn count_other_connections(&self) {
+        self.proxy.set_forwarded(self.old_daemons.add_connections(self.forwarding.counts()));
+    }
+
+    /// Cuts the connections of clients that connected to one of `addresses`.
+    pub(crate) fn abandon_connections(&self, addresses: &[IpAddr]) {
+        self.proxy.abandon_connections(None, addresses);
+        self.old_daemons.abandon_connections(addresses);
+    }
+
+    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> impl Iterator<Item = Problem<'a>> {
+        let missing = self.listeners.failures.iter().filter_map(|(listener, failure)| {
+            let Failure { message, hint } = failure;
+            Some(Problem::ListenerMissing {
+                service: core.service(listener.service)?.name(),
+                reason: message,
+                hint: hint.as_deref().unwrap_or_default(),
+            })
+        });
+        missing.chain(self.forwarding.problem())
+    }
+}

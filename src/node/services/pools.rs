@@ -81,7 +81,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::start::example;
+    use crate::setup::example;
     use chinthe_core::{Input, Output, ResolvedAddress, Time};
 
     fn address(host: u8) -> SocketAddr {

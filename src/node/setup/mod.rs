@@ -1,4 +1,38 @@
 //! From the files to a valid configuration and its listeners. Start, reload and upgrade share this.
 
-pub(crate) mod node_port;
+pub(crate) mod errors;
+#[cfg(test)]
+pub(crate) mod example;
+pub(crate) mod listeners;
+pub(crate) mod settings;
 pub(crate) mod validation;
+
+use std::net::IpAddr;
+
+use chinthe_config::{Config, Identity, Vip};
+use chinthe_core::VipId;
+
+/// This node and its running configuration.
+#[derive(Debug, Clone)]
+pub(crate) struct Node {
+    /// On a witness without services and checks.
+    pub(crate) config: Config,
+    pub(crate) identity: Identity,
+    /// The digest of the whole configuration in 16 hexadecimal digits, which nodes compare.
+    pub(crate) digest: String,
+}
+
+impl Node {
+    pub(crate) fn vip(&self, id: VipId) -> Option<&Vip> {
+        self.config.vips.iter().find(|vip| vip.id == id)
+    }
+
+    pub(crate) fn addresses_of(&self, id: VipId) -> Vec<IpAddr> {
+        self.vip(id).into_iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
+    }
+}
+
+/// The addresses of all VIPs.
+pub(crate) fn vip_addresses(config: &Config) -> Vec<IpAddr> {
+    config.vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).collect()
+}

@@ -3,30 +3,27 @@
 //! They change nothing. What can only be found out by doing it follows later, for example whether a listener can be opened.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
 
-use crate::RunError;
-use crate::start::listener_error;
+use super::Node;
+use super::errors::RunError;
+use super::listeners::{self, Listener, Ports};
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
 use chinthe_privileged::forwarding::{Missing, missing_for};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
-use chinthe_proxy as proxy;
 use chinthe_report::admin::{self, Certificate, Token};
 
 /// Files with which this node can run.
 #[derive(Debug)]
 pub(crate) struct Valid {
-    /// On a witness without services and checks.
-    pub(crate) config: Config,
-    /// The digest of the whole configuration, which nodes compare.
+    pub(crate) node: Node,
+    /// All bytes of the digest.
     pub(crate) digest: [u8; 32],
     pub(crate) files: FilesDigest,
     pub(crate) lints: Vec<Lint>,
-    pub(crate) identity: Identity,
     /// The first one seals.
     pub(crate) secrets: Vec<Secret>,
     pub(crate) token: Option<Token>,
@@ -39,7 +36,7 @@ pub(crate) struct Valid {
 #[derive(Clone, Copy)]
 pub(crate) enum Before<'a> {
     Stopped,
-    /// Its daemon has run with the same files.
+    /// The last daemon has run with the same files.
     Crashed,
     /// The files replace its configuration.
     Running(&'a Running),
@@ -49,24 +46,27 @@ pub(crate) enum Before<'a> {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Running {
-    /// They may be missing at the moment.
+    /// The interfaces of the VIPs. They may be missing at the moment.
     interfaces: BTreeSet<String>,
-    /// The ports of its services. A new daemon takes them from the sockets that it inherits.
+    /// The ports of the services. A new daemon takes them from the sockets that it inherits.
     #[serde(skip)]
-    pub(crate) ports: BTreeSet<(Transport, u16)>,
+    pub(crate) ports: Ports,
     lacks_forwarding: bool,
 }
 
 impl Running {
-    pub(crate) fn new(config: &Config, node: &str) -> Self {
-        let ports = config.services.iter().flat_map(|service| {
-            service.listeners().iter().map(|address| (service.transport, address.port()))
-        });
+    pub(crate) fn new(node: &Node, ports: Ports) -> Self {
+        let (config, node) = (&node.config, &node.identity.name);
         Self {
             interfaces: config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect(),
-            ports: ports.collect(),
+            ports,
             lacks_forwarding: missing_for(config, node).is_some(),
         }
+    }
+
+    /// Whether a socket for `listener` would take datagrams from the running proxy as soon as it is bound.
+    pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
+        listener.transport == Transport::Udp && self.ports.contains(&listener.port())
     }
 }
 
@@ -98,18 +98,16 @@ pub(crate) fn validate(
         vip_interfaces(&config, &identity.name, before)?
     };
     check_forwarding(&config, &identity.name, before)?;
-    check_ports(&config, before)?;
-    Ok(Valid {
-        config,
-        digest,
-        files: files.digest(),
-        lints,
-        identity,
-        secrets,
-        token,
-        certificate,
-        interfaces,
-    })
+    let check_ports =
+        |own: &Ports| listeners::configured(&config).try_for_each(|listener| listener.check_is_free(own));
+    match before {
+        Before::Stopped => check_ports(&Ports::new())?,
+        // The node starts without the ports that another program has taken, and reports them.
+        Before::Crashed => {}
+        Before::Running(running) => check_ports(&running.ports)?,
+    }
+    let node = Node { config, identity, digest: config::hex(&digest[..8]) };
+    Ok(Valid { node, digest, files: files.digest(), lints, secrets, token, certificate, interfaces })
 }
 
 /// A witness votes on the VIPs. It has no services and no checks.
@@ -156,24 +154,4 @@ fn check_forwarding(config: &Config, node: &str, before: Before<'_>) -> Result<(
         }
         _ => Ok(()),
     }
-}
-
-/// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
-/// The node's own ports count as free: a service can move between `*:80` and one address with that port.
-fn check_ports(config: &Config, before: Before<'_>) -> Result<(), Failure> {
-    let is_own = |port| matches!(before, Before::Running(running) if running.ports.contains(&port));
-    for service in &config.services {
-        for address in
-            service.listeners().iter().filter(|address| !is_own((service.transport, address.port())))
-        {
-            match proxy::check_port_is_free(service.transport, *address) {
-                // The launcher may have the permission.
-                Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-                    return Err(listener_error(*address, &error));
-                }
-                Ok(()) | Err(_) => {}
-            }
-        }
-    }
-    Ok(())
 }

@@ -1,362 +1,263 @@
-//! Start of the node: from the configuration file to open sockets and a running guard.
-//!
-//! Everything that can fail on a wrongly configured machine happens here. The guard comes last, because it is the first
-//! to change the network.
+//! The life of the daemon's process: it opens what the node needs, gives up its privileges, starts the threads, and ends them.
 
-use std::collections::BTreeSet;
+mod prepare;
+
+use std::fs;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd;
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use socket2::Socket;
+use futures_util::stream;
+use tokio::sync::Semaphore;
+use tracing::level_filters::LevelFilter;
 
-use crate::guard_supervisor::GuardSupervisor;
-use crate::setup::node_port::NodePort;
-use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::upgrade::{Inherited, Purpose, Sockets, open_admin};
-use crate::{RunError, RunOptions};
-use chinthe_config::identity::{ThisHost, configured_address};
-use chinthe_config::{
-    self as config, Config, Endpoint, Failure, Forward, HealthCheckKind, Identity, Secret, Transport,
-};
-use chinthe_core::{
-    self as core, BackendAddress, Core, Incarnation, Input, PreemptPolicy, ServiceId, Settings, VipSettings,
-};
-use chinthe_peers::{self as peers, Peers, gossip};
-use chinthe_privileged::guard::{GuardError, Instance, clock};
-use chinthe_privileged::launcher::Launcher;
-use chinthe_privileged::launcher::files::Files;
-use chinthe_privileged::launcher::privileges::{User, can_change_network};
-use chinthe_proxy as proxy;
+use self::prepare::{Prepared, prepare, privileges_error};
+use crate::background::admin_daemon::AdminDaemon;
+use crate::background::inbox::{Notification, inbox};
+use crate::background::{self, Background, Tasks};
+use crate::cluster::adoption::Adoption;
+use crate::driver::health::Health;
+use crate::driver::network::Network;
+use crate::driver::{Driver, End, Inheritance};
+use crate::report::Reporter;
+use crate::services::forwarding::Forwarding;
+use crate::services::listeners::ProxyListeners;
+use crate::services::{Services, connection_log};
+use crate::setup::Node;
+use crate::setup::errors::{RunError, thread_error};
+use crate::setup::listeners::count_workers;
+use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
+use chinthe_config::identity::{Host as _, ThisHost};
+use chinthe_config::{self as config, Config, ErrorReport, Failure};
+use chinthe_core::pacing::Pacing;
+use chinthe_health::HealthChecks;
+use chinthe_peers::gossip::Gossip;
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_privileged::launcher::privileges::User;
+use chinthe_privileged::launcher::{self, Launcher};
+use chinthe_proxy::{Plan, Proxy};
 use chinthe_report::admin;
-use chinthe_report::telemetry::Tracing;
-use chinthe_wire::seal::Keyring;
-use chinthe_wire::{member_id, random, vip_id};
+use chinthe_report::telemetry::{self, Event, Metrics, log};
 
-/// How long a starting node waits for the health views and overrides of its peers.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// In clusters with more other nodes than this, backups advertise less often.
-const SMALL_CLUSTER_PEERS: usize = 6;
+/// How long open client connections may last after the node has handed over its VIPs.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_POLL: Duration = Duration::from_millis(20);
 
-/// A node with everything that can fail at the start.
-pub(super) struct Prepared {
-    pub(super) config: Config,
-    pub(super) digest: [u8; 32],
-    pub(super) identity: Identity,
-    pub(super) core: Core,
-    pub(super) peers: Peers,
-    pub(super) guard: GuardSupervisor,
-    /// For each worker of the proxy.
-    pub(super) listeners: Vec<Vec<(ServiceId, Socket)>>,
-    pub(super) admin: admin::Listeners,
-    pub(super) node_port: NodePort,
-    /// Copies of the admin server's listeners, for a new daemon.
-    pub(super) admin_sockets: Sockets,
-    pub(super) token: Option<admin::Token>,
-    pub gossip: gossip::Settings,
-    pub(super) tracing: Option<Tracing>,
+/// The options of `chinthe run`.
+#[derive(Debug, Clone)]
+pub struct RunOptions {
+    /// The configuration file.
+    pub config: PathBuf,
+    /// This node's name. `None` to find it by the configuration and the host name.
+    pub node: Option<String>,
+    /// The format of the log.
+    pub log: log::Format,
 }
 
-/// Reads and validates the files with which this daemon starts. The flag is true after a crash: then they are those of the last
-/// daemon, not those on the disk.
-pub(super) fn read(
+/// Runs the daemon until it gets a signal to stop. Must be called before the process starts any thread.
+pub fn run(options: &RunOptions) -> Result<(), RunError> {
+    let (launcher, old_daemon) = Launcher::connect().map_err(|error| {
+        Failure::new(format!("no connection to the launcher: {error}"), "start the daemon with `chinthe run`")
+    })?;
+    let mut old_daemon = old_daemon.map(Link::new);
+    match (run_daemon(options, Arc::new(launcher), &mut old_daemon), old_daemon) {
+        // The old daemon reports it to the operator.
+        (Err(error), Some(link)) => link
+            .send(&Message::Failed { report: ErrorReport::from(error).to_string() })
+            .map_err(|error| upgrade::failure(&error).into()),
+        (outcome, _) => outcome,
+    }
+}
+
+/// Takes `old_daemon` when nothing can fail any more.
+fn run_daemon(
     options: &RunOptions,
-    launcher: &Launcher,
-    inherited: &Inherited,
-) -> Result<(Valid, bool), RunError> {
-    let (files, before) = if inherited.node.is_some() {
-        // The launcher can be an earlier version, which doesn't understand the file.
-        (Files::read(&options.config), Before::Running(&inherited.running))
-    } else if let Some(files) = launcher.working_files().map_err(|error| launcher_error(&error))? {
-        (files, Before::Crashed)
-    } else {
-        (launcher.read_files().map_err(|error| launcher_error(&error))?, Before::Stopped)
-    };
-    let valid = validate(&files, |config| identify(config, options.node.as_deref(), inherited), before)?;
-    Ok((valid, matches!(before, Before::Crashed)))
-}
-
-/// `node` is the node's name, if the operator has chosen one.
-fn identify(config: &Config, node: Option<&str>, inherited: &Inherited) -> Result<Identity, Failure> {
-    let identity = config::identify(config, node, &ThisHost)?;
-    match inherited.node.as_ref().filter(|running| **running != identity.name) {
-        None => Ok(identity),
-        Some(running) => Err(Failure::new(
-            format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name),
-            "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
-        )),
+    launcher: Arc<Launcher>,
+    old_daemon: &mut Option<Link>,
+) -> Result<(), RunError> {
+    chinthe_proxy::raise_open_files_limit();
+    let inherited = old_daemon.as_mut().map(Inherited::receive).transpose();
+    let mut inherited = inherited.map_err(|error| upgrade::failure(&error))?.unwrap_or_default();
+    let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
+    let (config, files) = (&valid.node.config, valid.files);
+    let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
+    let log = user.run(|| log::start(options.log, LevelFilter::INFO));
+    let mut log = log.map_err(|error| privileges_error(&error))??;
+    valid.log_warnings();
+    if let Some(path) = user.owned_part_of(&options.config) {
+        let path = path.display();
+        tracing::warn!(
+            "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
+        );
     }
-}
-
-/// Opens what the node needs. Beside an old daemon, no guard starts and nothing changes for clients.
-pub(super) fn prepare(
-    valid: Valid,
-    launcher: &Arc<Launcher>,
-    user: &User,
-    inherited: &mut Inherited,
-    has_crashed: bool,
-) -> Result<Prepared, Failure> {
-    let Valid { config, digest, identity, secrets, token, certificate, interfaces, .. } = valid;
-    let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
-    keyring.replace(secrets.iter().map(Secret::as_bytes));
-    // It has threads that talk to the collector.
-    let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
-    let tracing = tracing.map_err(|error| privileges_error(&error))??;
-
-    if let Some(name) = &config.proxy.congestion_control {
-        proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
+    let mut prepared = prepare(valid, &launcher, &user, &mut inherited, has_crashed)?;
+    if let Err(error) = clock::lock_memory() {
+        tracing::debug!(%error, "can't lock the memory");
     }
-    let (id, incarnation, cookies) = (member_id(&identity.name), Incarnation(random()), random());
-    let own = peers::Identity { id, address: identity.address, incarnation, cookies };
-    let peers =
-        Peers::open(&own, &keyring, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)));
-    let mut peers = peers?;
-    peers.add_configured(known_addresses(&config));
-    let gossip = gossip::Settings {
-        name: identity.name.clone(),
-        address: SocketAddr::new(identity.address, peers::PORT),
-        cluster: config.cluster.name.clone(),
-        keyring: keyring.clone(),
-        id,
-        incarnation,
-        cookies,
-    };
-    let (mut admin, admin_sockets) = open_admin(&config, user, inherited, has_crashed)?;
-    let node_port = NodePort::open(&config.admin, identity.address, certificate, inherited, has_crashed)?;
-    admin.node = Some(node_port.subscribe());
-
-    let mut core = Core::new(core_settings(&config, &identity, &digest), clock::now());
-    let instance = inherited
-        .sockets
-        .take(&Purpose::Instance)
-        .and_then(Instance::inherit)
-        .unwrap_or_else(Instance::claim);
-    let needs_privileges = !interfaces.is_empty();
-    let mut guard =
-        GuardSupervisor::new(&config, interfaces, &identity, keyring, &core, Arc::clone(launcher), instance);
-    let listeners = if inherited.node.is_none() {
-        guard.start(&mut core).map_err(guard_error)?;
-        open(&config, |_, _| true, launcher, false)?
-    } else if needs_privileges && !can_change_network() {
-        return Err(Failure::new(
-            "the new daemon can't change addresses",
-            "its program needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW",
-        ));
-    } else {
-        inherited.service_listeners(&config, launcher)?
-    };
-    for service in config.services.iter().filter(|service| service.forward == Forward::Proxy) {
-        let service = service.id;
-        core.handle(Input::Listening { service, listening: true }, clock::now());
+    let (start_driver, driver) = mpsc::channel::<(Driver, _)>();
+    let driver_user = user.clone();
+    let thread = std::thread::Builder::new().name("driver".into()).spawn(move || {
+        if let Err(error) = clock::set_realtime_priority(clock::DRIVER_PRIORITY) {
+            tracing::debug!(%error, "can't set a real-time priority");
+        }
+        driver_user.drop_privileges().map_err(|error| privileges_error(&error))?;
+        // Without a driver another thread could not start, and `run` returns the error.
+        Ok(driver.recv().map_or(End::Unused, |(driver, inheritance)| driver.run(inheritance)))
+    });
+    let thread = thread.map_err(|error| thread_error(&error))?;
+    launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
+    let (name, tracing) = (prepared.node.identity.name.clone(), prepared.tracing.clone());
+    if let Some(tracing) = &tracing {
+        log.export_spans(tracing);
     }
-    Ok(Prepared {
-        config,
-        digest,
-        identity,
-        core,
-        peers,
-        guard,
+    if old_daemon.is_none() {
+        let Node { config, identity, digest } = &prepared.node;
+        let (cluster, address) = (&config.cluster.name, &identity.address.to_string());
+        Event::NodeStarted { node: &name, version: telemetry::VERSION, cluster, address, config: digest }
+            .emit();
+    }
+    // The workers of a new daemon get their listeners when it takes over.
+    let listeners = old_daemon.is_some().then(|| std::mem::take(&mut prepared.opened));
+    let restored = has_crashed.then_some(files);
+    let (driver, background) =
+        assemble(prepared, options, &mut log, launcher, restored).map_err(|error| thread_error(&error))?;
+    let proxy = Arc::clone(&driver.services.proxy);
+    if old_daemon.is_none() {
+        driver.launcher.keep_files(files);
+    }
+    let inheritance = old_daemon.take().zip(listeners).map(|(link, listeners)| Inheritance {
+        link,
+        sockets: inherited.sockets,
         listeners,
-        admin,
-        node_port,
-        admin_sockets,
-        token,
-        gossip,
+        files,
+    });
+    // Fails if the thread has kept its privileges. Then it has ended with that error.
+    let _ = start_driver.send((driver, inheritance));
+    // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts another daemon.
+    let end = thread.join().unwrap_or_else(|_| std::process::abort());
+    let end = end.unwrap_or_else(|error| End::Stopped(Some(error), OldDaemons::default()));
+
+    let has_stopped = matches!(end, End::Stopped(..));
+    let outcome = match end {
+        End::Stopped(error, old_daemons) => {
+            drain(&proxy, old_daemons);
+            drop(background);
+            error.map_or(Ok(()), Err)
+        }
+        End::Replaced(replaced) => replaced.finish_connections(&proxy, background).map_err(|_| {
+            Failure::new(
+                "an old daemon cuts its connections, because the new one has ended",
+                "the log shows why",
+            )
+        }),
+        End::Unused => Ok(()),
+    };
+    drop(proxy);
+    if let Some(tracing) = tracing {
+        tracing.finish();
+    }
+    if has_stopped {
+        Event::NodeStopped { node: &name }.emit();
+    }
+    drop(log);
+    Ok(outcome?)
+}
+
+fn user_error(config: &Config, error: &io::Error) -> Failure {
+    let name = config.user.as_deref().unwrap_or("nobody");
+    let message = format!("`user`: can't find the user `{name}`: {error}");
+    Failure::new(message, format!("`useradd --system --no-create-home {name}` creates it"))
+}
+
+/// Lets the remaining connections finish.
+fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
+    proxy.close_listeners();
+    let deadline = clock::now() + DRAIN_TIMEOUT;
+    while clock::now() < deadline && proxy.counters().proxied + old_daemons.connections() > 0 {
+        old_daemons.update(clock::now());
+        std::thread::park_timeout(DRAIN_POLL);
+    }
+}
+
+/// Starts all threads except the driver's. `restored` are the files with which the daemon starts after a crash.
+fn assemble(
+    prepared: Prepared,
+    options: &RunOptions,
+    log: &mut log::Log,
+    launcher: Arc<Launcher>,
+    restored: Option<FilesDigest>,
+) -> io::Result<(Driver, Background)> {
+    let Prepared { node, digest, core, peers, guard, opened, failures, admin, token, gossip, tracing } =
+        prepared;
+    let (Node { config, identity, .. }, (admin, admin_listeners)) = (&node, admin);
+    let (inbox_sender, inbox) = inbox()?;
+
+    let sender = inbox_sender.clone();
+    let report = move |report| sender.send(Notification::Proxy(report));
+    let connections = connection_log::start(config.syslog, &identity.name, log.lines())?;
+    let log_connection = move |record| connections.add(record);
+    let mut listeners = ProxyListeners::new(config, failures);
+    let sockets = listeners.reconcile(opened, count_workers(&config.proxy), |_| false).opened;
+    let proxy =
+        Proxy::start(Plan::new(&config.services), sockets, config.proxy.clone(), report, log_connection)?;
+    let services = Services::new(proxy, listeners, Forwarding::new(Arc::clone(&launcher), guard.instance()));
+
+    let sender = inbox_sender.clone();
+    let report = Arc::new(move |news| sender.send(Notification::Gossip(news)));
+    let gossip = Gossip::start(gossip, peers.gossip_sender(), report)?;
+    let network = Network::new(peers, gossip, &node, options.node.is_some());
+
+    let sender = inbox_sender.clone();
+    let report = Arc::new(move |report| sender.send(Notification::Health(report)));
+    let health = Health::new(HealthChecks::start(report)?, config);
+
+    let report = Reporter::start(&node, Metrics::new(config, &config::hex(&digest)), tracing.clone())?;
+    let reload_requests = background::reload_requests();
+    let daemon = AdminDaemon {
+        launcher: Arc::clone(&launcher),
+        pause: admin.pause.subscribe(),
+        snapshots: report.status.subscribe(),
+        proxy: Arc::downgrade(&services.proxy),
+        driver: inbox_sender.clone(),
+        reload_requests: reload_requests.0.clone(),
+        forecasts: Arc::new(Semaphore::new(1)),
         tracing,
-    })
-}
-
-/// Opens the listeners that `after` has and `before` does not have. Those of a trial take no client from the running ones.
-pub(super) fn open_new_listeners(
-    before: &Config,
-    running: &Running,
-    after: &Config,
-    launcher: &Launcher,
-    is_trial: bool,
-) -> Result<Vec<Vec<(ServiceId, Socket)>>, Failure> {
-    let is_new = |service: &config::Service, address: &SocketAddr| {
-        let before = before.services.iter().find(|before| before.name == service.name);
-        let takes_datagrams =
-            service.transport == Transport::Udp && running.ports.contains(&(Transport::Udp, address.port()));
-        !(is_trial && takes_datagrams)
-            && before.is_none_or(|before| !before.has_listener(service.transport, address))
+        dropped: log.dropped(),
     };
-    open(after, is_new, launcher, is_trial)
-}
-
-/// Opens the `selected` listeners for each worker. The launcher binds those for which the daemon has no permission.
-fn open(
-    config: &Config,
-    selected: impl Fn(&config::Service, &SocketAddr) -> bool,
-    launcher: &Launcher,
-    is_trial: bool,
-) -> Result<Vec<Vec<(ServiceId, Socket)>>, Failure> {
-    let config::Proxy { backlog, congestion_control, .. } = &config.proxy;
-    let bind = |socket: &Socket, address: SocketAddr| launcher.bind(socket.as_fd(), address);
-    proxy::raise_open_files_limit();
-    let mut all = Vec::new();
-    for _worker in 0..count_workers(&config.proxy) {
-        let mut listeners = Vec::new();
-        for service in &config.services {
-            for address in service.listeners().iter().filter(|address| selected(service, address)) {
-                let listener = match service.transport {
-                    Transport::Tcp if is_trial => {
-                        proxy::prepare_listener(*address, congestion_control.as_deref(), bind)
-                    }
-                    Transport::Tcp => proxy::listen(*address, *backlog, congestion_control.as_deref(), bind),
-                    Transport::Udp => proxy::listen_udp(*address, bind),
-                };
-                let listener = listener.map_err(|error| listener_error(*address, &error))?;
-                listeners.push((service.id, listener));
-            }
-        }
-        all.push(listeners);
-    }
-    Ok(all)
-}
-
-pub(super) fn count_workers(settings: &config::Proxy) -> usize {
-    settings.workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
-}
-
-/// The other nodes' addresses that the configuration has. Names of seeds are resolved later.
-pub(super) fn known_addresses(config: &Config) -> Vec<SocketAddr> {
-    let seeds = config.cluster.seeds.iter().filter_map(Endpoint::known);
-    seeds.chain(config.cluster.nodes.values().map(|ip| SocketAddr::new(*ip, peers::PORT))).collect()
-}
-
-/// The part of the configuration that the core needs.
-pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) -> Settings {
-    let seed_names = config.cluster.seeds.iter().filter(|seed| matches!(seed, Endpoint::Name(..))).count();
-    let own = [identity.address, configured_address(config, identity)];
-    let other_addresses: BTreeSet<IpAddr> =
-        known_addresses(config).iter().map(SocketAddr::ip).filter(|ip| !own.contains(ip)).collect();
-    let expected_peers = other_addresses.len() + seed_names;
-    let services = config.services.iter().map(|service| core::ServiceSettings {
-        id: service.id,
-        name: service.name.clone(),
-        backends: service.backends.iter().map(backend_settings).collect(),
+    let events = stream::unfold(log.take_events(), |mut events| async {
+        let record = events.as_mut()?.recv().await?;
+        Some((admin::NewEvent { time: record.at, fields: record.document() }, events))
     });
-    let checks = config.checks.iter().map(|check| core::CheckSettings {
-        id: check.id,
-        rise: check.rise,
-        fall: check.fall,
-    });
-    Settings {
-        me: member_id(&identity.name),
-        name: identity.name.clone(),
-        address: identity.address,
-        version: env!("CARGO_PKG_VERSION").into(),
-        sync_timeout: match (config.cluster.seeds.is_empty(), expected_peers) {
-            (true, 0) if config.vips.is_empty() => Duration::ZERO,
-            // This node is the only seed, or there is none. Nodes that joined through it may have state that it does not have.
-            (_, 0) => SYNC_TIMEOUT / 2,
-            _ => SYNC_TIMEOUT,
-        },
-        config: std::array::from_fn(|i| digest[i]),
-        majority_of: config.cluster.quorum.majority_of(),
-        witness: config.cluster.witness.contains(&identity.name),
-        expected_peers,
-        small_cluster_peers: SMALL_CLUSTER_PEERS,
-        vips: config.vips.iter().map(|vip| vip_settings(vip, &identity.name)).collect(),
-        services: services.collect(),
-        checks: checks.collect(),
-    }
-}
-
-fn backend_settings(backend: &config::Backend) -> core::BackendSettings {
-    let check = &backend.check;
-    core::BackendSettings {
-        id: backend.id,
-        name: backend.name.clone(),
-        address: match &backend.address {
-            Endpoint::Address(address) => BackendAddress::Fixed(*address),
-            name @ (Endpoint::Name(..) | Endpoint::Service(_)) => BackendAddress::Name(name.to_string()),
-        },
-        check_interval: check.interval.max(check.interval_down).max(check.interval_fast) + check.timeout,
-        rise: check.rise,
-        fall: check.fall,
-        slow_start: check.slow_start,
-        has_agent: matches!(check.kind, HealthCheckKind::Agent(_)),
-    }
-}
-
-fn vip_settings(vip: &config::Vip, node: &str) -> VipSettings {
-    let track = vip
-        .track
-        .iter()
-        .map(|track| (track.what, core::Weight { weight: track.weight, reverse: track.reverse }));
-    VipSettings {
-        id: vip.id,
-        name: vip.name.clone(),
-        base_priority: vip.priority.on(node).copied().unwrap_or(100),
-        advertisement_interval: vip.advertisement_interval,
-        preempt_policy: PreemptPolicy {
-            preempt: vip.preempt.on(node).copied().unwrap_or(true),
-            preempt_delay: vip.preempt_delay.on(node).copied().unwrap_or_default(),
-            damped: vip.preempt_damping,
-            connections_below: vip.preempt_when_connections_below,
-            placement: vip.placement,
-        },
-        probe_method: vip.probe,
-        track: track.collect(),
-        leader: vip.leader.as_deref().map(vip_id),
-    }
-}
-
-pub(super) fn listener_error(address: SocketAddr, error: &io::Error) -> Failure {
-    match error.kind() {
-        io::ErrorKind::AddrInUse => Failure::new(
-            format!("{address} is in use"),
-            format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port()),
-        ),
-        io::ErrorKind::PermissionDenied => Failure::new(
-            format!("can't listen on {address}: {error}"),
-            "ports below 1024 need CAP_NET_BIND_SERVICE, or root",
-        ),
-        _ => Failure::new(
-            format!("can't listen on {address}: {error}"),
-            "`listen` sets the addresses and ports of a service",
-        ),
-    }
-}
-
-fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
-    let hint = if error.kind() == io::ErrorKind::PermissionDenied {
-        "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN".to_owned()
-    } else {
-        let available = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
-        let available = available.unwrap_or_default();
-        format!("available are: {}; `modprobe tcp_{name}` may add it", available.trim())
+    let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);
+    let background = Background::start(Tasks {
+        restored,
+        admin: admin_listeners,
+        sources: admin::Sources { daemon: Box::new(daemon), events: Box::pin(events), token, names },
+        seed_names: network.seed_names.subscribe(),
+        reload_requests,
+        cluster_requests: network.reload_requests.subscribe(),
+        inbox: inbox_sender,
+        launcher: Arc::clone(&launcher),
+    })?;
+    let driver = Driver {
+        core,
+        node,
+        inbox,
+        launcher,
+        guard,
+        network,
+        services,
+        health,
+        admin,
+        report,
+        adoption: Adoption::default(),
+        upgrade: None,
+        check_launcher_at: clock::now(),
+        pacing: Pacing::default(),
+        stop: None,
     };
-    Failure::new(format!("can't use the congestion control `{name}`: {error}"), hint)
+    Ok((driver, background))
 }
-
-/// The daemon could not give up its privileges.
-pub(super) fn privileges_error(error: &io::Error) -> Failure {
-    Failure::new(
-        format!("can't run without privileges: {error}"),
-        "please report it, with the kernel's version",
-    )
-}
-
-pub(super) fn launcher_error(error: &io::Error) -> Failure {
-    Failure::new(
-        format!("the launcher has not read the configuration: {error}"),
-        "`chinthe run` may wait for a disk; try again",
-    )
-}
-
-fn guard_error(error: GuardError) -> Failure {
-    match error {
-        GuardError::Refused { error, hint } => Failure::new(error, hint),
-        error @ (GuardError::Ended | GuardError::Hung | GuardError::Unreachable(_)) => {
-            Failure::new(error, "run `chinthe` as root, and check that its program file is executable")
-        }
-    }
-}
-
-#[cfg(test)]
-pub(super) mod example;

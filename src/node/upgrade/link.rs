@@ -16,18 +16,24 @@ use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 
-/// The module above shows their order.
+/// What a new daemon has to know about the old one before it reads the configuration.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Predecessor {
+    /// The name of the running node.
+    pub(crate) node: String,
+    /// `admin.node_port`. No socket is passed on for it if the old daemon could not open it.
+    pub(crate) node_port: Option<u16>,
+    /// The old daemon only checks whether a new one can start.
+    pub(crate) is_trial: bool,
+    pub(crate) running: Running,
+}
+
+/// What the two daemons send each other. [`crate::upgrade`] shows the order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     /// A socket is attached.
     Socket(Purpose),
-    Prepare {
-        node: String,
-        node_port: Option<u16>,
-        is_trial: bool,
-        #[serde(default)]
-        running: Running,
-    },
+    Prepare(Predecessor),
     Ready {
         version: String,
         config: String,
@@ -36,6 +42,8 @@ pub(crate) enum Message {
     Failed {
         report: String,
     },
+    /// A connection for `State` and `Accepted` is attached. The old daemon withdraws the offer by shutting it down.
+    Offer,
     /// A file with the state is attached, because it can be larger than a packet.
     State,
     Accepted,
@@ -101,29 +109,29 @@ impl Link {
         }
     }
 
-    /// Sends the state. This succeeds if, and only if, [`accept_state`](Self::accept_state) does.
-    pub(crate) fn pass_state(&mut self, state: &impl Serialize, deadline: Time) -> io::Result<()> {
-        let file = to_memory_file(state)?;
-        self.send_until(&Message::State, Some(file.as_fd()), deadline)?;
-        let answer = self.receive(deadline).or_else(|error| {
+    /// Offers the state until `deadline`. True if, and only if, [`accept_state`](Self::accept_state) returns it.
+    pub(super) fn offer_state(&self, state: &impl Serialize, deadline: Time) -> io::Result<bool> {
+        let (mut offer, socket) = Self::pair()?;
+        offer.send_until(&Message::State, Some(to_memory_file(state)?.as_fd()), deadline)?;
+        self.send_until(&Message::Offer, Some(socket.as_fd()), deadline)?;
+        drop(socket);
+        let answer = offer.receive(deadline).or_else(|_| {
             // An answer has either arrived before this, or the new daemon can't send it any more.
-            shutdown(&self.0, Shutdown::Read)?;
-            self.receive(deadline).map_err(|_| error)
+            shutdown(&offer.0, Shutdown::Read)?;
+            offer.receive(deadline)
         });
-        match answer? {
-            (Message::Accepted, _) => Ok(()),
-            _ => Err(io::ErrorKind::InvalidData.into()),
-        }
+        Ok(matches!(answer, Ok((Message::Accepted, _))))
     }
 
-    /// Waits for the state. After a success the old daemon does not continue.
-    pub(crate) fn accept_state<T: DeserializeOwned>(&mut self, deadline: Time) -> io::Result<T> {
-        let (Message::State, Some(file)) = self.receive(deadline)? else {
+    /// Waits for an offer. `None` if the old daemon has withdrawn it. After `Some` the old daemon does not continue.
+    pub(crate) fn accept_state<T: DeserializeOwned>(&mut self, deadline: Time) -> io::Result<Option<T>> {
+        let (Message::Offer, Some(socket)) = self.receive(deadline)? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
+        let mut offer = Self::new(socket);
+        let Ok((Message::State, Some(file))) = offer.receive(deadline) else { return Ok(None) };
         let state = from_memory_file(file.into())?;
-        self.send(&Message::Accepted)?;
-        Ok(state)
+        Ok(offer.send(&Message::Accepted).is_ok().then_some(state))
     }
 
     fn wait(&self, event: PollFlags, deadline: Time) -> io::Result<()> {
@@ -150,12 +158,14 @@ mod tests {
 
     #[test]
     fn a_new_daemon_that_is_too_late_cannot_accept_the_state() {
-        let (mut old, new) = Link::pair().unwrap();
-        assert_eq!(old.pass_state(&7, Time::ZERO).unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(
-            Link::new(new).accept_state::<u8>(Time::ZERO).unwrap_err().kind(),
-            io::ErrorKind::BrokenPipe
-        );
+        let (old, new) = Link::pair().unwrap();
+        let mut new = Link::new(new);
+        assert!(!old.offer_state(&7, Time::ZERO).unwrap());
+        assert_eq!(new.accept_state::<u8>(Time::ZERO).unwrap(), None);
+        let later = clock::now() + std::time::Duration::from_secs(60);
+        let accepted = std::thread::spawn(move || new.accept_state::<u8>(later).unwrap());
+        assert!(old.offer_state(&8, later).unwrap());
+        assert_eq!(accepted.join().unwrap(), Some(8), "the next offer is valid");
     }
 
     #[test]

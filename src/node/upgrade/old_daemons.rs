@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{Link, Message, Purpose, Sockets};
-use crate::background::Background;
 use chinthe_config::Service;
 use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::guard::{Guard, clock};
@@ -27,7 +26,7 @@ pub(crate) struct OldDaemons {
 
 struct OldDaemon {
     link: Link,
-    /// Its latest [`Message::Connections`].
+    /// The latest [`Message::Connections`].
     connections: Vec<(u64, u64, u64)>,
 }
 
@@ -63,7 +62,7 @@ impl OldDaemons {
         true
     }
 
-    /// Their open connections. A daemon that still runs counts as at least one.
+    /// The open connections of all old daemons. A daemon that still runs counts as at least one.
     pub(crate) fn connections(&self) -> u64 {
         let of_one =
             |daemon: &OldDaemon| daemon.connections.iter().map(|(_, _, open)| open).sum::<u64>().max(1);
@@ -108,7 +107,8 @@ pub(crate) struct Replaced {
 
 impl Replaced {
     /// Returns when the last connection has ended or its `drain_timeout` is over. Fails if the running daemon has ended before.
-    pub(crate) fn finish_connections(mut self, proxy: &Proxy, background: Background) -> io::Result<()> {
+    /// `background` is dropped when the admin server has had its time.
+    pub(crate) fn finish_connections(mut self, proxy: &Proxy, background: impl Sized) -> io::Result<()> {
         let (since, mut needed_at_first) = (clock::now(), Some((background, self.guard.take())));
         loop {
             let (counters, now) = (proxy.counters(), clock::now());

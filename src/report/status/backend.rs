@@ -9,9 +9,9 @@ use super::{AdminState, BackendTraffic, Verdict};
 /// One backend of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Backend {
-    /// Its name.
+    /// The name of the backend.
     pub name: String,
-    /// Its address or name, as in the configuration.
+    /// The backend's address or name, as in the configuration.
     pub address: String,
     /// The addresses of its name; absent if it has a fixed address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -31,17 +31,17 @@ pub struct Backend {
     pub agreed: Verdict,
     /// Each member's verdict, by the member's name.
     pub views: BTreeMap<String, Verdict>,
-    /// Its share of new connections: as configured, or as operators have set it.
+    /// The backend's share of new connections: as configured, or as operators have set it.
     pub weight: u16,
     /// Connections from this node to it that are open.
     pub connections_active: u64,
     /// Connections from this node to it since this node's start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
-    /// Whether it gets new connections.
+    /// Whether the backend gets new connections.
     #[serde(skip)]
     pub usable: bool,
-    /// Its traffic through this node.
+    /// The backend's traffic through this node.
     #[serde(skip)]
     pub traffic: BackendTraffic,
 }
@@ -56,18 +56,18 @@ pub struct Endpoint {
     /// Why the latest health check failed, while the address is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Its part of the backend's new connections.
+    /// The address's part of the backend's new connections.
     pub percent: u8,
 }
 
 impl Backend {
-    /// Its address, with a note if its name can't be looked up.
+    /// The backend's address, with a note if its name can't be looked up.
     pub(crate) fn address_text(&self) -> String {
         let note = if self.lookup_failure.is_some() { " (lookup fails)" } else { "" };
         format!("{}{note}", self.address)
     }
 
-    /// Whether it is down because it says so itself, with HTTP status 503. Replicas of a database do that on purpose.
+    /// Whether the backend is down because it says so itself, with HTTP status 503. Replicas of a database do that on purpose.
     pub fn is_unavailable(&self) -> bool {
         self.health == Verdict::Down && self.reason.as_deref() == Some("HTTP status 503")
     }

@@ -129,16 +129,16 @@ pub struct Member {
     pub name: String,
     /// The address on which other nodes reach it.
     pub address: String,
-    /// Whether it is alive.
+    /// Whether the member is alive.
     pub state: MemberState,
-    /// Its version; empty while unknown.
+    /// The member's version; empty while unknown.
     pub version: String,
     /// The digest of its configuration in hexadecimal digits; empty while unknown.
     pub config: String,
-    /// Whether it is this node.
+    /// Whether the member is this node.
     #[serde(rename = "self")]
     pub own: bool,
-    /// Whether it only votes and never holds a VIP.
+    /// Whether the member only votes and never holds a VIP.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
     /// The state that operators have set.
@@ -155,18 +155,18 @@ pub struct Member {
 /// A node that is no member, as far as this node knows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its name in the configuration, or its address.
+    /// The node's name in the configuration, or its address.
     pub name: String,
-    /// Its address, unless that is the name.
+    /// The node's address, unless that is the name.
     pub address: Option<String>,
 }
 
 /// The command of a `[[check]]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// Its name.
+    /// The name of the check.
     pub name: String,
-    /// Whether it succeeds.
+    /// Whether the check succeeds.
     pub health: Verdict,
     /// Why it fails, such as `exit status 1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -176,16 +176,16 @@ pub struct Check {
 /// One VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Vip {
-    /// Its name.
+    /// The name of the VIP.
     pub name: String,
-    /// Its addresses, as in the configuration.
+    /// The VIP's addresses, as in the configuration.
     pub addresses: Vec<String>,
     /// The interface that carries it on this node.
     pub interface: String,
     /// The first VIP of its group, whose holder it follows; absent without a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
-    /// Its state on this node.
+    /// The VIP's state on this node.
     pub state: VipState,
     /// The node that holds it, as far as this node knows.
     pub holder: Option<String>,
@@ -237,9 +237,9 @@ pub struct Grants {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fence {
-    /// It does, within tenths of a second.
+    /// The kernel blocks the VIP within tenths of a second.
     On,
-    /// It does not. The address disappears when its lifetime ends, after a few seconds.
+    /// The kernel does not block the VIP. The address disappears when its lifetime ends, after a few seconds.
     #[default]
     Off,
 }
@@ -247,11 +247,11 @@ pub enum Fence {
 /// A member that is configured for a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// Its name.
+    /// The name of the candidate.
     pub node: String,
-    /// Its priority with all weights added.
+    /// The candidate's priority with all weights added.
     pub effective_priority: u8,
-    /// Whether it can hold the VIP now.
+    /// Whether the candidate can hold the VIP now.
     pub eligible: bool,
     /// What its role and its priority follow from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -261,7 +261,7 @@ pub struct Candidate {
 /// What a node's role for a VIP and its priority follow from.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Explanation {
-    /// Its configured priority.
+    /// The node's configured priority.
     pub base_priority: u8,
     /// What the tracked services and checks add to its priority now. Those that add nothing are left out.
     pub contributions: Vec<Contribution>,
@@ -286,7 +286,7 @@ pub struct Contribution {
 pub struct Track {
     /// `service` or `check`.
     pub kind: &'static str,
-    /// Its name.
+    /// The name of the service or check.
     pub name: String,
     /// What it adds to this node's priority now; 0 if it only decides whether the node is eligible.
     pub weight: i32,
@@ -295,9 +295,9 @@ pub struct Track {
 /// One service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Service {
-    /// Its name.
+    /// The name of the service.
     pub name: String,
-    /// Whether it is served. Without this field it is.
+    /// Whether the service is served. Without this field it is.
     #[serde(default = "enabled", skip_serializing_if = "Clone::clone")]
     pub enabled: bool,
     /// Clients' connections that are open on this node.
@@ -305,7 +305,7 @@ pub struct Service {
     /// Clients' connections that this node has accepted since its start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
-    /// Its backends, in the configuration's order.
+    /// The service's backends, in the configuration's order.
     pub backends: Vec<Backend>,
     /// Whether this node can serve it: it listens, and a backend is usable.
     #[serde(skip)]
@@ -313,7 +313,7 @@ pub struct Service {
     /// How many connections it may have open, if it has a limit of its own.
     #[serde(skip)]
     pub connections_limit: Option<u64>,
-    /// Its traffic through this node.
+    /// The service's traffic through this node.
     #[serde(skip)]
     pub traffic: ServiceTraffic,
 }

@@ -162,6 +162,8 @@ problems! {
         "A node receives another one's messages, but not the other way round.";
     InterfaceUnusable(vip: &'a str, interface: &'a str, fault: InterfaceFault) "interface_unusable" Degraded Node after 3 s:
         "A node can't hold a VIP because of the VIP's interface.";
+    ListenerMissing(service: &'a str, reason: &'a str, hint: &'a str) "listener_missing" Degraded Node after 0 s:
+        "A node could not open a port of a service again after a crash. It holds no VIP until the port is free.";
     ForwardingMissing(reason: &'a str, hint: &'a str) "forwarding_missing" Degraded Node after 3 s:
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
@@ -306,6 +308,9 @@ impl Problem<'_> {
                 let what = if fault == InterfaceFault::Partial { "all of " } else { "" };
                 let (reason, hint) = describe_interface(interface, fault);
                 text(vip, format!("`{node}` can't hold {what}`{vip}`: {reason}"), &hint)
+            }
+            Self::ListenerMissing { service, reason, hint } => {
+                text(service, format!("`{node}` can't serve `{service}`: {reason}"), hint)
             }
             Self::ForwardingMissing { reason, hint } => {
                 text(node, format!("the kernel of `{node}` does not forward connections: {reason}"), hint)

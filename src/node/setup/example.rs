@@ -1,7 +1,10 @@
 //! Nodes for the unit tests of `node`.
 
-use super::*;
-use chinthe_core::{LinkState, Mac, Output, Time};
+use std::time::Duration;
+
+use super::settings::core_settings;
+use chinthe_config::{self as config, Config, Identity};
+use chinthe_core::{Core, Input, LinkState, Mac, Output, Time};
 
 /// The node `ha1` of the example configuration, right after its start.
 pub(crate) fn node() -> (Config, Identity, Core) {

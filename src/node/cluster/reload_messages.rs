@@ -1,0 +1,51 @@
+//! What the nodes exchange by gossip in a reload of the whole cluster.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// What the operator's node requests from all others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Request {
+    /// A random number, the same in both steps.
+    pub(crate) id: u64,
+    pub(crate) step: Step,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Step {
+    Check,
+    Apply,
+}
+
+/// The current requests of other nodes, by their names.
+pub(crate) type Requests = BTreeMap<String, Request>;
+
+/// The digest of the configuration that a node has checked or applied, or its first error.
+pub(crate) type Outcome = Result<String, String>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Answer {
+    pub(crate) request: Request,
+    pub(crate) outcome: Outcome,
+    /// The digest of `admin.listen` and `admin.socket` in the checked file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) admin_listeners: Option<String>,
+}
+
+/// The cluster as this node sees it.
+#[derive(Debug)]
+pub(crate) struct View {
+    /// The digest of this node's running configuration.
+    pub(crate) digest: String,
+    /// The other members that have not left, by name. Missing nodes of the configuration count as dead.
+    pub(crate) members: BTreeMap<String, Member>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) is_dead: bool,
+    pub(crate) has_same_config: bool,
+    /// The member's answer to the latest request of this node.
+    pub(crate) answer: Option<Answer>,
+}

@@ -1,0 +1,187 @@
+//! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and its results.
+
+use std::collections::BTreeMap;
+
+use crate::report::Reporter;
+use crate::setup::Node;
+use chinthe_config::{self as config, Config};
+use chinthe_core::{AdminState, Cause, CheckId, Core, Input, Service, Time, Transition, Verdict, VipId};
+use chinthe_health::{
+    AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, HealthChecks, LookupResult,
+    StateChange,
+};
+use chinthe_privileged::guard::clock;
+use chinthe_report::telemetry::Event;
+
+/// The thread "health", as the control loop uses it.
+pub(crate) struct Health {
+    pub(super) checks: HealthChecks,
+    /// The latest transition of each VIP whose `notify` still runs.
+    running_notify: BTreeMap<VipId, Transition>,
+}
+
+impl Health {
+    pub(crate) fn new(checks: HealthChecks, config: &Config) -> Self {
+        checks.replace(&config.services, &config.checks);
+        Self { checks, running_notify: BTreeMap::new() }
+    }
+
+    /// Continues with the configuration that the core has just received.
+    pub(super) fn reload(&self, config: &Config, core: &Core) {
+        self.checks.replace(&config.services, &config.checks);
+        // The health checks of new and changed backends have just started, also of those in maintenance.
+        for backend in core.services().iter().flat_map(Service::backends) {
+            if backend.admin() == AdminState::Maint {
+                self.checks.pause(backend.id(), true);
+            }
+        }
+    }
+
+    pub(super) fn is_notifying(&self) -> bool {
+        !self.running_notify.is_empty()
+    }
+
+    /// Starts the commands of a transition. Does not wait for them.
+    pub(super) fn notify(&mut self, transition: &Transition, node: &Node, report: &mut Reporter) {
+        report.incidents.notify_failures.remove(&transition.vip);
+        if let Some(vip) = node.vip(transition.vip).filter(|vip| !vip.notify.is_empty()).cloned() {
+            self.running_notify.insert(transition.vip, transition.clone());
+            self.checks.notify(StateChange {
+                vip,
+                node: node.identity.name.clone(),
+                transition: transition.clone(),
+            });
+        }
+    }
+
+    pub(super) fn handle_notified(
+        &mut self,
+        change: &StateChange,
+        failure: Option<String>,
+        core: &Core,
+        report: &mut Reporter,
+    ) {
+        let (vip, state, transition) = (&change.vip.name, change.state(), &change.transition);
+        self.running_notify.retain(|_, latest| latest != transition);
+        report.status.mark_changed();
+        report.incidents.notify_failures.remove(&transition.vip);
+        let Some(reason) = failure else { return };
+        Event::NotifyFailed { vip, state, reason: &reason }.emit();
+        if core.vip(transition.vip).is_some_and(|vip| vip.state() == transition.to) {
+            report.incidents.notify_failures.insert(transition.vip, (transition.clone(), reason));
+        }
+    }
+
+    /// Runs the commands that have failed for the present state of their VIP again, as they are configured now.
+    pub(super) fn repeat_failed_notify(&mut self, node: &Node, report: &mut Reporter) {
+        for (transition, _) in std::mem::take(&mut report.incidents.notify_failures).values() {
+            self.notify(transition, node, report);
+        }
+    }
+}
+
+/// A transition to the present state of a VIP, to repeat a `notify` that has failed in the old daemon.
+pub(super) fn repeated_transition(vip: VipId, cause: &str, core: &Core, now: Time) -> Option<Transition> {
+    let instance = core.vip(vip)?;
+    Some(Transition {
+        vip,
+        from: instance.state(),
+        to: instance.state(),
+        cause: cause.parse().unwrap_or(Cause::Ready),
+        at: now,
+        priority: instance.candidacy().effective_priority,
+        term: instance.term(),
+        phases: None,
+    })
+}
+
+pub(super) fn read_health_check(
+    result: &HealthCheckResult,
+    core: &Core,
+    report: &mut Reporter,
+) -> Option<Input> {
+    let HealthCheckResult { backend: id, address, .. } = *result;
+    let (service, backend) = core.backend(id)?;
+    // Ignore a stale result: the address of the backend has changed.
+    if !backend.has_endpoint(address) {
+        return None;
+    }
+    let (service, backend) = (service.name(), backend.name());
+    let outcome = result.outcome.as_ref().map_err(HealthCheckFailure::label);
+    report.metrics.backend_checked(service, backend, outcome.copied());
+    if let Err(reason) = &result.outcome {
+        tracing::debug!(service, backend, %reason, "health check failed");
+    }
+    match &result.outcome {
+        Err(HealthCheckFailure::Resources) => {
+            report.incidents.record_shortage(clock::now());
+            return None;
+        }
+        Err(failure) => report.incidents.record_backend_failure(id, address, failure.clone()),
+        Ok(_) => {}
+    }
+    Some(Input::HealthChecked { backend: id, address, success: result.outcome.is_ok() })
+}
+
+pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &mut Reporter) -> Option<Input> {
+    let AgentReport { backend: id, address, advice, reason } = agent;
+    let (service, backend) = core.backend(id)?;
+    if !backend.has_endpoint(Some(address)) {
+        return None;
+    }
+    if let Some(reason) = reason {
+        let failure = HealthCheckFailure::Agent(reason);
+        report.metrics.backend_checked(service.name(), backend.name(), Err(failure.label()));
+        report.incidents.record_backend_failure(id, Some(address), failure);
+    }
+    Some(Input::Advised { backend: id, address, advice })
+}
+
+pub(super) fn read_lookup(result: LookupResult, core: &Core, report: &mut Reporter) -> Option<Input> {
+    let LookupResult { backend: id, name, addresses, failure, has_changed } = result;
+    let (service, backend) = core.backend(id)?;
+    if has_changed {
+        report.status.mark_changed();
+        let (service, backend, name) = (service.name(), backend.name(), &name);
+        if let Some(reason) = &failure {
+            Event::BackendLookupFailed { service, backend, name, reason }.emit();
+        } else {
+            let addresses: Vec<String> = addresses.iter().map(|found| found.address.to_string()).collect();
+            Event::BackendResolved { service, backend, name, addresses: &addresses.join(" ") }.emit();
+        }
+    }
+    report.incidents.record_lookup(id, failure);
+    Some(Input::Resolved { backend: id, name, addresses })
+}
+
+pub(super) fn read_check(
+    id: CheckId,
+    outcome: &Result<(), CommandFailure>,
+    config: &Config,
+    report: &mut Reporter,
+) -> Option<Input> {
+    match outcome {
+        Err(CommandFailure::Resources) => {
+            report.incidents.record_shortage(clock::now());
+            return None;
+        }
+        Err(failure) => report.incidents.record_check_failure(id, failure.clone()),
+        Ok(()) => {}
+    }
+    let check = config.checks.iter().find(|check| check.id == id)?;
+    Some(match (outcome, &check.kind) {
+        (Ok(()), config::CheckKind::File(_)) => Input::FileChecked { check: id, number: 0 },
+        (Err(CommandFailure::Number(number)), _) => Input::FileChecked { check: id, number: *number },
+        _ => Input::CommandChecked { check: id, success: outcome.is_ok() },
+    })
+}
+
+/// Logs that `outcome` has changed the verdict of a check.
+pub(super) fn report_check(id: CheckId, from: Verdict, outcome: Result<(), CommandFailure>, config: &Config) {
+    let Some(check) = config.checks.iter().find(|check| check.id == id) else { return };
+    let (check, from) = (&check.name, from.as_str());
+    match outcome {
+        Ok(()) => Event::CheckUp { check, from }.emit(),
+        Err(failure) => Event::CheckDown { check, from, reason: &failure.to_string() }.emit(),
+    }
+}

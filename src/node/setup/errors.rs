@@ -1,0 +1,36 @@
+//! Why a node can't start, or can't apply a configuration.
+
+use std::io;
+
+use chinthe_config::{ErrorReport, Failure};
+
+/// Why the daemon did not start, or ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// The configuration file can't be read, or has mistakes.
+    #[error(transparent)]
+    Config(ErrorReport),
+    /// Any other reason.
+    #[error(transparent)]
+    Other(#[from] Failure),
+}
+
+impl From<RunError> for ErrorReport {
+    fn from(error: RunError) -> Self {
+        match error {
+            RunError::Config(report) => report,
+            RunError::Other(failure) => failure.into(),
+        }
+    }
+}
+
+pub(crate) fn thread_error(error: &io::Error) -> Failure {
+    Failure::new(format!("can't start: {error}"), "see `ulimit -n` and `ulimit -u`")
+}
+
+pub(crate) fn launcher_error(error: &io::Error) -> Failure {
+    Failure::new(
+        format!("the launcher has not read the configuration: {error}"),
+        "`chinthe run` may wait for a disk; try again",
+    )
+}

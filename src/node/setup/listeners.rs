@@ -1,0 +1,111 @@
+//! The proxy's listeners: which ones a configuration has, and how they are opened. That can wait for the launcher.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+
+use socket2::Socket;
+
+use chinthe_config::{self as config, Config, Failure, Transport};
+use chinthe_core::ServiceId;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy as proxy;
+
+/// An address at which the proxy accepts the clients of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Listener {
+    pub(crate) service: ServiceId,
+    pub(crate) transport: Transport,
+    pub(crate) address: SocketAddr,
+}
+
+pub(crate) type Ports = BTreeSet<(Transport, u16)>;
+
+/// The sockets of each listener, usually one for each worker.
+pub(crate) type Opened = BTreeMap<Listener, Vec<Socket>>;
+
+/// Why listeners could not be opened.
+pub(crate) type Failures = BTreeMap<Listener, Failure>;
+
+impl Listener {
+    pub(crate) fn port(&self) -> (Transport, u16) {
+        (self.transport, self.address.port())
+    }
+
+    /// Two daemons of the same user could share a port without an error, so each port is checked before it is opened.
+    /// The node's `own` ports count as free: a service can move between `*:80` and one address with that port.
+    pub(crate) fn check_is_free(self, own: &Ports) -> Result<(), Failure> {
+        match (!own.contains(&self.port())).then(|| proxy::check_port_is_free(self.transport, self.address)) {
+            // The launcher may have the permission.
+            Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => Err(self.error(&error)),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Opens a socket for each worker. Without `accepts`, a TCP socket gets no clients before a call of listen(2).
+    pub(crate) fn open(
+        self,
+        settings: &config::Proxy,
+        launcher: &Launcher,
+        accepts: bool,
+    ) -> Result<Vec<Socket>, Failure> {
+        let (address, congestion_control) = (self.address, settings.congestion_control.as_deref());
+        let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
+        let sockets = (0..count_workers(settings)).map(|_| match self.transport {
+            Transport::Tcp if accepts => proxy::listen(address, settings.backlog, congestion_control, bind),
+            Transport::Tcp => proxy::prepare_listener(address, congestion_control, bind),
+            Transport::Udp => proxy::listen_udp(address, bind),
+        });
+        sockets.collect::<io::Result<_>>().map_err(|error| self.error(&error))
+    }
+
+    pub(crate) fn error(self, error: &io::Error) -> Failure {
+        let address = self.address;
+        match error.kind() {
+            io::ErrorKind::AddrInUse => Failure::new(
+                format!("{address} is in use"),
+                format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port()),
+            ),
+            io::ErrorKind::PermissionDenied => Failure::new(
+                format!("can't listen on {address}: {error}"),
+                "ports below 1024 need CAP_NET_BIND_SERVICE, or root",
+            ),
+            _ => Failure::new(
+                format!("can't listen on {address}: {error}"),
+                "`listen` sets the addresses and ports of a service",
+            ),
+        }
+    }
+}
+
+pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
+    config.services.iter().flat_map(|service| {
+        let (id, transport) = (service.id, service.transport);
+        service.listeners().iter().map(move |&address| Listener { service: id, transport, address })
+    })
+}
+
+/// Opens the listeners whose ports are free or the node's `own` ones.
+pub(crate) fn open_free(
+    listeners: impl IntoIterator<Item = Listener>,
+    own: &Ports,
+    settings: &config::Proxy,
+    launcher: &Launcher,
+) -> (Opened, Failures) {
+    // All checks come first, because two of the listeners can have the same port.
+    let checked: Vec<_> =
+        listeners.into_iter().map(|listener| (listener, listener.check_is_free(own))).collect();
+    let (mut opened, mut failures) = (Opened::new(), Failures::new());
+    for (listener, is_free) in checked {
+        match is_free.and_then(|()| listener.open(settings, launcher, true)) {
+            Ok(sockets) => drop(opened.insert(listener, sockets)),
+            Err(error) => drop(failures.insert(listener, error)),
+        }
+    }
+    (opened, failures)
+}
+
+pub(crate) fn count_workers(settings: &config::Proxy) -> usize {
+    settings.workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
+}

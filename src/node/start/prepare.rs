@@ -1,0 +1,167 @@
+//! Start of the node: from the configuration file to open sockets and a running guard.
+//!
+//! Everything that can fail on a wrongly configured machine happens here. The guard comes last, because it is the first
+//! to change the network.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::RunOptions;
+use crate::guard_supervisor::GuardSupervisor;
+use crate::setup::Node;
+use crate::setup::errors::{RunError, launcher_error};
+use crate::setup::listeners::{self, Failures, Opened, Ports};
+use crate::setup::settings::{core_settings, known_addresses};
+use crate::setup::validation::{Before, Valid, validate};
+use crate::upgrade::{AdminListeners, Inherited, Purpose};
+use chinthe_config::identity::ThisHost;
+use chinthe_config::{self as config, Config, Failure, Identity, Secret};
+use chinthe_core::{Core, Incarnation};
+use chinthe_peers::{self as peers, Peers, gossip};
+use chinthe_privileged::guard::{GuardError, Instance, clock};
+use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::files::Files;
+use chinthe_privileged::launcher::privileges::{User, can_change_network};
+use chinthe_proxy as proxy;
+use chinthe_report::admin;
+use chinthe_report::telemetry::Tracing;
+use chinthe_wire::seal::Keyring;
+use chinthe_wire::{member_id, random};
+
+/// A node with everything that can fail at the start.
+pub(super) struct Prepared {
+    pub(super) node: Node,
+    pub(super) digest: [u8; 32],
+    pub(super) core: Core,
+    pub(super) peers: Peers,
+    pub(super) guard: GuardSupervisor,
+    pub(super) opened: Opened,
+    /// The listeners that could not be opened after a crash.
+    pub(super) failures: Failures,
+    pub(super) admin: (AdminListeners, admin::Listeners),
+    pub(super) token: Option<admin::Token>,
+    pub(super) gossip: gossip::Settings,
+    pub(super) tracing: Option<Tracing>,
+}
+
+/// Reads and validates the files with which this daemon starts. The flag is true after a crash: then they are those of the last
+/// daemon, not those on the disk.
+pub(super) fn read(
+    options: &RunOptions,
+    launcher: &Launcher,
+    inherited: &Inherited,
+) -> Result<(Valid, bool), RunError> {
+    let (files, before) = if let Some(old) = &inherited.predecessor {
+        // The launcher can be an earlier version, which doesn't understand the file.
+        (Files::read(&options.config), Before::Running(&old.running))
+    } else if let Some(files) = launcher.working_files().map_err(|error| launcher_error(&error))? {
+        (files, Before::Crashed)
+    } else {
+        (launcher.read_files().map_err(|error| launcher_error(&error))?, Before::Stopped)
+    };
+    let valid = validate(&files, |config| identify(config, options.node.as_deref(), inherited), before)?;
+    Ok((valid, matches!(before, Before::Crashed)))
+}
+
+/// `node` is the node's name, if the operator has chosen one.
+fn identify(config: &Config, node: Option<&str>, inherited: &Inherited) -> Result<Identity, Failure> {
+    let identity = config::identify(config, node, &ThisHost)?;
+    match inherited.predecessor.as_ref().map(|old| &old.node).filter(|running| **running != identity.name) {
+        None => Ok(identity),
+        Some(running) => Err(Failure::new(
+            format!("the name of a running node cannot change: `{running}` would become `{}`", identity.name),
+            "restart chinthe on this node, or undo the change of `cluster.nodes` or of the host name",
+        )),
+    }
+}
+
+/// Opens what the node needs. Beside an old daemon, no guard starts and nothing changes for clients.
+pub(super) fn prepare(
+    valid: Valid,
+    launcher: &Arc<Launcher>,
+    user: &User,
+    inherited: &mut Inherited,
+    has_crashed: bool,
+) -> Result<Prepared, Failure> {
+    let Valid { node, digest, secrets, token, certificate, interfaces, .. } = valid;
+    let Node { config, identity, .. } = &node;
+    let keyring = Keyring::new(secrets[0].as_bytes(), &config.cluster.name);
+    keyring.replace(secrets.iter().map(Secret::as_bytes));
+    // It has threads that talk to the collector.
+    let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
+    let tracing = tracing.map_err(|error| privileges_error(&error))??;
+
+    if let Some(name) = &config.proxy.congestion_control {
+        proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
+    }
+    let (id, incarnation, cookies) = (member_id(&identity.name), Incarnation(random()), random());
+    let own = peers::Identity { id, address: identity.address, incarnation, cookies };
+    let peers =
+        Peers::open(&own, &keyring, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)));
+    let mut peers = peers?;
+    peers.add_configured(known_addresses(config));
+    let gossip = gossip::Settings {
+        name: identity.name.clone(),
+        address: SocketAddr::new(identity.address, peers::PORT),
+        cluster: config.cluster.name.clone(),
+        keyring: keyring.clone(),
+        id,
+        incarnation,
+        cookies,
+    };
+    let admin = AdminListeners::open(&node, certificate, user, inherited, has_crashed)?;
+
+    let mut core = Core::new(core_settings(config, identity, &digest), clock::now());
+    let instance = inherited
+        .sockets
+        .take(&Purpose::Instance)
+        .and_then(Instance::inherit)
+        .unwrap_or_else(Instance::claim);
+    let needs_privileges = !interfaces.is_empty();
+    let mut guard =
+        GuardSupervisor::new(config, interfaces, identity, keyring, &core, Arc::clone(launcher), instance);
+    let (opened, mut failures) = if inherited.predecessor.is_none() {
+        guard.start(&mut core).map_err(guard_error)?;
+        listeners::open_free(listeners::configured(config), &Ports::new(), &config.proxy, launcher)
+    } else if needs_privileges && !can_change_network() {
+        return Err(Failure::new(
+            "the new daemon can't change addresses",
+            "its program needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW",
+        ));
+    } else {
+        (inherited.service_listeners(config, launcher)?, Failures::new())
+    };
+    if !has_crashed && let Some((_, failure)) = failures.pop_first() {
+        return Err(failure);
+    }
+    Ok(Prepared { node, digest, core, peers, guard, opened, failures, admin, token, gossip, tracing })
+}
+
+fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
+    let hint = if error.kind() == io::ErrorKind::PermissionDenied {
+        "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN".to_owned()
+    } else {
+        let available = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
+        let available = available.unwrap_or_default();
+        format!("available are: {}; `modprobe tcp_{name}` may add it", available.trim())
+    };
+    Failure::new(format!("can't use the congestion control `{name}`: {error}"), hint)
+}
+
+/// The daemon could not give up its privileges.
+pub(super) fn privileges_error(error: &io::Error) -> Failure {
+    Failure::new(
+        format!("can't run without privileges: {error}"),
+        "please report it, with the kernel's version",
+    )
+}
+
+fn guard_error(error: GuardError) -> Failure {
+    match error {
+        GuardError::Refused { error, hint } => Failure::new(error, hint),
+        error @ (GuardError::Ended | GuardError::Hung | GuardError::Unreachable(_)) => {
+            Failure::new(error, "run `chinthe` as root, and check that its program file is executable")
+        }
+    }
+}

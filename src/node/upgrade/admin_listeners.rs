@@ -1,0 +1,134 @@
+//! The listeners of the admin server. That of `admin.node_port` follows reloads and changes of this node's address.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::{Inherited, Purpose, Sockets};
+use crate::setup::Node;
+use crate::setup::errors::thread_error;
+use chinthe_config::{Admin, Failure};
+use chinthe_privileged::launcher::privileges::User;
+use chinthe_report::admin::{self, BindError, Certificate, NodeListener};
+
+/// The control loop's side of the listeners.
+pub(crate) struct AdminListeners {
+    node_port: watch::Sender<Option<NodeListener>>,
+    /// Copies of the other listeners, for a new daemon.
+    copies: Sockets,
+    /// Set until this daemon has a status, and after a new daemon has replaced it.
+    pub(crate) pause: watch::Sender<bool>,
+}
+
+impl AdminListeners {
+    /// Opens or inherits the listeners. After a crash the node runs without those that it can't open: another user may have taken
+    /// one in the meantime.
+    pub(crate) fn open(
+        node: &Node,
+        certificate: Option<Certificate>,
+        user: &User,
+        inherited: &mut Inherited,
+        has_crashed: bool,
+    ) -> Result<(Self, admin::Listeners), Failure> {
+        let config = &node.config;
+        let (mut listeners, mut copies) = (admin::Listeners::default(), Sockets::default());
+        let refuse_or_warn = |failure: Failure| {
+            if !has_crashed {
+                return Err(failure);
+            }
+            tracing::warn!("{failure}");
+            Ok(())
+        };
+        if let Some(address) = config.admin.listen {
+            match inherited.admin_listener(address) {
+                Ok(listener) => {
+                    let listener = listeners.tcp.insert(listener);
+                    copies
+                        .add_copy(Purpose::Admin(address), listener)
+                        .map_err(|error| thread_error(&error))?;
+                }
+                Err(error) => refuse_or_warn(admin::tcp_failure(address, &error))?,
+            }
+        }
+        if let Some(path) = &config.admin.socket {
+            let purpose = Purpose::AdminSocket(path.clone());
+            let owner = user.ids().filter(|_| !inherited.is_trial());
+            let old = inherited
+                .sockets
+                .take(&purpose)
+                .and_then(|old| admin::SocketListener::inherit(old, path, owner).ok());
+            match old.map_or_else(|| admin::bind_socket(path, user.ids()), Ok) {
+                Ok(socket) => {
+                    let listener = listeners.socket.insert(socket);
+                    copies.add_copy(purpose, listener).map_err(|error| thread_error(&error))?;
+                }
+                Err(in_use @ BindError::SocketInUse(_)) => tracing::warn!("{in_use}"),
+                Err(BindError::Other(failure)) => refuse_or_warn(failure)?,
+            }
+        }
+        let mut node_port = NodeListener::new(&config.admin, node.identity.address, certificate);
+        if let Some(NodeListener { address, socket, .. }) = &mut node_port {
+            let old_port = inherited.predecessor.as_ref().and_then(|old| old.node_port);
+            match inherited.admin_listener(*address) {
+                Ok(opened) => *socket = Arc::new(opened.into()),
+                // The node has worked with this port before. The admin server tries until it is free again.
+                Err(_) if has_crashed || old_port == Some(address.port()) => {}
+                Err(error) => return Err(listener_error(*address, &error)),
+            }
+        }
+        let node_port = watch::Sender::new(node_port);
+        listeners.node = Some(node_port.subscribe());
+        Ok((Self { node_port, copies, pause: watch::Sender::new(true) }, listeners))
+    }
+
+    /// Keeps the socket of `node_port` if its address stays.
+    pub(crate) fn reload(&self, admin: &Admin, node: IpAddr, certificate: Option<Certificate>) {
+        self.node_port.send_modify(|listener| {
+            let before = std::mem::replace(listener, NodeListener::new(admin, node, certificate));
+            if let Some((before, after)) = before.zip(listener.as_mut())
+                && before.address == after.address
+            {
+                after.socket = before.socket;
+            }
+        });
+    }
+
+    pub(crate) fn set_address(&self, node: IpAddr) {
+        self.node_port.send_modify(|listener| {
+            if let Some(listener) = listener {
+                listener.address.set_ip(node);
+                listener.socket = Arc::default();
+            }
+        });
+    }
+
+    /// Copies of all listeners, for a new daemon.
+    pub(crate) fn copy_sockets(&self) -> io::Result<Sockets> {
+        let mut sockets = Sockets::default();
+        self.copies.iter().try_for_each(|(purpose, socket)| sockets.add_copy(purpose.clone(), socket))?;
+        if let Some(listener) = &*self.node_port.borrow()
+            && let Some(socket) = listener.socket.get()
+        {
+            sockets.add_copy(Purpose::Admin(listener.address), socket)?;
+        }
+        Ok(sockets)
+    }
+}
+
+/// Checks that the port is free, unless the running configuration `before` uses it.
+pub(crate) fn check_node_port_is_free(before: &Admin, admin: &Admin, node: IpAddr) -> Result<(), Failure> {
+    let address_of = |admin: &Admin| admin.node_port.as_ref().map(|own| SocketAddr::new(node, own.port));
+    let Some(address) = address_of(admin) else { return Ok(()) };
+    let covers = |listen: SocketAddr| listen.port() == address.port() && !listen.ip().is_loopback();
+    if address_of(before) == Some(address) || before.listen.is_some_and(covers) {
+        return Ok(());
+    }
+    TcpListener::bind(address).map(drop).map_err(|error| listener_error(address, &error))
+}
+
+fn listener_error(address: SocketAddr, error: &io::Error) -> Failure {
+    let hint = format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port());
+    Failure::new(format!("`admin.node_port`: cannot listen on {address}: {error}"), hint)
+}

@@ -1,0 +1,147 @@
+//! The old daemon's side of a replacement, from the start of the new daemon until it accepts the state.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use serde::Serialize;
+use socket2::{Socket, Type};
+use tokio::sync::oneshot;
+
+use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets, failure};
+use chinthe_config::{ErrorReport, Transport};
+use chinthe_core::Time;
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_report::admin::ReloadResult;
+
+/// How long the first offer of the state lasts. Each further one lasts twice as long.
+const FIRST_OFFER: Duration = Duration::from_millis(10);
+const LONGEST_OFFER: Duration = Duration::from_millis(500);
+
+/// Why a new daemon starts.
+pub(crate) enum Reason {
+    /// `changed` has the changes of a reload; `None` for an upgrade.
+    Replace { changed: Option<Vec<String>>, by: String, answer: Option<oneshot::Sender<ReloadResult>> },
+    /// Only to check that it can. The answer is the digest of its configuration.
+    Trial(oneshot::Sender<Result<String, ErrorReport>>),
+}
+
+/// A new daemon is starting.
+pub(crate) struct Attempt {
+    pub(crate) reason: Reason,
+    /// Waits until the new daemon is ready.
+    thread: Option<JoinHandle<Result<NewDaemon, ErrorReport>>>,
+    /// The result of the thread.
+    pub(crate) new: Option<NewDaemon>,
+    pub(crate) deadline: Time,
+    /// `SIGHUP` has arrived, perhaps after the new daemon has read the file.
+    pub(crate) reload_again: bool,
+}
+
+impl Attempt {
+    /// `thread` is from [`NewDaemon::start`].
+    pub(crate) fn new(reason: Reason, thread: JoinHandle<Result<NewDaemon, ErrorReport>>) -> Self {
+        Self {
+            reason,
+            thread: Some(thread),
+            new: None,
+            deadline: clock::now() + PREPARE_TIMEOUT,
+            reload_again: false,
+        }
+    }
+
+    /// The new daemon, if it waits for the state. Never blocks.
+    pub(crate) fn ready_daemon(&mut self, now: Time) -> Result<Option<&mut NewDaemon>, ErrorReport> {
+        if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
+            self.new = Some(thread.join().map_err(|_| failure(&io::Error::other("a thread has panicked")))??);
+        }
+        let Some(new) = &mut self.new else { return Ok(None) };
+        if new.is_late {
+            let error = match new.link.receive(Time::ZERO) {
+                Ok(_) if now < self.deadline => {
+                    new.is_late = false;
+                    return Ok(Some(new));
+                }
+                Ok(_) => io::ErrorKind::TimedOut.into(),
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && now < self.deadline => {
+                    return Ok(None);
+                }
+                Err(error) => error,
+            };
+            return Err(failure(&error).into());
+        }
+        Ok(Some(new))
+    }
+}
+
+/// A new daemon that has prepared itself. It ends if this is dropped.
+pub(crate) struct NewDaemon {
+    pub(crate) link: Link,
+    pub(crate) version: String,
+    /// The digest of its configuration.
+    pub(crate) config: String,
+    next_offer: Duration,
+    /// The daemon has missed an offer, and has not reported since then that it is ready.
+    is_late: bool,
+}
+
+impl NewDaemon {
+    /// Starts a daemon, and passes `sockets` and the proxy's `listeners` on. With `upgrade` it is the installed program.
+    /// The thread ends when the daemon is ready.
+    pub(crate) fn start(
+        launcher: Arc<Launcher>,
+        upgrade: bool,
+        predecessor: Predecessor,
+        mut sockets: Sockets,
+        listeners: Receiver<io::Result<Socket>>,
+    ) -> io::Result<JoinHandle<Result<Self, ErrorReport>>> {
+        let deadline = clock::now() + PREPARE_TIMEOUT;
+        let start = move || -> io::Result<(Message, Link)> {
+            loop {
+                let listener = match listeners.recv_timeout(deadline.since(clock::now())) {
+                    Ok(listener) => listener?,
+                    Err(RecvTimeoutError::Disconnected) => break,
+                    Err(RecvTimeoutError::Timeout) => return Err(io::Error::other("a proxy worker hangs")),
+                };
+                let transport =
+                    if listener.r#type()? == Type::DGRAM { Transport::Udp } else { Transport::Tcp };
+                let address = listener.local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidData)?;
+                sockets.add(Purpose::Service(transport, address), OwnedFd::from(listener));
+            }
+            let (mut link, socket) = Link::pair()?;
+            launcher.start_new_daemon(upgrade, socket.as_fd())?;
+            drop(socket);
+            for (purpose, socket) in sockets.into_all() {
+                link.send_until(&Message::Socket(purpose), Some(socket.as_fd()), deadline)?;
+            }
+            link.send_until(&Message::Prepare(predecessor), None, deadline)?;
+            Ok((link.receive(deadline)?.0, link))
+        };
+        thread::Builder::new().name("upgrade".into()).spawn(|| {
+            match start().map_err(|error| failure(&error))? {
+                (Message::Ready { version, config }, link) => {
+                    Ok(Self { link, version, config, next_offer: FIRST_OFFER, is_late: false })
+                }
+                (Message::Failed { report }, _) => Err(ErrorReport::from_lines(&report)),
+                _ => Err(failure(&io::ErrorKind::InvalidData.into()).into()),
+            }
+        })
+    }
+
+    /// Offers the state that was saved at `saved_at`, for at most `limit`. True if the new daemon has accepted it.
+    pub(crate) fn offer(
+        &mut self,
+        state: &impl Serialize,
+        saved_at: Time,
+        limit: Duration,
+    ) -> io::Result<bool> {
+        let deadline = saved_at + self.next_offer.min(limit);
+        self.next_offer = LONGEST_OFFER.min(self.next_offer * 2);
+        self.is_late = !self.link.offer_state(state, deadline)?;
+        Ok(!self.is_late)
+    }
+}

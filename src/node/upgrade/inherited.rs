@@ -1,0 +1,124 @@
+//! What a new daemon gets for its start, and its listeners: the inherited ones, and those that its configuration adds.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, BorrowedFd};
+
+use rustix::net::sockopt::{set_socket_reuseport, set_tcp_congestion, tcp_congestion};
+use socket2::{Domain, Socket, Type};
+
+use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets};
+use crate::setup::listeners::{self, Listener, Opened};
+use chinthe_config::{self as config, Config, Failure, Transport};
+use chinthe_privileged::guard::clock;
+use chinthe_privileged::launcher::Launcher;
+use chinthe_proxy as proxy;
+use chinthe_report::admin;
+
+/// What a daemon gets from the old one. Empty if there is no old one.
+#[derive(Default)]
+pub(crate) struct Inherited {
+    pub(crate) sockets: Sockets,
+    pub(crate) predecessor: Option<Predecessor>,
+}
+
+impl Inherited {
+    pub(crate) fn receive(link: &mut Link) -> io::Result<Self> {
+        let (mut sockets, deadline) = (Sockets::default(), clock::now() + PREPARE_TIMEOUT);
+        loop {
+            match link.receive(deadline)? {
+                (Message::Socket(purpose), Some(socket)) => sockets.add(purpose, socket),
+                (Message::Prepare(mut predecessor), _) => {
+                    predecessor.running.ports = sockets.service_ports();
+                    return Ok(Self { sockets, predecessor: Some(predecessor) });
+                }
+                _ => return Err(io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+
+    pub(super) fn is_trial(&self) -> bool {
+        self.predecessor.as_ref().is_some_and(|old| old.is_trial)
+    }
+
+    /// The proxy's listeners. New ones don't listen yet: their clients would be lost if this daemon failed.
+    pub(crate) fn service_listeners(
+        &mut self,
+        config: &Config,
+        launcher: &Launcher,
+    ) -> Result<Opened, Failure> {
+        let mut opened = Opened::new();
+        for listener in listeners::configured(config) {
+            if self
+                .predecessor
+                .as_ref()
+                .is_some_and(|old| old.is_trial && old.running.loses_datagrams_to(listener))
+            {
+                continue;
+            }
+            let purpose = Purpose::Service(listener.transport, listener.address);
+            let mut sockets: Vec<Socket> = std::iter::from_fn(|| self.sockets.take(&purpose)).collect();
+            if sockets.is_empty() {
+                sockets = listener.open(&config.proxy, launcher, false)?;
+            } else if listener.transport == Transport::Tcp {
+                // Not for UDP: another socket beside the inherited ones would take datagrams from the old daemon at once.
+                self.adapt(&mut sockets, listener, &config.proxy, launcher)
+                    .map_err(|error| listener.error(&error))?;
+            }
+            opened.insert(listener, sockets);
+        }
+        Ok(opened)
+    }
+
+    /// Applies the congestion control and the number of workers to inherited TCP sockets.
+    fn adapt(
+        &self,
+        sockets: &mut Vec<Socket>,
+        listener: Listener,
+        settings: &config::Proxy,
+        launcher: &Launcher,
+    ) -> io::Result<()> {
+        let congestion_control = settings.congestion_control.as_deref();
+        let default = tcp_congestion(Socket::new(Domain::IPV4, Type::STREAM, None)?)?;
+        for socket in sockets.iter().filter(|_| !self.is_trial()) {
+            set_tcp_congestion(socket, congestion_control.unwrap_or(&default))?;
+        }
+        for _ in sockets.len()..listeners::count_workers(settings) {
+            let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
+            let socket = proxy::prepare_listener(listener.address, congestion_control, bind);
+            // Only sockets of one user can share a port. Otherwise workers share a socket.
+            sockets.push(socket.or_else(|_| sockets[0].try_clone())?);
+        }
+        Ok(())
+    }
+
+    /// A listener of the admin server, also if the old daemon has the same port at an address that includes this one.
+    pub(crate) fn admin_listener(&mut self, address: SocketAddr) -> io::Result<TcpListener> {
+        if let Some(listener) = self.sockets.take(&Purpose::Admin(address)) {
+            return Ok(listener);
+        }
+        let has_port =
+            |purpose: &Purpose| matches!(purpose, Purpose::Admin(old) if old.port() == address.port());
+        let old: Vec<_> =
+            self.sockets.iter().filter(|(purpose, _)| has_port(purpose)).map(|(_, socket)| socket).collect();
+        match admin::bind_tcp(address) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && !old.is_empty() => {
+                listen_beside(address, &old).map_err(|_| error)
+            }
+            bound => bound,
+        }
+    }
+}
+
+/// Lets the sockets share their port for a moment.
+fn listen_beside(address: SocketAddr, others: &[BorrowedFd<'_>]) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    socket.set_reuse_address(true)?;
+    let share = |is_shared| {
+        others.iter().chain([&socket.as_fd()]).try_for_each(|socket| set_socket_reuseport(socket, is_shared))
+    };
+    share(true)?;
+    let result = socket.bind(&address.into()).and_then(|()| socket.listen(libc::SOMAXCONN));
+    share(false)?;
+    result.map(|()| socket.into())
+}
