@@ -1,8 +1,9 @@
 //! Accidents on a node's machine that must not end or stall it: a broken log, a client that leaves, a stray signal.
 
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
@@ -10,6 +11,7 @@ use chinthe_lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Outcome, Test};
+use crate::problems::await_problem;
 use crate::program::Program;
 use crate::scene::{self, PATIENCE, Scene, has_vip, is_ready};
 
@@ -20,20 +22,63 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("accidents::requests_whose_clients_have_gone_and_stray_signals_change_nothing", abandoned),
     Test::inside("accidents::a_crashed_node_returns_although_its_admin_port_was_taken", taken_admin_port),
+    Test::inside(
+        "accidents::a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free",
+        taken_service_port,
+    ),
+    Test::inside(
+        "accidents::a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free",
+        taken_peer_port,
+    ),
 ];
 
-fn taken_admin_port(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+/// Kills the daemon of ha1, and lets another program `bind` one of its ports before the next daemon starts.
+fn crash_and_take_port<T: Send>(
+    scene: &Scene,
+    bind: fn() -> io::Result<T>,
+) -> Result<Option<T>, Box<dyn Error>> {
     let ha1 = scene.node("ha1")?;
     let (launcher, daemon) = (ha1.launcher()?, ha1.daemon()?);
     kill_process(launcher, Signal::STOP)?;
     kill_process(daemon, Signal::KILL)?;
     let mut other_program = None;
     scene.lab.wait_for("the port to be free", PATIENCE, || {
-        other_program = ha1.machine().namespace().within(|| TcpListener::bind("127.0.0.1:7781")).ok();
+        other_program = ha1.machine().namespace().within(bind).ok();
         other_program.is_some()
     })?;
     kill_process(launcher, Signal::CONT)?;
+    Ok(other_program)
+}
+
+fn taken_service_port(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let ha1 = scene.node("ha1")?;
+    let other_program = crash_and_take_port(&scene, || TcpListener::bind("0.0.0.0:80"))?;
+    await_problem(&scene.lab, "ha1", "listener_missing", &["`myweb`", "0.0.0.0:80 is in use"])?;
+    assert!(!is_ready(ha1) && !has_vip(ha1.machine()));
+    ha1.command().arg("reload").succeed()?;
+    let daemon = ha1.daemon()?;
+    drop(other_program);
+    scene.lab.wait_for("ha1 to hold the VIP", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
+    assert!(!ha1.status()?["problems"].to_string().contains("listener_missing"));
+    assert_eq!(ha1.daemon()?, daemon);
+    Ok(scene.await_home()?)
+}
+
+fn taken_peer_port(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let ha1 = scene.node("ha1")?;
+    let other_program = crash_and_take_port(&scene, || UdpSocket::bind("192.168.56.21:7780"))?;
+    scene.lab.wait_for("the error", PATIENCE, || ha1.log_text().contains("sport = :7780"))?;
+    drop(other_program);
+    scene.lab.wait_for("another daemon", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
+    Ok(scene.await_home()?)
+}
+
+fn taken_admin_port(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let ha1 = scene.node("ha1")?;
+    let _other_program = crash_and_take_port(&scene, || TcpListener::bind("127.0.0.1:7781"))?;
     scene.lab.wait_for("another daemon", PATIENCE, || is_ready(ha1) && has_vip(ha1.machine()))?;
     scene
         .lab

@@ -57,6 +57,8 @@ struct LauncherProcess {
     new_daemon: Option<(Daemon, Option<Program>)>,
     /// An operator stops the node.
     is_stopping: bool,
+    /// A daemon has crashed, and no other one has completed its start since then.
+    is_recovering: bool,
 }
 
 struct Signals {
@@ -132,6 +134,7 @@ impl LauncherProcess {
             installed: installed_path()?,
             new_daemon: None,
             is_stopping: false,
+            is_recovering: false,
         })
     }
 
@@ -145,14 +148,17 @@ impl LauncherProcess {
             let was_short = started_at.elapsed() < SHORT_LIFE;
             self.new_daemon = None;
             self.helpers.await_end().await;
-            if let Some(code) = status.exit_status() {
+            // The node has run with these files. What is missing on the host, such as an address or a port, may come back.
+            if let Some(code) = status.exit_status().filter(|code| *code == 0 || !self.is_recovering) {
                 return Ok(ExitCode::from(code as u8));
             }
             if self.is_stopping {
                 return Ok(ExitCode::SUCCESS);
             }
-            let signal = status.terminating_signal().unwrap_or(0);
-            log::error(format!("the daemon was killed by signal {signal}; another one starts"));
+            if let Some(signal) = status.terminating_signal() {
+                log::error(format!("the daemon was killed by signal {signal}; another one starts"));
+            }
+            self.is_recovering = self.files.working().is_some();
             if was_short && self.is_stopped_within(RESTART_PAUSE).await {
                 return Ok(ExitCode::SUCCESS);
             }
@@ -315,6 +321,7 @@ impl LauncherProcess {
     }
 
     fn keep_files(&mut self, digest: FilesDigest) {
+        self.is_recovering = false;
         if !self.files.keep(digest, &self.config) {
             log::warn(
                 "the files have changed while the daemon read them; after a crash it would start with other ones",
