@@ -3,7 +3,6 @@
 //! Each step prints what it does, waits until the effect is observed, and prints the observation.
 
 use std::fs;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -15,6 +14,7 @@ use super::cluster::Lab;
 use super::node::Node;
 use super::runner::RunnerError;
 use super::settings::{DEMO_CHECK_FILE, DEMO_WEIGHT, TARGET};
+use super::wait::pause;
 
 /// The smallest number of nodes: the VIP moves twice.
 pub(super) const NODES: usize = 3;
@@ -55,7 +55,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), RunnerError> {
     demo.power_off(&client)?;
     demo.print_metrics()?;
 
-    sleep(READ_RESULT);
+    pause(READ_RESULT);
     let gap = client.gap(began).as_millis();
     client.finish();
     if let doubles @ 1.. = demo.monitor.double_answers() {
@@ -81,7 +81,7 @@ struct Demo<'a> {
 impl Demo<'_> {
     fn find_nodes(&self) -> Result<(), LabError> {
         println!("\n1. The nodes start. Their configuration has only the address of ha1.");
-        sleep(READ_TITLE);
+        pause(READ_TITLE);
         let nodes = self.lab.nodes().len();
         self.await_all("find each other", |status| {
             let members = status["members"].as_array().into_iter().flatten();
@@ -211,7 +211,7 @@ impl Demo<'_> {
         self.lab.wait_for(what, OBSERVATION_TIMEOUT, || {
             let is_met = condition();
             if !is_met {
-                sleep(POLL_INTERVAL);
+                pause(POLL_INTERVAL);
             }
             is_met
         })
@@ -227,9 +227,9 @@ impl Demo<'_> {
 }
 
 fn begin_step(number: u8, title: &str) {
-    sleep(READ_RESULT);
+    pause(READ_RESULT);
     println!("\n{number}. {title}");
-    sleep(READ_TITLE);
+    pause(READ_TITLE);
 }
 
 fn print_result(text: &str) {

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::LabError;
@@ -12,7 +11,7 @@ use super::cluster::Lab;
 use super::node::Node;
 use super::script::{Act, Action, Expectation, Line};
 use super::sessions::{Sessions, Survivors};
-use super::wait::{found_within, holds_within};
+use super::wait::{found_within, holds_within, pause};
 
 /// The time limit for the client's first answer before an action.
 const FIRST_ANSWER: Duration = Duration::from_secs(1);
@@ -148,7 +147,7 @@ impl Runner {
     fn perform(&mut self, action: &Action) -> Result<(), LabError> {
         match action {
             Action::Say(text) => self.print(text),
-            Action::Wait(time) => sleep(*time),
+            Action::Wait(time) => pause(*time),
             Action::Do(act, name) => {
                 let machine = self.resolve(name)?;
                 self.record_action_on(&machine);

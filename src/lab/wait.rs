@@ -1,6 +1,5 @@
 //! Waiting for conditions that have to be polled, such as the state of another process.
 
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -19,8 +18,14 @@ pub(super) fn found_within<T>(timeout: Duration, mut find: impl FnMut() -> Optio
         if found.is_some() || left.is_zero() {
             return found;
         }
-        sleep(left.min(POLL_INTERVAL));
+        pause(left.min(POLL_INTERVAL));
     }
+}
+
+/// Waits for a fixed time. For scripts and the demo only; everything else waits for a condition.
+#[expect(clippy::disallowed_methods, reason = "a script asks for this time, and polling needs a pause")]
+pub(super) fn pause(time: Duration) {
+    std::thread::sleep(time);
 }
 
 #[cfg(test)]

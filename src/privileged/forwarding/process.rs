@@ -199,7 +199,7 @@ impl Forwarder {
             Err(error) => return Err(error.into()),
         }
         if !polled[1].revents().is_empty() {
-            std::thread::sleep(GATHERING_TIME);
+            std::thread::park_timeout(GATHERING_TIME);
         }
         Ok(())
     }
