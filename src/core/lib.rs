@@ -218,7 +218,7 @@ impl Core {
             }
             Input::Transfers(transfers) => node.transfers.record(transfers, now),
             Input::CommandChecked { check, success } => {
-                node.services.record_check(check, success, None, effects)
+                node.services.record_check(check, success, None, effects);
             }
             Input::FileChecked { check, number } => {
                 node.services.record_check(check, number == 0, Some(number), effects);
@@ -238,8 +238,8 @@ impl Core {
 
     fn record_link(&mut self, vip: VipId, state: LinkState, mac: Mac, now: Time) {
         let Some(index) = self.vip_index(vip) else { return };
-        let has_link = |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
-        let (had_link, before) = (has_link(&self.vips), self.vips[index].link());
+        let any_link = |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
+        let (had_link, before) = (any_link(&self.vips), self.vips[index].link());
         self.vips[index].candidate.link = Some(state);
         self.vips[index].candidate.mac = mac;
         self.effects.publish_change();
@@ -247,7 +247,7 @@ impl Core {
             return;
         }
         let services = &mut self.node.services;
-        if had_link && has_link(&self.vips) {
+        if had_link && any_link(&self.vips) {
             // During a round the node isn't ready anyway: it has just started, or all its links have returned together.
             if before.obstacle().is_some() && services.is_round_complete() {
                 self.vips[index].candidate.reach.suspect_loss(now);
