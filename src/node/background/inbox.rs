@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::background::cluster_reload;
 use crate::background::reload::{Checked, Current};
-use crate::report::forecast::Situation;
+use crate::report::forecast::ForecastInput;
 use chinthe_config::ErrorReport;
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
@@ -68,7 +68,7 @@ pub(crate) enum Notification {
     /// An operator moves a VIP from keepalived, or back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
     /// A forecast needs a copy of the node's state.
-    CopyState(oneshot::Sender<Situation>),
+    CopyState(oneshot::Sender<ForecastInput>),
     /// SIGTERM or SIGINT.
     Terminate,
 }

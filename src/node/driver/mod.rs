@@ -33,7 +33,7 @@ use crate::background::reload::{Checked, Method};
 use crate::cluster::adoption::Adoption;
 use crate::cluster::gossip_keys::wall_clock;
 use crate::guard_supervisor::GuardSupervisor;
-use crate::report::forecast::Situation;
+use crate::report::forecast::ForecastInput;
 use crate::report::{Reporter, snapshot};
 use crate::services::Services;
 use crate::services::pools::pools;
@@ -405,7 +405,7 @@ impl Driver {
                 }
                 Notification::CopyState(recipient) => {
                     // Fails if the client has closed its connection.
-                    let _ = recipient.send(Situation {
+                    let _ = recipient.send(ForecastInput {
                         core: self.core.clone(),
                         config: self.node.config.clone(),
                         identity: self.node.identity.clone(),

@@ -37,7 +37,7 @@ const DIGEST: &str = "0000000000000000";
 
 /// A copy of a node's state, from which a forecast starts.
 #[derive(Debug)]
-pub(crate) struct Situation {
+pub(crate) struct ForecastInput {
     pub(crate) core: Core,
     pub(crate) config: Config,
     pub(crate) identity: Identity,
@@ -89,7 +89,7 @@ fn assumed(check: &config::Check, works: bool) -> CheckResult {
     CheckResult { verdict: if works { Verdict::Up } else { Verdict::Down }, number }
 }
 
-impl Situation {
+impl ForecastInput {
     /// The VIP with its holder and candidates after the changes, or why the request is invalid.
     pub(crate) fn forecast(mut self, vip: &str, changes: &str) -> Result<status::Vip, String> {
         let configured = self.config.vips.iter().find(|known| known.name == vip);
@@ -438,7 +438,7 @@ address = "192.168.56.11:80"
 "#;
 
     /// `ha1` in a cluster in which only `ha1` and `ha2` run. `ha1` doesn't hold the VIP yet.
-    fn situation() -> Situation {
+    fn situation() -> ForecastInput {
         let (config, identity, mut core) = example::started(FILE);
         let other = Identity { name: "ha2".into(), address: "192.168.56.22".parse().expect("an address") };
         let mut ha2 = Core::new(core_settings(&config, &other, &[0; 32]), Time::ZERO);
@@ -451,7 +451,7 @@ address = "192.168.56.11:80"
         let message = Message::Advertisement(advertisement);
         let (from, incarnation) = (member_id("ha2"), Incarnation([2; 16]));
         core.handle(Input::Received { from, address: other.address, incarnation, message }, Time::ZERO);
-        Situation { core, config, identity, check_results: CheckResults::new(), now: Time::ZERO }
+        ForecastInput { core, config, identity, check_results: CheckResults::new(), now: Time::ZERO }
     }
 
     fn holder_if(changes: &str) -> Option<String> {
