@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::file::Section;
+use super::options as key;
 use super::report::Findings;
 
 /// `[admin]`
@@ -42,19 +43,14 @@ pub enum Access {
 }
 
 pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
-    let path = |key| section.get::<String>(key).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let listen = section.get::<Option<SocketAddr>>("listen").flatten();
-    let port = section.get::<i64>("node_port").and_then(|port| u16::try_from(port).ok());
-    let access = match section.get::<String>("node_access").as_deref() {
-        Some("write") => Access::Write,
-        Some("read") => Access::Read,
-        Some(_) | None => Access::Metrics,
-    };
+    let (listen, port) = (section.get(key::ADMIN_LISTEN), section.get(key::ADMIN_NODE_PORT));
+    let (access, certificate) =
+        (section.get(key::ADMIN_NODE_ACCESS), section.get(key::ADMIN_CERTIFICATE_FILE));
     // Otherwise the file would suggest a protection that no listener has.
     for (key, is_set, needed) in [
-        ("node_access", access != Access::Metrics, "node_port"),
-        ("certificate_file", section.has("certificate_file"), "node_port"),
-        ("key_file", section.has("key_file"), "certificate_file"),
+        (key::ADMIN_NODE_ACCESS.setting, access != Access::Metrics, key::ADMIN_NODE_PORT.setting),
+        (key::ADMIN_CERTIFICATE_FILE.setting, certificate.is_some(), key::ADMIN_NODE_PORT.setting),
+        (key::ADMIN_KEY_FILE.setting, section.has(key::ADMIN_KEY_FILE), key::ADMIN_CERTIFICATE_FILE.setting),
     ] {
         if is_set && !section.mentions(needed) {
             let message = format!("`admin.{key}` has no effect without `{needed}`");
@@ -62,14 +58,19 @@ pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
         }
     }
     if listen.is_some_and(|listen| Some(listen.port()) == port && !listen.ip().is_loopback()) {
-        let hint = "remove `listen`: its default is the loopback address".to_owned();
+        let hint = "remove `listen`: its default is the loopback address";
         findings.problem(
-            &section.span_of("node_port"),
-            "`admin.node_port` is also the port of `admin.listen`".into(),
+            &section.span_of(key::ADMIN_NODE_PORT),
+            "`admin.node_port` is also the port of `admin.listen`",
             hint,
         );
     }
-    let tls_files = path("certificate_file").map(|file| [file.clone(), path("key_file").unwrap_or(file)]);
+    let tls_files = certificate.map(|file| [file.clone(), section.get(key::ADMIN_KEY_FILE).unwrap_or(file)]);
     let node_port = port.map(|port| NodePort { port, access, tls_files });
-    Admin { listen, socket: path("socket"), token_file: path("token_file"), node_port }
+    Admin {
+        listen,
+        socket: section.get(key::ADMIN_SOCKET),
+        token_file: section.get(key::ADMIN_TOKEN_FILE),
+        node_port,
+    }
 }

@@ -8,11 +8,16 @@ use std::fmt::Write as _;
 use sha2::{Digest, Sha256};
 
 use super::file::{Section, Value, default_scalar};
-use super::options::{Absent, Change, Kind, SETTINGS, Setting};
+use super::options::{self as key, Change, Kind, SETTINGS, Setting};
 use super::{Config, Identity};
 
 /// Options that may differ between nodes, and are not part of the digest. Two nodes on one host need their own `listen` and `socket`.
-const NODE_SPECIFIC: [&str; 4] = ["cluster.seeds", "cluster.secret_file", "admin.listen", "admin.socket"];
+const NODE_SPECIFIC: [&str; 4] = [
+    key::CLUSTER_SEEDS.setting.path,
+    key::CLUSTER_SECRET_FILE.setting.path,
+    key::ADMIN_LISTEN.setting.path,
+    key::ADMIN_SOCKET.setting.path,
+];
 
 /// The options of a file that differ from their defaults, as text.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -38,11 +43,7 @@ impl Values {
     fn add_section(&mut self, section: &Section, owner: &str) {
         for entry in &section.entries {
             let setting = entry.setting;
-            let default = match (setting.absent, setting.kind) {
-                (Absent::Default(text), Kind::PerNode(kind)) => default_scalar(*kind, text),
-                (Absent::Default(text), kind) => default_scalar(kind, text),
-                (Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_), _) => None,
-            };
+            let default = default_scalar(setting);
             match &entry.value {
                 Value::Section(inner) if matches!(setting.kind, Kind::Override(_)) => {
                     // These values replace others of the same file. So one that equals the default counts, too.
@@ -58,7 +59,8 @@ impl Values {
                 }
                 Value::Sections(sections) => {
                     for inner in sections {
-                        let name = inner.get::<String>("name").unwrap_or_default();
+                        let name = inner.entries.iter().find(|entry| entry.setting.key() == "name");
+                        let name = name.map(|entry| text(&entry.value)).unwrap_or_default();
                         let owner = if owner.is_empty() { name } else { format!("{owner}/{name}") };
                         self.add_section(inner, &owner);
                     }
@@ -78,11 +80,11 @@ impl Values {
     }
 
     fn add(&mut self, setting: &'static Setting, owner: &str, part: &str, text: String) {
-        if setting.path == "vip.address" || setting.path == "vip.addresses" {
+        if setting == key::VIP_ADDRESS.setting || setting == key::VIP_ADDRESSES.setting {
             // One concept with two spellings.
             for address in text.lines() {
                 let (ip, prefix) = address.split_once('/').unwrap_or((address, ""));
-                let key = Key { path: "vip.address", owner: owner.into(), part: ip.into() };
+                let key = Key { path: key::VIP_ADDRESS.setting.path, owner: owner.into(), part: ip.into() };
                 self.0.insert(key, prefix.to_owned());
             }
             return;

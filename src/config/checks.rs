@@ -7,6 +7,7 @@ use chinthe_core::CheckId;
 use chinthe_wire::check_id;
 
 use super::file::Section;
+use super::options::{self as key, Setting};
 use super::report::Findings;
 
 /// How often interfaces and files are read.
@@ -43,50 +44,40 @@ pub enum CheckKind {
 }
 
 pub(super) fn check(section: &Section, findings: &mut Findings<'_>) -> Check {
-    let name: String = section.get("name").unwrap_or_default();
-    let (key, kind) = if section.mentions("file") {
-        ("file", CheckKind::File(section.get::<String>("file").unwrap_or_default().into()))
-    } else if section.mentions("interface") {
-        ("interface", CheckKind::Interface(section.get("interface").unwrap_or_default()))
+    let name = section.get(key::CHECK_NAME);
+    let id = check_id(&name);
+    let (key, kind) = if section.mentions(key::CHECK_FILE) {
+        (key::CHECK_FILE.setting, CheckKind::File(section.get(key::CHECK_FILE).unwrap_or_default()))
+    } else if section.mentions(key::CHECK_INTERFACE) {
+        (
+            key::CHECK_INTERFACE.setting,
+            CheckKind::Interface(section.get(key::CHECK_INTERFACE).unwrap_or_default()),
+        )
     } else {
-        return command_check(name, section, findings);
+        return command_check(id, name, section, findings);
     };
-    for other in ["command", "interface", "interval", "timeout", "fall", "rise"] {
-        if other != key && section.mentions(other) {
-            let hint =
-                format!("remove `{other}`: the {key} is read ten times per second, and each change counts");
-            findings.problem(
-                &section.span_of(other),
-                format!("`{key}` and `{other}` exclude each other"),
-                hint,
-            );
-        }
+    let others = Setting::below(key.table()).filter(|other| ![key, key::CHECK_NAME.setting].contains(other));
+    for other in others.filter(|other| section.mentions(*other)) {
+        let hint =
+            format!("remove `{other}`: the {key} is read ten times per second, and each change counts");
+        findings.problem(&section.span_of(other), format!("`{key}` and `{other}` exclude each other"), hint);
     }
-    Check {
-        id: check_id(&name),
-        name,
-        kind,
-        interval: WATCH_INTERVAL,
-        timeout: WATCH_INTERVAL,
-        rise: 1,
-        fall: 1,
-    }
+    Check { id, name, kind, interval: WATCH_INTERVAL, timeout: WATCH_INTERVAL, rise: 1, fall: 1 }
 }
 
-fn command_check(name: String, section: &Section, findings: &mut Findings<'_>) -> Check {
-    if !section.mentions("command") {
-        let hint = "for example `command = [\"/usr/local/bin/disk-ok\"]`".to_owned();
-        findings.absence(&section.span, "missing `command` in `check`".into(), hint);
+fn command_check(id: CheckId, name: String, section: &Section, findings: &mut Findings<'_>) -> Check {
+    if !section.mentions(key::CHECK_COMMAND) {
+        let hint = "for example `command = [\"/usr/local/bin/disk-ok\"]`";
+        findings.absence(&section.span, "missing `command` in `check`", hint);
     }
-    let count = |key| section.get::<i64>(key).and_then(|count| u32::try_from(count).ok()).unwrap_or_default();
-    let interval = section.get("interval").unwrap_or_default();
+    let interval = section.get(key::CHECK_INTERVAL);
     Check {
-        id: check_id(&name),
+        id,
         name,
-        kind: CheckKind::Command(section.list("command").into_iter().map(|at| at.value).collect()),
+        kind: CheckKind::Command(section.get(key::CHECK_COMMAND)),
         interval,
-        timeout: section.get("timeout").unwrap_or(interval),
-        rise: count("rise"),
-        fall: count("fall"),
+        timeout: section.get(key::CHECK_TIMEOUT).unwrap_or(interval),
+        rise: section.get(key::CHECK_RISE),
+        fall: section.get(key::CHECK_FALL),
     }
 }

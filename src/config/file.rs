@@ -3,15 +3,20 @@
 //! Reading goes on after a mistake, so that one run reports all of them. The result has a value for each option that the
 //! file sets correctly or that has a default. An option with a wrong value is missing in it.
 
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Duration;
 
+use ipnet::IpNet;
 use toml::Spanned;
 use toml::de::{DeArray, DeString, DeTable, DeValue};
 
-use super::options::{Absent, Kind, SETTINGS, Setting};
-use super::report::{Findings, did_you_mean, shown};
+use super::options::{Absent, Key, Kind, Setting, Table, Tables};
+use super::ports::Ports;
+use super::report::{self, Findings, did_you_mean, shown};
 use super::values::{self, Scalar};
-use super::{Failure, MAX_RANGE_PORTS, syntax};
+use super::{Endpoint, Failure, MAX_RANGE_PORTS, PerNode, VipAddress, syntax};
 
 /// A value with its position in the text, in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,12 +29,12 @@ pub(super) struct At<T> {
 pub(super) type ByNode<T> = Vec<(At<String>, At<T>)>;
 
 /// One table of the file.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Section {
     /// The position of the table's header.
     pub(super) span: Range<usize>,
     pub(super) entries: Vec<Entry>,
-    /// The options that the file sets, correctly or not.
+    /// The paths of the options that the file sets, correctly or not.
     mentioned: Vec<&'static str>,
 }
 
@@ -58,85 +63,135 @@ pub(super) fn read(text: &str, findings: &mut Findings<'_>) -> Section {
     Reader { findings, range_ports: 0 }.section("", table.get_ref(), 0..0)
 }
 
-/// Whether the option `path` exists and accepts `value`, written as in the file.
-pub fn accepts(path: &str, value: &str) -> bool {
-    let setting = SETTINGS.iter().find(|setting| setting.path == path);
-    let (Some(setting), Ok(value)) = (setting, DeValue::parse(value)) else { return false };
+/// Whether an option accepts `value`, written as in the file.
+pub fn accepts(setting: &'static Setting, value: &str) -> bool {
+    let Ok(value) = DeValue::parse(value) else { return false };
     let mut findings = Findings::new("");
     Reader { findings: &mut findings, range_ports: 0 }.value(setting, &value).is_some() && !findings.any()
 }
 
 impl Section {
-    /// The value of `key`, unless it is missing or wrong.
-    pub(super) fn get<T: FromScalar>(&self, key: &str) -> Option<T> {
-        match &self.entry(key)?.value {
-            Value::Scalar(scalar) => T::from_scalar(scalar),
-            Value::List(_) | Value::Nodes { .. } | Value::Section(_) | Value::Sections(_) => None,
-        }
+    /// The value of `key`, from the file or by default. A wrong value counts as missing.
+    pub(super) fn get<T: FromValue>(&self, key: Key<T>) -> T {
+        T::from_value(self.value(key.setting), key.setting)
     }
 
-    /// The value of `key` with its position.
-    pub(super) fn get_at<T: FromScalar>(&self, key: &str) -> Option<At<T>> {
-        Some(At { value: self.get(key)?, span: self.span_of(key) })
+    /// The single value of `key` with its position, unless it is missing or wrong.
+    pub(super) fn get_at<T: FromValue>(&self, key: Key<T>) -> Option<At<T::Item>> {
+        let Value::Scalar(scalar) = self.value(key.setting)? else { return None };
+        Some(At { value: FromScalar::from_scalar(scalar)?, span: self.span_of(key) })
     }
 
-    /// The items of the list `key`, without wrong ones.
-    pub(super) fn list<T: FromScalar>(&self, key: &str) -> Vec<At<T>> {
-        match self.entry(key).map(|entry| &entry.value) {
-            Some(Value::List(list)) => list
-                .iter()
-                .filter_map(|at| Some(At { value: T::from_scalar(&at.value)?, span: at.span.clone() }))
-                .collect(),
-            _ => Vec::new(),
-        }
+    /// The items of a list with their positions, without wrong ones.
+    pub(super) fn list_at<T: FromScalar>(&self, key: Key<Vec<T>>) -> Vec<At<T>> {
+        let Some(Value::List(list)) = self.value(key.setting) else { return Vec::new() };
+        list.iter().filter_map(At::read).collect()
     }
 
-    /// The value for all nodes and the values for named nodes.
-    pub(super) fn nodes<T: FromScalar>(&self, key: &str) -> (Option<T>, ByNode<T>) {
-        match self.entry(key).map(|entry| &entry.value) {
-            Some(Value::Nodes { all, nodes }) => {
-                let read = |(name, at): &(At<String>, At<Scalar>)| {
-                    Some((name.clone(), At { value: T::from_scalar(&at.value)?, span: at.span.clone() }))
-                };
-                (all.as_ref().and_then(T::from_scalar), nodes.iter().filter_map(read).collect())
-            }
-            _ => (None, Vec::new()),
-        }
+    /// The values for named nodes with their positions.
+    pub(super) fn nodes_at<T: FromScalar>(&self, key: Key<PerNode<T>>) -> ByNode<T> {
+        let Some(Value::Nodes { nodes, .. }) = self.value(key.setting) else { return Vec::new() };
+        nodes.iter().filter_map(|(name, at)| Some((name.clone(), at.read()?))).collect()
     }
 
-    /// The table `key`.
-    pub(super) fn section(&self, key: &str) -> Option<&Section> {
-        match &self.entry(key)?.value {
-            Value::Section(section) => Some(section),
-            Value::Scalar(_) | Value::List(_) | Value::Nodes { .. } | Value::Sections(_) => None,
+    /// The table `key`. A missing or wrong one has no entries.
+    pub(super) fn section(&self, key: Key<Table>) -> &Section {
+        static EMPTY: Section = Section::new(0..0);
+        match self.value(key.setting) {
+            Some(Value::Section(section)) => section,
+            _ => &EMPTY,
         }
     }
 
     /// The tables `key`.
-    pub(super) fn sections(&self, key: &str) -> &[Section] {
-        match self.entry(key).map(|entry| &entry.value) {
+    pub(super) fn sections(&self, key: Key<Tables>) -> &[Section] {
+        match self.value(key.setting) {
             Some(Value::Sections(sections)) => sections,
             _ => &[],
         }
     }
 
     /// Whether `key` has a value, from the file or by default.
-    pub(super) fn has(&self, key: &str) -> bool {
-        self.entry(key).is_some()
+    pub(super) fn has(&self, key: impl Into<&'static Setting>) -> bool {
+        self.entry(key.into()).is_some()
     }
 
     /// The position of the value of `key`, or of the table's header if the file doesn't set it.
-    pub(super) fn span_of(&self, key: &str) -> Range<usize> {
-        self.entry(key).map_or(&self.span, |entry| &entry.span).clone()
+    pub(super) fn span_of(&self, key: impl Into<&'static Setting>) -> Range<usize> {
+        self.entry(key.into()).map_or(&self.span, |entry| &entry.span).clone()
     }
 
     /// Whether the file sets `key`, correctly or not.
-    pub(super) fn mentions(&self, key: &str) -> bool {
-        self.mentioned.contains(&key)
+    pub(super) fn mentions(&self, key: impl Into<&'static Setting>) -> bool {
+        self.mentioned.contains(&key.into().path)
     }
 
-    fn entry(&self, key: &str) -> Option<&Entry> {
-        self.entries.iter().find(|entry| entry.setting.key() == key)
+    const fn new(span: Range<usize>) -> Self {
+        Self { span, entries: Vec::new(), mentioned: Vec::new() }
+    }
+
+    fn value(&self, setting: &Setting) -> Option<&Value> {
+        self.entry(setting).map(|entry| &entry.value)
+    }
+
+    fn entry(&self, setting: &Setting) -> Option<&Entry> {
+        let is_own = |entry: &Entry| entry.setting.table() == setting.table();
+        debug_assert!(self.entries.first().is_none_or(is_own), "`{}` is in another table", setting.path);
+        self.entries.iter().find(|entry| entry.setting.path == setting.path)
+    }
+}
+
+impl At<Scalar> {
+    fn read<T: FromScalar>(&self) -> Option<At<T>> {
+        Some(At { value: T::from_scalar(&self.value)?, span: self.span.clone() })
+    }
+}
+
+/// The type of a [`Key`].
+pub(super) trait FromValue {
+    /// The type of a single value.
+    type Item: FromScalar;
+
+    fn from_value(value: Option<&Value>, setting: &Setting) -> Self;
+}
+
+impl<T: FromScalar> FromValue for T {
+    type Item = T;
+
+    fn from_value(value: Option<&Value>, setting: &Setting) -> T {
+        // The mistake is recorded, so the file will be refused. With the table's sample, the search for more mistakes goes on.
+        let sample = || T::from_scalar(&parse_scalar(setting.kind, &setting.sample())?);
+        Option::from_value(value, setting).or_else(sample).expect("a test checks the types in the table")
+    }
+}
+
+impl<T: FromScalar> FromValue for Option<T> {
+    type Item = T;
+
+    fn from_value(value: Option<&Value>, _: &Setting) -> Self {
+        let Some(Value::Scalar(scalar)) = value else { return None };
+        T::from_scalar(scalar)
+    }
+}
+
+impl<T: FromScalar> FromValue for Vec<T> {
+    type Item = T;
+
+    fn from_value(value: Option<&Value>, _: &Setting) -> Self {
+        let Some(Value::List(list)) = value else { return Vec::new() };
+        list.iter().filter_map(|at| T::from_scalar(&at.value)).collect()
+    }
+}
+
+impl<T: FromScalar> FromValue for PerNode<T> {
+    type Item = T;
+
+    fn from_value(value: Option<&Value>, _: &Setting) -> Self {
+        let Some(Value::Nodes { all, nodes }) = value else {
+            return Self { default: None, nodes: [].into() };
+        };
+        let nodes = nodes.iter().filter_map(|(name, at)| Some((name.value.clone(), at.read()?.value)));
+        Self { default: all.as_ref().and_then(T::from_scalar), nodes: nodes.collect() }
     }
 }
 
@@ -146,26 +201,27 @@ pub(super) trait FromScalar: Sized {
 }
 
 macro_rules! from_scalar {
-    ($($type:ty, $variant:ident;)*) => {
-        $(impl FromScalar for $type {
+    ($($pattern:pat => $value:expr, for $($type:ty),*;)*) => {
+        $($(impl FromScalar for $type {
             fn from_scalar(scalar: &Scalar) -> Option<Self> {
-                if let Scalar::$variant(value) = scalar { Some(value.clone()) } else { None }
+                if let $pattern = scalar { $value } else { None }
             }
-        })*
+        })*)*
     };
 }
 
 from_scalar! {
-    String, Text;
-    i64, Whole;
-    bool, Flag;
-    std::time::Duration, Time;
-    std::net::IpAddr, Ip;
-    super::VipAddress, Vip;
-    super::Network, Network;
-    Option<std::net::SocketAddr>, Socket;
-    super::ports::Ports, Ports;
-    super::Endpoint, Endpoint;
+    Scalar::Text(text) => Some(text.clone()), for String;
+    Scalar::Text(text) => (!text.is_empty()).then(|| text.into()), for PathBuf;
+    Scalar::Whole(number) => Self::try_from(*number).ok(), for u8, u16, u32, u64, usize, i16;
+    Scalar::Flag(flag) => Some(*flag), for bool;
+    Scalar::Time(duration) => Some(*duration), for Duration;
+    Scalar::Ip(ip) => Some(*ip), for IpAddr;
+    Scalar::Vip(address) => Some(*address), for VipAddress;
+    Scalar::Network(network) => Some(*network), for IpNet;
+    Scalar::Socket(address) => *address, for SocketAddr;
+    Scalar::Ports(ports) => Some(*ports), for Ports;
+    Scalar::Endpoint(endpoint) => Some(endpoint.clone()), for Endpoint;
 }
 
 struct Reader<'f, 't> {
@@ -187,11 +243,11 @@ impl Reader<'_, '_> {
 
     /// Reads the options that `table` sets, without the defaults of the others.
     fn set_options(&mut self, path: &str, table: &DeTable<'_>, span: Range<usize>) -> Section {
-        let mut section = Section { span, ..Section::default() };
+        let mut section = Section::new(span);
         for (key, value) in table {
             match Setting::below(path).find(|setting| setting.key() == key.get_ref().as_ref()) {
                 Some(setting) => {
-                    section.mentioned.push(setting.key());
+                    section.mentioned.push(setting.path);
                     if let Some(found) = self.value(setting, value) {
                         section.entries.push(Entry { setting, span: value.span(), value: found });
                     }
@@ -251,11 +307,7 @@ impl Reader<'_, '_> {
             (Kind::PerNode(kind) | Kind::ByNode(kind), DeValue::Table(table)) => {
                 let nodes = self.by_node(setting, *kind, table);
                 // Nodes that the table doesn't name have the default.
-                let all = match setting.absent {
-                    Absent::Default(text) => default_scalar(*kind, text),
-                    Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_) => None,
-                };
-                Some(Value::Nodes { all, nodes })
+                Some(Value::Nodes { all: default_scalar(setting), nodes })
             }
             (Kind::PerNode(kind), _) => {
                 let all = self.scalar(setting, *kind, value)?.value;
@@ -331,7 +383,7 @@ impl Reader<'_, '_> {
     fn invalid(&mut self, setting: &Setting, span: &Range<usize>, failure: Failure) {
         let Failure { message, hint } = failure;
         let message = format!("`{}`: {message}", setting.path);
-        self.findings.problem(span, message, hint);
+        self.findings.add(report::Kind::Value, span, message, hint);
     }
 
     fn unknown_key(&mut self, path: &str, key: &Spanned<DeString<'_>>) {
@@ -363,14 +415,14 @@ impl Reader<'_, '_> {
             }
             (_, Absent::Required(_)) => {
                 let message = format!("missing `{}` in `{path}`", setting.key());
-                self.findings.absence(&section.span, message, example(setting));
+                self.findings.add(report::Kind::Absence, &section.span, message, example(setting));
                 return;
             }
             (_, Absent::Optional(_)) => return,
-            (Kind::PerNode(kind), Absent::Default(text)) => {
-                Value::Nodes { all: default_scalar(*kind, text), nodes: Vec::new() }
+            (Kind::PerNode(_), Absent::Default(_)) => {
+                Value::Nodes { all: default_scalar(setting), nodes: Vec::new() }
             }
-            (kind, Absent::Default(text)) => match default_scalar(kind, text) {
+            (_, Absent::Default(_)) => match default_scalar(setting) {
                 Some(scalar) => Value::Scalar(scalar),
                 None => return,
             },
@@ -379,9 +431,17 @@ impl Reader<'_, '_> {
     }
 }
 
-/// The default of an option. A test checks that every default in the table can be read.
-pub(super) fn default_scalar(kind: Kind, text: &'static str) -> Option<Scalar> {
+/// Reads a value of the table of options.
+fn parse_scalar(kind: Kind, text: &str) -> Option<Scalar> {
     values::scalar(kind, DeValue::parse(text).ok()?.get_ref()).ok()
+}
+
+/// The default of an option, for all nodes if it has a value per node. A test checks that every default can be read.
+pub(super) fn default_scalar(setting: &Setting) -> Option<Scalar> {
+    match (setting.absent, setting.kind) {
+        (Absent::Default(text), Kind::PerNode(&kind) | kind) => parse_scalar(kind, text),
+        (Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_), _) => None,
+    }
 }
 
 fn example(setting: &Setting) -> Option<String> {
@@ -391,5 +451,52 @@ fn example(setting: &Setting) -> Option<String> {
         // The keys of this table are node names.
         Kind::ByNode(_) => Some(format!("for example `{}`", sample.lines().next().unwrap_or_default())),
         _ => Some(format!("for example `{} = {sample}`", setting.key())),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// The type of any key, tables included.
+    pub(crate) trait KeyType {
+        fn holds(kind: Kind, sample: &str) -> bool;
+    }
+
+    impl KeyType for Table {
+        fn holds(kind: Kind, _: &str) -> bool {
+            matches!(kind, Kind::Table | Kind::Inline | Kind::Override(_))
+        }
+    }
+
+    impl KeyType for Tables {
+        fn holds(kind: Kind, _: &str) -> bool {
+            matches!(kind, Kind::Tables | Kind::Rows)
+        }
+    }
+
+    impl<T: FromValue> KeyType for T {
+        fn holds(kind: Kind, sample: &str) -> bool {
+            let (shape, kind) = match kind {
+                Kind::List(item) | Kind::NonEmpty(item) => ("Vec<", *item),
+                Kind::PerNode(item) | Kind::ByNode(item) => ("PerNode<", *item),
+                single => ("", single),
+            };
+            let has_shape = |name| std::any::type_name::<T>().contains(name) == (name == shape);
+            let values = match kind {
+                Kind::Integer(least, most) => vec![Scalar::Whole(least), Scalar::Whole(most)],
+                Kind::Word(words, _) => words.iter().map(|word| Scalar::Text((*word).into())).collect(),
+                _ => {
+                    let first = sample.split('"').nth(1).map_or(sample.into(), |text| format!("{text:?}"));
+                    vec![parse_scalar(kind, &first).expect("the sample is valid")]
+                }
+            };
+            ["Vec<", "PerNode<"].into_iter().all(has_shape)
+                && values.iter().all(|value| T::Item::from_scalar(value).is_some())
+        }
+    }
+
+    pub(crate) fn check_type<T: KeyType>(key: Key<T>) {
+        assert!(T::holds(key.setting.kind, &key.setting.sample()), "{}", key.setting.path);
     }
 }

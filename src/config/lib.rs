@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Every mistake is reported with line, column and a hint. Values that differ between nodes are a [`PerNode`].
-//! A new option needs a line in `options`, a field here, and its place in `resolve`.
+//! A new option needs a row in `options`, and a field with its value in the file of its table: `vips`, `services`, …
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,17 +13,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chinthe_core::{Placement, ProbeMethod, Tracked, VipId};
+use chinthe_core::Tracked;
 
 mod admin;
+mod backends;
 mod changes;
 mod checks;
 mod documentation;
 mod failure;
 mod file;
 pub mod files;
-mod groups;
-mod health_check;
 pub mod identity;
 mod lints;
 mod load;
@@ -37,26 +36,28 @@ pub mod secret;
 mod services;
 mod syntax;
 mod values;
+mod vips;
 mod vrrp;
+mod words;
 
 pub use admin::{Access, Admin, NodePort};
+pub use backends::{Backend, HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};
 pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use checks::{Check, CheckKind};
 pub use documentation::{example, reference};
 pub use failure::{ErrorReport, Failure};
 pub use file::accepts;
-pub use health_check::{HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};
 pub use identity::{Identity, identify};
+pub use ipnet::IpNet;
 pub use load::{load, load_opened};
 pub use pattern::Pattern;
 pub use report::{Lint, Problem, Problems, did_you_mean, warnings};
 pub use schema::schema;
 pub use secret::{SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, read_secret, secret_path};
 pub use secret::{read_secret_from, read_secrets};
-pub use services::{
-    Backend, Balance, ConnectionLog, Forward, Network, ProxyHeader, Service, Timeouts, Transport,
-};
+pub use services::{Balance, ConnectionLog, Forward, ProxyHeader, Service, Timeouts, Transport};
 pub use values::{duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen};
+pub use vips::{Notify, Track, Vip, VipAddress};
 pub use vrrp::Vrrp;
 
 /// The priority of the node whose own address the VIP is (VRRP's address owner).
@@ -225,84 +226,6 @@ pub struct Proxy {
     pub congestion_control: Option<String>,
 }
 
-/// `[[vip]]`: one or more addresses that move together.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vip {
-    /// The hash of the name.
-    pub id: VipId,
-    /// The name in logs, metrics and commands.
-    pub name: String,
-    /// At least one.
-    pub addresses: Vec<VipAddress>,
-    /// The network interface.
-    pub interface: PerNode<String>,
-    /// The base priority: 1 to 254, or 255 for the address owner.
-    pub priority: PerNode<u8>,
-    /// How often each node sends its state.
-    pub advertisement_interval: Duration,
-    /// Whether a node replaces a running holder of lower priority.
-    pub preempt: PerNode<bool>,
-    /// How long a node that has become able to serve waits before it does.
-    pub preempt_delay: PerNode<Duration>,
-    /// Whether repeated hand-backs are delayed.
-    pub preempt_damping: bool,
-    /// The holder hands back only with fewer client connections than this.
-    pub preempt_when_connections_below: Option<u64>,
-    /// Which of several nodes with equal priority holds the VIP.
-    pub placement: Placement,
-    /// How a node makes sure that a silent holder's address is free.
-    pub probe: ProbeMethod,
-    /// Services and checks that change the priority.
-    pub track: Vec<Track>,
-    /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without a group.
-    pub leader: Option<String>,
-    /// The commands that run when its state changes.
-    pub notify: Notify,
-    /// keepalived's virtual router for the same addresses.
-    pub vrrp: Option<Vrrp>,
-}
-
-/// `vip.notify` and the options that begin with `notify_`. A command that is not set is empty.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Notify {
-    /// `notify`
-    pub always: Vec<String>,
-    /// `notify_master`
-    pub master: Vec<String>,
-    /// `notify_backup`
-    pub backup: Vec<String>,
-    /// `notify_fault`
-    pub fault: Vec<String>,
-    /// `notify_stop`
-    pub stop: Vec<String>,
-    /// The longest run of each command.
-    pub timeout: Duration,
-}
-
-impl Notify {
-    /// Whether no command is set.
-    pub fn is_empty(&self) -> bool {
-        [&self.always, &self.master, &self.backup, &self.fault, &self.stop].into_iter().all(Vec::is_empty)
-    }
-}
-
-/// One address of a VIP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct VipAddress {
-    /// The address, which the holder has as /32 or /128.
-    pub ip: IpAddr,
-    /// The prefix length in the file, if any.
-    pub prefix: Option<u8>,
-}
-
-impl VipAddress {
-    /// The address with its prefix length, if that describes a subnet with more than one address.
-    pub fn subnet(&self) -> Option<(IpAddr, u8)> {
-        let longest = if self.ip.is_ipv4() { 32 } else { 128 };
-        Some((self.ip, self.prefix.filter(|prefix| *prefix < longest)?))
-    }
-}
-
 /// A value for all nodes, with other values for named nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PerNode<T> {
@@ -322,19 +245,14 @@ impl<T> PerNode<T> {
     pub fn on(&self, name: &str) -> Option<&T> {
         self.nodes.get(name).or(self.default.as_ref())
     }
-}
 
-/// One entry of `vip.track`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Track {
-    /// What is tracked.
-    pub what: Tracked,
-    /// The name of the service or check.
-    pub name: String,
-    /// Above 0: added while healthy. Below 0: subtracted while not healthy. 0: required.
-    pub weight: i16,
-    /// Swaps healthy and not healthy.
-    pub reverse: bool,
+    /// The value on the node with this name, for an option that has a default in the table or counts as zero without one.
+    pub fn value_on(&self, name: &str) -> T
+    where
+        T: Copy + Default,
+    {
+        self.on(name).copied().unwrap_or_default()
+    }
 }
 
 /// A host and port.

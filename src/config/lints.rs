@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use chinthe_core::Tracked;
 
 use super::file::Section;
+use super::options as key;
 use super::report::{Findings, did_you_mean, shown};
-use super::resolve::enabled_services;
+use super::services::enabled_services;
 use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Quorum, Track, Vip};
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check tries all combinations of
@@ -16,39 +17,35 @@ const MOST_NODES: usize = 8;
 
 /// Records warnings about a valid configuration.
 pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>) {
-    let cluster = file.section("cluster");
+    let cluster = file.section(key::CLUSTER);
     if config.cluster.seeds.is_empty() && config.cluster.nodes.len() < 2 && !config.vips.is_empty() {
-        let span = cluster.map_or(0..0, |cluster| cluster.span_of("seeds"));
-        let hint = "add the other nodes to `seeds`".to_owned();
-        findings.lint(
-            &span,
-            "there is no other node that could take over, unless multicast finds one".into(),
-            hint,
-        );
+        let span = cluster.span_of(key::CLUSTER_SEEDS);
+        let hint = "add the other nodes to `seeds`";
+        findings.lint(&span, "there is no other node that could take over, unless multicast finds one", hint);
     }
-    if let Some(cluster) = cluster {
-        lint_quorum(cluster, config, findings);
-    }
-    for (vip, section) in config.vips.iter().zip(file.sections("vip")) {
+    lint_quorum(cluster, config, findings);
+    for (vip, section) in config.vips.iter().zip(file.sections(key::VIP)) {
         lint_vip(vip, section, config, findings);
     }
     for (service, section) in config.services.iter().zip(enabled_services(file)) {
         if service.backends.is_empty() {
             let message =
                 format!("service {} has no backends: it closes every connection", shown(&service.name));
-            findings.lint(&section.span, message, "add a `[[service.backend]]`".to_owned());
+            findings.lint(&section.span, message, "add a `[[service.backend]]`");
         }
-        let has_check = |section: &Section| section.mentions("check");
         if service.transport == super::Transport::Udp
-            && !has_check(section)
-            && !section.sections("backend").iter().all(has_check)
+            && !section.mentions(key::SERVICE_CHECK)
+            && !section
+                .sections(key::SERVICE_BACKEND)
+                .iter()
+                .all(|backend| backend.mentions(key::SERVICE_BACKEND_CHECK))
         {
             let message = format!("UDP service {} checks its backends by TCP", shown(&service.name));
             let hint =
                 "add `check = { type = \"udp\" }`, or `check = { type = \"tcp\" }` if they accept both";
-            findings.lint(&section.span_of("protocol"), message, hint.to_owned());
+            findings.lint(&section.span_of(key::SERVICE_PROTOCOL), message, hint);
         }
-        for (backend, place) in service.backends.iter().zip(section.sections("backend")) {
+        for (backend, table) in service.backends.iter().zip(section.sections(key::SERVICE_BACKEND)) {
             let Endpoint::Address(to) = backend.address else { continue };
             let held = config.vips.iter().flat_map(|vip| &vip.addresses).any(|address| address.ip == to.ip());
             if held && service.listen.iter().any(|listen| listen.port() == to.port()) {
@@ -57,18 +54,18 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                     shown(&backend.name)
                 );
                 findings.lint(
-                    &place.span_of("address"),
+                    &table.span_of(key::SERVICE_BACKEND_ADDRESS),
                     message,
-                    "use the address of the real server".to_owned(),
+                    "use the address of the real server",
                 );
             }
         }
     }
-    for (check, section) in config.checks.iter().zip(file.sections("check")) {
+    for (check, section) in config.checks.iter().zip(file.sections(key::CHECK)) {
         let tracked = |vip: &Vip| vip.track.iter().any(|track| track.what == Tracked::Check(check.id));
         if !config.vips.iter().any(tracked) {
             let message = format!("no VIP tracks check {}", shown(&check.name));
-            findings.lint(&section.span, message, "add it to `track` of a VIP, or remove it".to_owned());
+            findings.lint(&section.span, message, "add it to `track` of a VIP, or remove it");
         }
     }
 }
@@ -76,27 +73,23 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
 fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) {
     let nodes = &config.cluster.nodes;
     let Quorum::Majority { of } = config.cluster.quorum else {
-        for key in ["expected_nodes", "witness"].into_iter().filter(|key| cluster.mentions(key)) {
+        let keys = [key::CLUSTER_EXPECTED_NODES.setting, key::CLUSTER_WITNESS.setting];
+        for key in keys.into_iter().filter(|key| cluster.mentions(*key)) {
             let message = format!("`{key}` has no effect without `quorum = \"majority\"`");
-            findings.lint(
-                &cluster.span_of(key),
-                message,
-                "remove it, or set `quorum = \"majority\"`".to_owned(),
-            );
+            findings.lint(&cluster.span_of(key), message, "remove it, or set `quorum = \"majority\"`");
         }
         return;
     };
-    let span = cluster.span_of("expected_nodes");
+    let span = cluster.span_of(key::CLUSTER_EXPECTED_NODES);
     if of == 2 {
-        let message =
-            "with 2 expected nodes, the loss of either one leaves no majority and no holder".to_owned();
-        let hint = "add a third node, for example a `witness`, or use `quorum = \"none\"`".to_owned();
+        let message = "with 2 expected nodes, the loss of either one leaves no majority and no holder";
+        let hint = "add a third node, for example a `witness`, or use `quorum = \"none\"`";
         findings.lint(&span, message, hint);
     } else if of.is_multiple_of(2) {
         let message = format!("{of} nodes tolerate as many failures as {} nodes", of - 1);
-        findings.lint(&span, message, "use an odd number; one node can be a `witness`".to_owned());
+        findings.lint(&span, message, "use an odd number; one node can be a `witness`");
     }
-    let witnesses = cluster.list::<String>("witness");
+    let witnesses = cluster.list_at(key::CLUSTER_WITNESS);
     for witness in witnesses.iter().filter(|witness| !nodes.contains_key(&witness.value)) {
         if let Some(meant) = did_you_mean(&witness.value, nodes.keys().map(String::as_str)) {
             let message = format!("`[cluster.nodes]` has no {}", shown(&witness.value));
@@ -104,8 +97,8 @@ fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) 
         }
     }
     if witnesses.len() >= usize::from(of) {
-        let message = "all nodes are witnesses, so none can hold a virtual IP".to_owned();
-        findings.lint(&cluster.span_of("witness"), message, "remove some nodes from `witness`".to_owned());
+        let message = "all nodes are witnesses, so none can hold a virtual IP";
+        findings.lint(&cluster.span_of(key::CLUSTER_WITNESS), message, "remove some nodes from `witness`");
     }
 }
 
@@ -120,14 +113,14 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
     if vip.priority.nodes.values().filter(|priority| **priority == ADDRESS_OWNER).count() > 1
         || vip.priority.default == Some(ADDRESS_OWNER)
     {
-        let message = "several nodes have priority 255, but only one can be the address owner".to_owned();
-        findings.lint(&section.span_of("priority"), message, "use 1 to 254".to_owned());
+        let message = "several nodes have priority 255, but only one can be the address owner";
+        findings.lint(&section.span_of(key::VIP_PRIORITY), message, "use 1 to 254");
     }
     let nodes = config.cluster.nodes.len().max(config.cluster.seeds.len());
     if nodes > 1
         && vip.elected_as() == vip.name
-        && !section.mentions("priority")
-        && !section.mentions("placement")
+        && !section.mentions(key::VIP_PRIORITY)
+        && !section.mentions(key::VIP_PLACEMENT)
     {
         let message = format!(
             "vip {} has no `priority`: all nodes are equal, and the one with the highest address comes first",
@@ -140,11 +133,15 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
         findings.lint(&section.span, message, hint);
     }
     lint_node_names(section, config, findings);
-    for (index, row) in section.sections("track").iter().enumerate() {
-        if vip.track.len() == section.sections("track").len() && has_no_effect(vip, index, config) {
+    for (index, row) in section.sections(key::VIP_TRACK).iter().enumerate() {
+        if vip.track.len() == section.sections(key::VIP_TRACK).len() && has_no_effect(vip, index, config) {
             let weight = vip.track[index].weight;
             let message = format!("weight {weight} can never change the holder");
-            findings.lint(&row.span_of("weight"), message, effective_weight_hint(vip, index, config));
+            findings.lint(
+                &row.span_of(key::VIP_TRACK_WEIGHT),
+                message,
+                effective_weight_hint(vip, index, config),
+            );
         }
     }
 }
@@ -152,9 +149,9 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
 /// Warns about node names that `[cluster.nodes]` does not have. Without any names there, nodes have their host names.
 fn lint_node_names(section: &Section, config: &Config, findings: &mut Findings<'_>) {
     let known = &config.cluster.nodes;
-    let names = section.nodes::<String>("interface").1.into_iter().map(|(name, _)| name);
-    let names = names.chain(section.nodes::<i64>("priority").1.into_iter().map(|(name, _)| name));
-    let names = names.chain(section.nodes::<bool>("preempt").1.into_iter().map(|(name, _)| name));
+    let names = section.nodes_at(key::VIP_INTERFACE).into_iter().map(|(name, _)| name);
+    let names = names.chain(section.nodes_at(key::VIP_PRIORITY).into_iter().map(|(name, _)| name));
+    let names = names.chain(section.nodes_at(key::VIP_PREEMPT).into_iter().map(|(name, _)| name));
     for name in names.filter(|name| !known.is_empty() && !known.contains_key(&name.value)) {
         let hint = match did_you_mean(&name.value, known.keys().map(String::as_str)) {
             Some(meant) => format!("did you mean `{meant}`?"),

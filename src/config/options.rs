@@ -1,10 +1,53 @@
 //! The table of options. The parser, `config/example.toml`, the reference in `config/README.md`, the configuration
-//! digest and the report of a reload are all made from it.
+//! digest and the report of a reload are all made from it. Code names an option by its constant, a [`Key`].
 
+use std::fmt;
+use std::marker::PhantomData;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use chinthe_core::{Placement, ProbeMethod};
+use ipnet::IpNet;
+
+use super::ports::Ports;
+use super::words::{CheckType, QuorumKind, VrrpMode, WhenBackendDown, Word};
+use super::{
+    Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport, VipAddress,
+};
+
+/// An option with the type of its value: `Option` if it has no default, `Vec` for a list.
+#[derive(Debug, Clone)]
+pub struct Key<T> {
+    /// The option's row in the table.
+    pub setting: &'static Setting,
+    value: PhantomData<T>,
+}
+
+impl<T: Clone> Copy for Key<T> {}
+
+impl<T> Key<T> {
+    const fn new(setting: &'static Setting) -> Self {
+        Self { setting, value: PhantomData }
+    }
+}
+
+impl<T> From<Key<T>> for &Setting {
+    fn from(key: Key<T>) -> Self {
+        key.setting
+    }
+}
+
+/// The type of a key whose value is one table.
+#[derive(Debug, Clone)]
+pub struct Table;
+
+/// The type of a key whose value is a list of tables.
+#[derive(Debug, Clone)]
+pub struct Tables;
+
 /// One option of the configuration file.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub struct Setting {
     /// Where the option is: `vip.track.weight` is the key `weight` in an entry of `track` in a `[[vip]]`.
     pub path: &'static str,
@@ -104,6 +147,11 @@ impl Setting {
         self.path.rsplit('.').next().unwrap_or(self.path)
     }
 
+    /// The path of the table that has the option; `""` is the file itself.
+    pub fn table(&self) -> &'static str {
+        self.path.rsplit_once('.').map_or("", |(table, _)| table)
+    }
+
     /// An accepted value as TOML text: the default if there is one. Empty for tables with a header.
     pub fn sample(&self) -> String {
         let (Absent::Default(text)
@@ -123,10 +171,14 @@ impl Setting {
 
     /// The options directly inside the table `path`, in the table's order; `""` is the file itself.
     pub fn below(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
-        SETTINGS.iter().filter(move |setting| match setting.path.rsplit_once('.') {
-            Some((parent, _)) => parent == path,
-            None => path.is_empty(),
-        })
+        SETTINGS.iter().copied().filter(move |setting| setting.table() == path)
+    }
+}
+
+/// Shows the key as it is written in the file.
+impl fmt::Display for Setting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.key())
     }
 }
 
@@ -155,278 +207,287 @@ const TIMEOUT: Kind = Kind::Duration(MILLISECOND, NEVER);
 use Absent::{Commented, Default, Optional, Required};
 use Change::{Reload, Restart};
 
+/// Each row has the name and type of the constant, then the fields of its [`Setting`].
 macro_rules! settings {
-    ($($path:literal, $kind:expr, $absent:expr, $change:expr, $meaning:literal;)*) => {
+    ($($name:ident: $type:ty = $path:literal, $kind:expr, $absent:expr, $change:expr, $meaning:literal;)*) => {
+        $(#[doc = concat!("`", $path, "`")]
+        pub const $name: Key<$type> =
+            Key::new(&Setting { path: $path, kind: $kind, absent: $absent, change: $change, meaning: $meaning });)*
+
         /// Every option, in the order of the example file.
-        pub static SETTINGS: &[Setting] =
-            &[$(Setting { path: $path, kind: $kind, absent: $absent, change: $change, meaning: $meaning }),*];
+        pub static SETTINGS: &[&Setting] = &[$($name.setting),*];
+
+        #[test]
+        fn the_type_of_each_key_holds_the_values_of_its_kind() {
+            $(super::file::tests::check_type($name);)*
+        }
     };
 }
 
 settings! {
-    "user", Kind::Text, Commented("\"chinthe\""), Restart,
+    USER: Option<String> = "user", Kind::Text, Commented("\"chinthe\""), Restart,
         "The user that the daemon becomes after its start, if root starts it. Commands of health checks run as this user, too. Default: chinthe if there is such a user, else nobody.";
 
-    "cluster", Kind::Table, Required(""), Reload,
+    CLUSTER: Table = "cluster", Kind::Table, Required(""), Reload,
         "The nodes that work together, and how they find and authenticate each other.";
-    "cluster.name", Kind::Name, Required("\"myweb\""), Restart,
+    CLUSTER_NAME: String = "cluster.name", Kind::Name, Required("\"myweb\""), Restart,
         "The cluster's name. Nodes ignore messages from clusters with other names.";
-    "cluster.seeds", Kind::List(&Kind::Endpoint(Some(PEER_PORT))),
+    CLUSTER_SEEDS: Vec<Endpoint> = "cluster.seeds", Kind::List(&Kind::Endpoint(Some(PEER_PORT))),
         Required("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
         "Addresses or names of nodes to contact first. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. With [], nodes find each other by multicast if they have an IPv4 address in the subnet of the first virtual IP; a node that never starts is then not reported.";
-    "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
+    CLUSTER_SECRET_FILE: PathBuf = "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
-    "cluster.quorum", Kind::Word(&["none", "majority"], &[]), Default("\"none\""), Restart,
+    CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,
         "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder. majority: only with the grants of more than half of `expected_nodes`; the smaller side has no holder.";
-    "cluster.expected_nodes", Kind::Integer(1, MOST_NODES), Commented("3"), Restart,
+    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, MOST_NODES), Commented("3"), Restart,
         "With `quorum = \"majority\"`: the number of nodes in the complete cluster, witnesses included.";
-    "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
+    CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";
-    "cluster.nodes", Kind::ByNode(&Kind::Address), Optional("ha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\""), Restart,
+    CLUSTER_NODES: PerNode<IpAddr> = "cluster.nodes", Kind::ByNode(&Kind::Address), Optional("ha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\""), Restart,
         "Names and addresses of nodes. Needed only where hostnames and seeds don't determine them; other nodes may join.";
 
-    "admin", Kind::Table, Optional(""), Reload,
+    ADMIN: Table = "admin", Kind::Table, Optional(""), Reload,
         "The HTTP server for metrics, status and commands.";
-    "admin.listen", Kind::ListenOrNone, Default("\"127.0.0.1:7781\""), Restart,
+    ADMIN_LISTEN: Option<SocketAddr> = "admin.listen", Kind::ListenOrNone, Default("\"127.0.0.1:7781\""), Restart,
         "Its TCP address; \"\" for none.";
-    "admin.socket", Kind::PathOrNone, Default("\"/run/chinthe/admin.sock\""), Restart,
+    ADMIN_SOCKET: Option<PathBuf> = "admin.socket", Kind::PathOrNone, Default("\"/run/chinthe/admin.sock\""), Restart,
         "Its Unix socket, which local commands use; \"\" for none. The folder is created.";
-    "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Restart,
+    ADMIN_TOKEN_FILE: Option<PathBuf> = "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Restart,
         "The file with the token that changes over TCP need: at least 16 characters, readable by its owner only. Without a token, changes are accepted on the Unix socket only.";
-    "admin.node_port", Kind::Integer(1024, 65_535), Commented("7781"), Reload,
+    ADMIN_NODE_PORT: Option<u16> = "admin.node_port", Kind::Integer(1024, 65_535), Commented("7781"), Reload,
         "Also listen on this port of each node's own address, for Prometheus and other machines. Unlike 0.0.0.0 in `listen`, it doesn't open the port on the virtual IPs.";
-    "admin.node_access", Kind::Word(&["metrics", "read", "write"], &[]), Default("\"metrics\""), Reload,
+    ADMIN_NODE_ACCESS: Access = "admin.node_access", Kind::Word(Access::WORDS, &[]), Default("\"metrics\""), Reload,
         "What clients of `node_port` may do. metrics: get metrics, scrape targets, /livez, /readyz and /active. read: also see page, status and events. write: also make changes, with the token.";
-    "admin.certificate_file", Kind::Path, Commented("\"/etc/chinthe/certificate.pem\""), Reload,
+    ADMIN_CERTIFICATE_FILE: Option<PathBuf> = "admin.certificate_file", Kind::Path, Commented("\"/etc/chinthe/certificate.pem\""), Reload,
         "Use TLS on `node_port`, with the certificate and its chain in this PEM file. Each reload reads the file again.";
-    "admin.key_file", Kind::Path, Commented("\"/etc/chinthe/key.pem\""), Reload,
+    ADMIN_KEY_FILE: Option<PathBuf> = "admin.key_file", Kind::Path, Commented("\"/etc/chinthe/key.pem\""), Reload,
         "The PEM file with the certificate's private key. Default: `certificate_file`.";
 
-    "metrics", Kind::Table, Optional(""), Reload,
+    METRICS: Table = "metrics", Kind::Table, Optional(""), Reload,
         "What `/metrics` contains.";
-    "metrics.detail", Kind::Word(&["full", "holder", "aggregate"], &[]), Default("\"full\""), Reload,
+    METRICS_DETAIL: Detail = "metrics.detail", Kind::Word(Detail::WORDS, &[]), Default("\"full\""), Reload,
         "Series per backend. full: on every node. holder: on nodes that hold a virtual IP; other nodes only export their health checks. aggregate: none.";
-    "metrics.haproxy_compat", Kind::Flag, Default("false"), Reload,
+    METRICS_HAPROXY_COMPAT: bool = "metrics.haproxy_compat", Kind::Flag, Default("false"), Reload,
         "Also export haproxy_* metrics, for dashboards and alerts made for HAProxy.";
-    "metrics.keepalived_compat", Kind::Flag, Default("false"), Reload,
+    METRICS_KEEPALIVED_COMPAT: bool = "metrics.keepalived_compat", Kind::Flag, Default("false"), Reload,
         "Also export keepalived_* metrics, for dashboards and alerts made for keepalived.";
 
-    "log", Kind::Table, Optional(""), Reload,
+    LOG: Table = "log", Kind::Table, Optional(""), Reload,
         "Where the connection logs of the services go.";
-    "log.syslog", Kind::Syslog, Commented("\"udp://10.0.0.9:514\""), Restart,
+    LOG_SYSLOG: Option<SocketAddr> = "log.syslog", Kind::Syslog, Commented("\"udp://10.0.0.9:514\""), Restart,
         "A syslog server that gets them (RFC 5424, facility local0). Default: the daemon's log.";
 
-    "proxy", Kind::Table, Optional(""), Reload,
+    PROXY: Table = "proxy", Kind::Table, Optional(""), Reload,
         "Resources of the proxy, for all services together.";
-    "proxy.workers", Kind::Integer(1, 256), Commented("2"), Restart,
+    PROXY_WORKERS: Option<usize> = "proxy.workers", Kind::Integer(1, 256), Commented("2"), Restart,
         "The number of proxy threads. Default: one per core.";
-    "proxy.max_connections", CONNECTIONS, Commented("50000"), Restart,
+    PROXY_MAX_CONNECTIONS: Option<usize> = "proxy.max_connections", CONNECTIONS, Commented("50000"), Restart,
         "The number of client connections that may be open at the same time, divided evenly among the workers. Further clients wait in the kernel's queue. Default: as many as the limit of open files allows; each needs two.";
-    "proxy.backlog", Kind::Integer(1, 65_535), Default("4096"), Restart,
+    PROXY_BACKLOG: u16 = "proxy.backlog", Kind::Integer(1, 65_535), Default("4096"), Restart,
         "The number of clients that may wait to be accepted, per listener and worker. The kernel's limit is net.core.somaxconn.";
-    "proxy.splice", Kind::Flag, Default("true"), Restart,
+    PROXY_SPLICE: bool = "proxy.splice", Kind::Flag, Default("true"), Restart,
         "Move large transfers inside the kernel (splice) instead of copying them.";
-    "proxy.spin", Kind::Duration(Duration::ZERO, LONGEST_SPIN), Default("\"0us\""), Restart,
+    PROXY_SPIN: Duration = "proxy.spin", Kind::Duration(Duration::ZERO, LONGEST_SPIN), Default("\"0us\""), Restart,
         "How long a worker polls for events before it sleeps, at most 1ms. Lowers latency if each worker has a core of its own, which is then always busy. With 0us, a busy worker with at most 16 connections polls for 50us if that has helped before.";
-    "proxy.congestion_control", Kind::Text, Commented("\"cubic\""), Restart,
+    PROXY_CONGESTION_CONTROL: Option<String> = "proxy.congestion_control", Kind::Text, Commented("\"cubic\""), Restart,
         "The TCP congestion control of the proxy's sockets. Connections to backends have it only if net.ipv4.tcp_allowed_congestion_control lists it. Default: the kernel's.";
 
-    "check", Kind::Tables, Optional(""), Reload,
+    CHECK: Tables = "check", Kind::Tables, Optional(""), Reload,
         "A command that runs repeatedly; exit status 0 is success. Or an interface or a file that is watched. keepalived: `vrrp_script`, `track_interface`, `track_file`.";
-    "check.name", Kind::Name, Required("\"chk_disk\""), Reload,
+    CHECK_NAME: String = "check.name", Kind::Name, Required("\"chk_disk\""), Reload,
         "The name that `track` refers to.";
-    "check.command", Kind::NonEmpty(&Kind::Text), Optional("[\"/usr/local/bin/disk-ok\"]"), Reload,
+    CHECK_COMMAND: Vec<String> = "check.command", Kind::NonEmpty(&Kind::Text), Optional("[\"/usr/local/bin/disk-ok\"]"), Reload,
         "The program and its arguments. No shell is involved.";
-    "check.interface", Kind::Interface, Commented("\"eth2\""), Reload,
+    CHECK_INTERFACE: Option<String> = "check.interface", Kind::Interface, Commented("\"eth2\""), Reload,
         "Instead of `command` and its times: the check succeeds while this interface is up and has a carrier.";
-    "check.file", Kind::Path, Commented("\"/etc/chinthe/priority\""), Reload,
+    CHECK_FILE: Option<PathBuf> = "check.file", Kind::Path, Commented("\"/etc/chinthe/priority\""), Reload,
         "Instead of `command` and its times: the number in this file, multiplied by the weight in `track`, is added to the priority. The node can't hold the virtual IP if the product is -254 or less, or if the weight is 0 and the number is not. A missing file counts as 0.";
-    "check.interval", INTERVAL, Default("\"2s\""), Reload,
+    CHECK_INTERVAL: Duration = "check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one run to the start of the next.";
-    "check.timeout", INTERVAL, Commented("\"2s\""), Reload,
+    CHECK_TIMEOUT: Option<Duration> = "check.timeout", INTERVAL, Commented("\"2s\""), Reload,
         "A run that takes longer has failed. Default: `interval`.";
-    "check.fall", COUNT, Default("3"), Reload,
+    CHECK_FALL: u32 = "check.fall", COUNT, Default("3"), Reload,
         "The check fails after this many failures in a row.";
-    "check.rise", COUNT, Default("2"), Reload,
+    CHECK_RISE: u32 = "check.rise", COUNT, Default("2"), Reload,
         "A failed check succeeds again after this many successes in a row.";
 
-    "vip", Kind::Tables, Optional(""), Reload,
+    VIP: Tables = "vip", Kind::Tables, Optional(""), Reload,
         "A virtual IP. The node with the highest priority among those that can serve holds it. keepalived: `vrrp_instance`.";
-    "vip.name", Kind::Name, Required("\"vi_1\""), Reload,
+    VIP_NAME: String = "vip.name", Kind::Name, Required("\"vi_1\""), Reload,
         "The name in logs, metrics and commands.";
-    "vip.address", Kind::VipAddress, Optional("\"192.168.56.69/24\""), Reload,
+    VIP_ADDRESS: Option<VipAddress> = "vip.address", Kind::VipAddress, Optional("\"192.168.56.69/24\""), Reload,
         "The address. The prefix length of its subnet is optional.";
-    "vip.addresses", Kind::NonEmpty(&Kind::VipAddress), Commented("[\"192.168.56.69/24\", \"192.168.56.70/24\"]"), Reload,
+    VIP_ADDRESSES: Vec<VipAddress> = "vip.addresses", Kind::NonEmpty(&Kind::VipAddress), Commented("[\"192.168.56.69/24\", \"192.168.56.70/24\"]"), Reload,
         "Instead of `address`: several addresses that always move together.";
-    "vip.interface", Kind::PerNode(&Kind::Interface), Required("\"eth1\""), Reload,
+    VIP_INTERFACE: PerNode<String> = "vip.interface", Kind::PerNode(&Kind::Interface), Required("\"eth1\""), Reload,
         "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }.";
-    "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
+    VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
-    "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
+    VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
         "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect the holder.";
-    "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
+    VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";
-    "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,
+    VIP_PREEMPT_DELAY: PerNode<Duration> = "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,
         "How long a node waits after it has become able to serve before it takes the virtual IP from a running holder: for all nodes, or per node: { ha1 = \"30s\" }.";
-    "vip.preempt_damping", Kind::Flag, Default("true"), Reload,
+    VIP_PREEMPT_DAMPING: bool = "vip.preempt_damping", Kind::Flag, Default("true"), Reload,
         "Delay repeated hand-backs to the same node: the fourth one by 30 s, then twice as long each time, up to 10 minutes.";
-    "vip.preempt_when_connections_below", Kind::Integer(1, 1_000_000_000), Commented("10"), Reload,
+    VIP_PREEMPT_WHEN_CONNECTIONS_BELOW: Option<u64> = "vip.preempt_when_connections_below", Kind::Integer(1, 1_000_000_000), Commented("10"), Reload,
         "The holder hands the virtual IP back only when its tracked services have fewer open client connections than this.";
-    "vip.placement", Kind::Word(&["address", "spread"], &[]), Default("\"address\""), Reload,
+    VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS, &[]), Default("\"address\""), Reload,
         "Which node holds the virtual IP if several have the same priority. address: the one with the highest address. spread: virtual IPs are distributed evenly among these nodes.";
-    "vip.probe", Kind::Word(&["address", "none"], &[]), Default("\"address\""), Reload,
+    VIP_PROBE: ProbeMethod = "vip.probe", Kind::Word(ProbeMethod::WORDS, &[]), Default("\"address\""), Reload,
         "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting 4.85 s, until every lease has expired (a node that receives no other one: at least 16 `interval`s); for networks that don't answer ARP.";
-    "vip.group", Kind::Name, Commented("\"web\""), Reload,
+    VIP_GROUP: Option<String> = "vip.group", Kind::Name, Commented("\"web\""), Reload,
         "Virtual IPs of the same group are held by the same node. Each tracks what any of them tracks. The first one by name sets `priority` and the options of `preempt` for all. keepalived: `vrrp_sync_group`.";
-    "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
+    VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
         "Services and checks that change the priority.";
-    "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,
+    VIP_TRACK_SERVICE: Option<String> = "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,
         "A `[[service]]`. It is healthy while it listens and at least one backend is up.";
-    "vip.track.check", Kind::Name, Commented("\"chk_disk\""), Reload,
+    VIP_TRACK_CHECK: Option<String> = "vip.track.check", Kind::Name, Commented("\"chk_disk\""), Reload,
         "Instead of `service`: a `[[check]]`. It is healthy while it succeeds.";
-    "vip.track.weight", Kind::Integer(-254, 254), Default("0"), Reload,
+    VIP_TRACK_WEIGHT: i16 = "vip.track.weight", Kind::Integer(-254, 254), Default("0"), Reload,
         "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
-    "vip.track.reverse", Kind::Flag, Default("false"), Reload,
+    VIP_TRACK_REVERSE: bool = "vip.track.reverse", Kind::Flag, Default("false"), Reload,
         "Swap healthy and not healthy.";
-    "vip.notify", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-change\"]"), Reload,
+    VIP_NOTIFY: Vec<String> = "vip.notify", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-change\"]"), Reload,
         "A program with its arguments that runs when the state of the virtual IP changes on this node. It gets four more arguments, as from keepalived: INSTANCE, the name, MASTER or BACKUP or FAULT, and the priority.";
-    "vip.notify_master", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/attach-address\"]"), Reload,
+    VIP_NOTIFY_MASTER: Vec<String> = "vip.notify_master", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/attach-address\"]"), Reload,
         "A command that runs when this node has acquired the virtual IP. It gets no more arguments, like the next three.";
-    "vip.notify_backup", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-backup\"]"), Reload,
+    VIP_NOTIFY_BACKUP: Vec<String> = "vip.notify_backup", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-backup\"]"), Reload,
         "A command that runs when this node becomes a backup.";
-    "vip.notify_fault", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-fault\"]"), Reload,
+    VIP_NOTIFY_FAULT: Vec<String> = "vip.notify_fault", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-fault\"]"), Reload,
         "A command that runs when this node can't hold the virtual IP any more.";
-    "vip.notify_stop", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-stop\"]"), Reload,
+    VIP_NOTIFY_STOP: Vec<String> = "vip.notify_stop", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-stop\"]"), Reload,
         "A command that runs instead of `notify_fault` when a holder or backup stops.";
-    "vip.notify_timeout", INTERVAL, Default("\"60s\""), Reload,
+    VIP_NOTIFY_TIMEOUT: Duration = "vip.notify_timeout", INTERVAL, Default("\"60s\""), Reload,
         "Each of these commands is killed after this time.";
-    "vip.vrrp", Kind::Inline, Commented(""), Reload,
+    VIP_VRRP: Table = "vip.vrrp", Kind::Inline, Commented(""), Reload,
         "For a migration with `chinthe adopt`: the virtual router of keepalived that has this address. The holder sends VRRP advertisements with priority 255 for it, so that keepalived stays BACKUP. Remove it when keepalived is stopped on all nodes.";
-    "vip.vrrp.vrid", Kind::Integer(1, 255), Required("101"), Reload,
+    VIP_VRRP_VRID: u8 = "vip.vrrp.vrid", Kind::Integer(1, 255), Required("101"), Reload,
         "keepalived's `virtual_router_id`.";
-    "vip.vrrp.version", Kind::Integer(2, 3), Default("2"), Reload,
+    VIP_VRRP_VERSION: u8 = "vip.vrrp.version", Kind::Integer(2, 3), Default("2"), Reload,
         "The version of VRRP. IPv6 always uses 3.";
-    "vip.vrrp.auth_pass", Kind::Text, Commented("\"mylittle\""), Reload,
+    VIP_VRRP_AUTH_PASS: Option<String> = "vip.vrrp.auth_pass", Kind::Text, Commented("\"mylittle\""), Reload,
         "Version 2: the password of `auth_type PASS`. Its first 8 bytes count.";
-    "vip.vrrp.mode", Kind::Word(&["multicast", "unicast"], &[]), Default("\"multicast\""), Reload,
+    VIP_VRRP_MODE: VrrpMode = "vip.vrrp.mode", Kind::Word(VrrpMode::WORDS, &[]), Default("\"multicast\""), Reload,
         "How advertisements are sent.";
-    "vip.vrrp.peers", Kind::NonEmpty(&Kind::Address), Commented("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
+    VIP_VRRP_PEERS: Vec<IpAddr> = "vip.vrrp.peers", Kind::NonEmpty(&Kind::Address), Commented("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
         "unicast: the addresses of all keepalived nodes.";
-    "vip.vrrp.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, Duration::from_secs(255)), Default("\"1s\""), Reload,
+    VIP_VRRP_ADVERTISEMENT_INTERVAL: Duration = "vip.vrrp.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, Duration::from_secs(255)), Default("\"1s\""), Reload,
         "keepalived's `advert_int`.";
-    "vip.vrrp.addresses", Kind::NonEmpty(&Kind::Address), Commented("[\"fe80::69\", \"2001:db8::69\"]"), Reload,
+    VIP_VRRP_ADDRESSES: Vec<IpAddr> = "vip.vrrp.addresses", Kind::NonEmpty(&Kind::Address), Commented("[\"fe80::69\", \"2001:db8::69\"]"), Reload,
         "keepalived's `virtual_ipaddress`. Default: the addresses of the virtual IP that have the IP version of its first one.";
-    "vip.vrrp.interface", Kind::Interface, Commented("\"eth0\""), Reload,
+    VIP_VRRP_INTERFACE: Option<String> = "vip.vrrp.interface", Kind::Interface, Commented("\"eth0\""), Reload,
         "The interface for the advertisements. Default: that of the virtual IP.";
 
-    "service", Kind::Tables, Optional(""), Reload,
+    SERVICE: Tables = "service", Kind::Tables, Optional(""), Reload,
         "A TCP or UDP service: listeners, and the backends that share their connections. HAProxy: `listen`, or `frontend` with its `backend`.";
-    "service.name", Kind::Name, Required("\"myweb\""), Reload,
+    SERVICE_NAME: String = "service.name", Kind::Name, Required("\"myweb\""), Reload,
         "The name in `track`, metrics and commands.";
-    "service.enabled", Kind::Flag, Default("true"), Reload,
+    SERVICE_ENABLED: bool = "service.enabled", Kind::Flag, Default("true"), Reload,
         "Whether clients are served. With false, the status shows only the name, and entries of `track` for the service have no effect.";
-    "service.listen", Kind::NonEmpty(&Kind::Listen), Required("[\"0.0.0.0:80\"]"), Reload,
+    SERVICE_LISTEN: Vec<Ports> = "service.listen", Kind::NonEmpty(&Kind::Listen), Required("[\"0.0.0.0:80\"]"), Reload,
         "Addresses and ports for clients, or ranges of ports: \"0.0.0.0:8000-8099\". Every node listens on them, also without a virtual IP.";
-    "service.keep_port", Kind::Flag, Default("false"), Reload,
+    SERVICE_KEEP_PORT: bool = "service.keep_port", Kind::Flag, Default("false"), Reload,
         "Send each client to the same port of the backend that it has used in `listen`. The port in the backend's `address` is then only for health checks.";
-    "service.protocol", Kind::Word(&["tcp", "udp"], &[]), Default("\"tcp\""), Reload,
+    SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
         "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`; with `forward = \"kernel\"` for two minutes.";
-    "service.forward", Kind::Word(&["proxy", "kernel"], &[]), Default("\"proxy\""), Reload,
+    SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: this program. kernel: the kernel. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
-    "service.balance", Kind::Word(&["roundrobin", "leastconn", "source", "first", "random"], &["hash"]), Default("\"roundrobin\""), Reload,
+    SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS, &["hash"]), Default("\"roundrobin\""), Reload,
         "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight. source: those of one client address to the same backend, on every node. first: to the first backend in the file that has not reached its `max_connections`. random: to the better one of two random backends.";
-    "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
+    SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
         "The number of client connections of this service that may be open on a node at the same time. Further clients wait.";
-    "service.max_connections_per_source", CONNECTIONS, Commented("100"), Reload,
+    SERVICE_MAX_CONNECTIONS_PER_SOURCE: Option<usize> = "service.max_connections_per_source", CONNECTIONS, Commented("100"), Reload,
         "The number of these connections that one client address may have, or one IPv6 network of 64 bits. Further ones are reset. Default: no limit.";
-    "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
+    SERVICE_MAX_RATE_PER_SOURCE: Option<usize> = "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
         "The number of new client connections per second from one IPv4 address or one IPv6 /64 network. Further ones are refused.";
-    "service.when_backend_down", Kind::Word(&["keep", "close"], &[]), Default("\"keep\""), Reload,
+    SERVICE_WHEN_BACKEND_DOWN: WhenBackendDown = "service.when_backend_down", Kind::Word(WhenBackendDown::WORDS, &[]), Default("\"keep\""), Reload,
         "What happens to open connections when their backend goes down. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
-    "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
+    SERVICE_ALLOW: Vec<IpNet> = "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
-    "service.accept_proxy", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.5\"]"), Reload,
+    SERVICE_ACCEPT_PROXY: Vec<IpNet> = "service.accept_proxy", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.5\"]"), Reload,
         "The addresses and networks of proxies in front of this service. Their connections must begin with a header of the PROXY protocol, v1 or v2. The client's address in the header counts for all other options. Headers of other senders are not read.";
-    "service.send_proxy", Kind::Word(&["v1", "v2"], &[]), Commented("\"v2\""), Reload,
+    SERVICE_SEND_PROXY: Option<ProxyHeader> = "service.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v2\""), Reload,
         "Begin each connection to a backend with a header of the PROXY protocol, so that the backend learns the client's address. The backend has to expect it. Health checks that send something, too, unless they have a `port` of their own. v1: text. v2: binary.";
-    "service.keepalive", Kind::OrOff(&Kind::Duration(Duration::from_secs(1), NEVER)), Default("\"60s\""), Reload,
+    SERVICE_KEEPALIVE: Duration = "service.keepalive", Kind::OrOff(&Kind::Duration(Duration::from_secs(1), NEVER)), Default("\"60s\""), Reload,
         "After this time without data, TCP asks clients and backends whether they are still there. After twice this time, the connections of those that have disappeared are closed. Has no effect where `timeout` is shorter.";
-    "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
+    SERVICE_DRAIN_TIMEOUT: Duration = "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
         "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. If that node stops: for 30 s at most.";
-    "service.log", Kind::Word(&["none", "connections", "tcplog"], &[]), Default("\"none\""), Reload,
+    SERVICE_LOG: ConnectionLog = "service.log", Kind::Word(ConnectionLog::WORDS, &[]), Default("\"none\""), Reload,
         "Log each finished connection. connections: client, backend, times, bytes, retries and how it ended, as named fields. tcplog: the same in HAProxy's format, for tools that read it.";
-    "service.timeout", Kind::Inline, Optional(""), Reload,
+    SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
         "Timeouts, with HAProxy's meaning.";
-    "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
+    SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
         "For one attempt to connect to a backend. If all backends refuse, the attempts are repeated for this time in total.";
-    "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
+    SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the client.";
-    "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,
+    SERVICE_TIMEOUT_SERVER: Duration = "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the backend.";
-    "service.timeout.queue", TIMEOUT, Default("\"5s\""), Reload,
+    SERVICE_TIMEOUT_QUEUE: Duration = "service.timeout.queue", TIMEOUT, Default("\"5s\""), Reload,
         "How long clients wait while the backends are full, drained or not checked yet. A service closes new clients at once if all its backends are down, or if it has had no usable one for this time.";
-    "service.timeout.check", INTERVAL, Commented("\"2s\""), Reload,
+    SERVICE_TIMEOUT_CHECK: Option<Duration> = "service.timeout.check", INTERVAL, Commented("\"2s\""), Reload,
         "For a health check without a `timeout` of its own. Default: the check's `interval`.";
-    "service.check", Kind::Inline, Optional(""), Reload,
+    SERVICE_CHECK: Table = "service.check", Kind::Inline, Optional(""), Reload,
         "The health check of the backends.";
-    "service.check.type", Kind::Word(&["tcp", "udp", "http", "tls", "redis", "smtp", "mysql", "postgres", "exec", "agent", "none"], &[]), Default("\"tcp\""), Reload,
+    SERVICE_CHECK_TYPE: CheckType = "service.check.type", Kind::Word(CheckType::WORDS, &[]), Default("\"tcp\""), Reload,
         "tcp: the backend accepts a TCP connection. The connection is reset at once, so the backend's program doesn't notice it. udp: it answers the datagrams of `steps`; without `expect`, its host does not report a closed port. http: it answers a request. tls: it completes a TLS handshake. redis, smtp, mysql, postgres: it answers in this protocol. exec: `command` succeeds. agent: as tcp, and a program on `port` says how the backend is. none: backends are never checked and count as up.";
-    "service.check.port", Kind::Integer(1, 65_535), Commented("8008"), Reload,
+    SERVICE_CHECK_PORT: Option<u16> = "service.check.port", Kind::Integer(1, 65_535), Commented("8008"), Reload,
         "The port that is checked; with agent, that of the agent. Default: the backend's own.";
-    "service.check.method", Kind::Text, Commented("\"GET\""), Reload,
+    SERVICE_CHECK_METHOD: Option<String> = "service.check.method", Kind::Text, Commented("\"GET\""), Reload,
         "http: the method. Default: GET.";
-    "service.check.path", Kind::Text, Commented("\"/healthz\""), Reload,
+    SERVICE_CHECK_PATH: Option<String> = "service.check.path", Kind::Text, Commented("\"/healthz\""), Reload,
         "http: the path with its query. Default: /.";
-    "service.check.host", Kind::Text, Commented("\"www.example.net\""), Reload,
+    SERVICE_CHECK_HOST: Option<String> = "service.check.host", Kind::Text, Commented("\"www.example.net\""), Reload,
         "http: the `Host` header. With TLS, also the name of the server (SNI). Default: the backend's host.";
-    "service.check.status", Kind::Text, Commented("\"200-399\""), Reload,
+    SERVICE_CHECK_STATUS: Option<String> = "service.check.status", Kind::Text, Commented("\"200-399\""), Reload,
         "http: the accepted status codes, as numbers and ranges: \"200,204\". Default: 200-399.";
-    "service.check.body", Kind::Text, Commented("\"ready\""), Reload,
+    SERVICE_CHECK_BODY: Option<String> = "service.check.body", Kind::Text, Commented("\"ready\""), Reload,
         "http: a regular expression that must match a part of the answer's first 64 KiB.";
-    "service.check.tls", Kind::Flag, Commented("true"), Reload,
+    SERVICE_CHECK_TLS: Option<bool> = "service.check.tls", Kind::Flag, Commented("true"), Reload,
         "http, tcp, redis, smtp: speak TLS. The certificate is not verified. Default: false.";
-    "service.check.steps", Kind::Rows, Commented("[{ expect = \"^220 \" }, { send = \"QUIT\\r\\n\" }]"), Reload,
+    SERVICE_CHECK_STEPS: Tables = "service.check.steps", Kind::Rows, Commented("[{ expect = \"^220 \" }, { send = \"QUIT\\r\\n\" }]"), Reload,
         "tcp, udp: a conversation instead of the connection alone. The steps follow one after the other.";
-    "service.check.steps.send", Kind::Text, Commented("\"PING\\r\\n\""), Reload,
+    SERVICE_CHECK_STEPS_SEND: Option<String> = "service.check.steps.send", Kind::Text, Commented("\"PING\\r\\n\""), Reload,
         "Send this text.";
-    "service.check.steps.send_hex", Kind::Text, Commented("\"0a 00 ff\""), Reload,
+    SERVICE_CHECK_STEPS_SEND_HEX: Option<String> = "service.check.steps.send_hex", Kind::Text, Commented("\"0a 00 ff\""), Reload,
         "Send these bytes.";
-    "service.check.steps.expect", Kind::Text, Commented("\"PONG\""), Reload,
+    SERVICE_CHECK_STEPS_EXPECT: Option<String> = "service.check.steps.expect", Kind::Text, Commented("\"PONG\""), Reload,
         "Wait until this regular expression matches what the backend has sent since the previous step.";
-    "service.check.steps.expect_hex", Kind::Text, Commented("\"4a 00\""), Reload,
+    SERVICE_CHECK_STEPS_EXPECT_HEX: Option<String> = "service.check.steps.expect_hex", Kind::Text, Commented("\"4a 00\""), Reload,
         "Wait until the backend has sent these bytes.";
-    "service.check.user", Kind::Text, Commented("\"chinthe\""), Reload,
+    SERVICE_CHECK_USER: Option<String> = "service.check.user", Kind::Text, Commented("\"chinthe\""), Reload,
         "mysql, postgres: log in as this user, without a password. Default: `postgres`; for mysql a refused login is enough.";
-    "service.check.command", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/backend-ok\"]"), Reload,
+    SERVICE_CHECK_COMMAND: Vec<String> = "service.check.command", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/backend-ok\"]"), Reload,
         "exec: the program and its arguments. The environment has CHINTHE_SERVICE, CHINTHE_BACKEND, CHINTHE_ADDRESS and CHINTHE_PORT.";
-    "service.check.interval", INTERVAL, Default("\"2s\""), Reload,
+    SERVICE_CHECK_INTERVAL: Duration = "service.check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one check to the start of the next.";
-    "service.check.interval_down", INTERVAL, Commented("\"5s\""), Reload,
+    SERVICE_CHECK_INTERVAL_DOWN: Option<Duration> = "service.check.interval_down", INTERVAL, Commented("\"5s\""), Reload,
         "The same while the backend is down. Default: `interval`.";
-    "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
+    SERVICE_CHECK_INTERVAL_FAST: Option<Duration> = "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
         "The same after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
-    "service.check.timeout", INTERVAL, Commented("\"2s\""), Reload,
+    SERVICE_CHECK_TIMEOUT: Option<Duration> = "service.check.timeout", INTERVAL, Commented("\"2s\""), Reload,
         "A check that takes longer has failed. Default: `interval`.";
-    "service.check.fall", COUNT, Default("3"), Reload,
+    SERVICE_CHECK_FALL: u32 = "service.check.fall", COUNT, Default("3"), Reload,
         "A backend is down after this many failures in a row.";
-    "service.check.rise", COUNT, Default("2"), Reload,
+    SERVICE_CHECK_RISE: u32 = "service.check.rise", COUNT, Default("2"), Reload,
         "A backend is up again after this many successes in a row.";
-    "service.check.slow_start", INTERVAL, Commented("\"30s\""), Reload,
+    SERVICE_CHECK_SLOW_START: Option<Duration> = "service.check.slow_start", INTERVAL, Commented("\"30s\""), Reload,
         "A backend that is up again gets few connections at first, and its full share after this time. Default: its full share at once.";
-    "service.backend", Kind::Tables, Optional(""), Reload,
+    SERVICE_BACKEND: Tables = "service.backend", Kind::Tables, Optional(""), Reload,
         "A server that gets connections of this service. HAProxy: `server`.";
-    "service.backend.name", Kind::Name, Required("\"web1\""), Reload,
+    SERVICE_BACKEND_NAME: String = "service.backend.name", Kind::Name, Required("\"web1\""), Reload,
         "The name, unique within the service.";
-    "service.backend.address", Kind::Endpoint(None), Required("\"192.168.56.11:80\""), Reload,
+    SERVICE_BACKEND_ADDRESS: Endpoint = "service.backend.address", Kind::Endpoint(None), Required("\"192.168.56.11:80\""), Reload,
         "Host and port. All addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
-    "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
+    SERVICE_BACKEND_WEIGHT: u16 = "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
         "The backend's share of new connections relative to the other weights. 0: none.";
-    "service.backend.backup", Kind::Flag, Default("false"), Reload,
+    SERVICE_BACKEND_BACKUP: bool = "service.backend.backup", Kind::Flag, Default("false"), Reload,
         "Use it only while no other backend is usable. Of several such backends, the first one in the file is used.";
-    "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
+    SERVICE_BACKEND_MAX_CONNECTIONS: Option<usize> = "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
         "The number of connections that a node opens to the backend. When all backends have reached their limits, further clients wait for up to `timeout.queue`. Default: no limit.";
-    "service.backend.send_proxy", Kind::Word(&["v1", "v2"], &[]), Commented("\"v1\""), Reload,
+    SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v1\""), Reload,
         "The service's `send_proxy` for this backend alone.";
-    "service.backend.check", Kind::Override("service.check"), Commented("{ port = 8008 }"), Reload,
+    SERVICE_BACKEND_CHECK: Table = "service.backend.check", Kind::Override("service.check"), Commented("{ port = 8008 }"), Reload,
         "Values of the service's `check` that differ for this backend.";
 }

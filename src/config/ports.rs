@@ -9,7 +9,7 @@ use super::values::{bare, no_address, port, split_port};
 
 /// An address with one port, or with several consecutive ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ports {
+pub struct Ports {
     first: SocketAddr,
     last: u16,
 }

@@ -92,18 +92,23 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a wrong value at `span`.
-    pub(super) fn problem(&mut self, span: &Range<usize>, message: String, hint: impl Into<Option<String>>) {
-        self.add(Kind::Value, span, message, hint.into());
+    pub(super) fn problem(
+        &mut self,
+        span: &Range<usize>,
+        message: impl Into<String>,
+        hint: impl Into<String>,
+    ) {
+        self.add(Kind::Value, span, message.into(), Some(hint.into()));
     }
 
     /// Records a missing option.
-    pub(super) fn absence(&mut self, span: &Range<usize>, message: String, hint: impl Into<Option<String>>) {
-        self.add(Kind::Absence, span, message, hint.into());
-    }
-
-    /// Records invalid TOML.
-    pub(super) fn syntax(&mut self, span: &Range<usize>, message: String, hint: impl Into<Option<String>>) {
-        self.add(Kind::Syntax, span, message, hint.into());
+    pub(super) fn absence(
+        &mut self,
+        span: &Range<usize>,
+        message: impl Into<String>,
+        hint: impl Into<String>,
+    ) {
+        self.add(Kind::Absence, span, message.into(), Some(hint.into()));
     }
 
     /// After `offset` only syntax errors will be reported.
@@ -112,9 +117,9 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a warning at `span`.
-    pub(super) fn lint(&mut self, span: &Range<usize>, message: String, hint: impl Into<Option<String>>) {
+    pub(super) fn lint(&mut self, span: &Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
         let (line, column) = self.position(span.start);
-        self.lints.push(Lint { line, column, message, hint: hint.into() });
+        self.lints.push(Lint { line, column, message: message.into(), hint: Some(hint.into()) });
     }
 
     /// Whether there is any mistake.
@@ -157,7 +162,8 @@ impl<'t> Findings<'t> {
         Err(Problems { file: file.to_owned(), list })
     }
 
-    fn add(&mut self, kind: Kind, span: &Range<usize>, message: String, hint: Option<String>) {
+    /// Records a mistake, with or without a hint.
+    pub(super) fn add(&mut self, kind: Kind, span: &Range<usize>, message: String, hint: Option<String>) {
         let (line, column) = self.position(span.start);
         self.problems.push((span.start, kind, Problem { line, column, message, hint }));
     }

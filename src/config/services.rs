@@ -1,19 +1,21 @@
-//! Services and their backends, and the mistakes that concern several of their options.
+//! Services, and the mistakes that concern several of their options.
 
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use chinthe_core::{BackendId, ServiceId};
-use chinthe_wire::{backend_id, service_id};
+use chinthe_core::ServiceId;
+use chinthe_wire::service_id;
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::backends::backends;
 use super::file::{At, Section};
-use super::health_check::health_check;
-use super::ports::Ports;
+use super::options::{self as key, Setting};
 use super::report::{Findings, shown};
-use super::resolve::{Unique, enabled_services, listeners, positioned_addresses, size};
-use super::{Admin, Endpoint, HealthCheck};
+use super::resolve::Unique;
+use super::vips::positioned_addresses;
+use super::words::{WhenBackendDown, Word};
+use super::{Admin, Backend, Endpoint};
 
 /// `[[service]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,9 +43,9 @@ pub struct Service {
     /// Whether open connections are closed when their backend goes down.
     pub close_when_backend_down: bool,
     /// Clients from other networks are refused; empty for none.
-    pub allow: Vec<Network>,
+    pub allow: Vec<IpNet>,
     /// Clients from these networks must send a PROXY header.
-    pub accept_proxy: Vec<Network>,
+    pub accept_proxy: Vec<IpNet>,
     /// Time without data until TCP looks for the other side.
     pub keepalive: Duration,
     /// How long open connections may continue on a node that has released their VIP.
@@ -77,11 +79,8 @@ pub enum Transport {
 
 impl Transport {
     /// The word in the file.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.word()
     }
 
     /// The number in IP packets.
@@ -146,35 +145,6 @@ pub enum ProxyHeader {
     V2,
 }
 
-/// An IP network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    /// Any address in it.
-    pub ip: IpAddr,
-    /// The prefix length: 0 to 32, or to 128.
-    pub prefix: u8,
-}
-
-impl Network {
-    /// Whether an address belongs to it.
-    pub fn contains(&self, address: IpAddr) -> bool {
-        let is_same = |difference: u128, length: u8| {
-            difference.checked_shr(u32::from(length - self.prefix)).unwrap_or(0) == 0
-        };
-        match (self.ip, address) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => is_same((own.to_bits() ^ other.to_bits()).into(), 32),
-            (IpAddr::V6(own), IpAddr::V6(other)) => is_same(own.to_bits() ^ other.to_bits(), 128),
-            _ => false,
-        }
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.ip, self.prefix)
-    }
-}
-
 /// `service.timeout`
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
@@ -188,137 +158,66 @@ pub struct Timeouts {
     pub queue: Duration,
 }
 
-/// `[[service.backend]]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backend {
-    /// The hash of the service's name and the backend's.
-    pub id: BackendId,
-    /// The name, unique within the service.
-    pub name: String,
-    /// Host and port.
-    pub address: Endpoint,
-    /// The share of new connections, 0 to 256; 0 for none.
-    pub weight: u16,
-    /// Whether it is used only while no other backend is usable.
-    pub backup: bool,
-    /// Open connections from one node; `None` for no limit.
-    pub max_connections: Option<usize>,
-    /// The header that tells the backend the client's address.
-    pub proxy_header: Option<ProxyHeader>,
-    /// Its health check.
-    pub check: HealthCheck,
-}
-
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
-    let absent = Section::default();
-    let timeout = section.section("timeout").unwrap_or(&absent);
-    let check = health_check(section, None, findings);
-    let mut backends = Unique::new("backend");
-    for backend in section.sections("backend") {
-        if let Some(name) = backend.get_at::<String>("name") {
-            backends.see(name.value, &name.span, findings);
-        }
-    }
-    let name: String = section.get("name").unwrap_or_default();
+    let (name, timeout) = (section.get(key::SERVICE_NAME), section.section(key::SERVICE_TIMEOUT));
     Service {
         id: service_id(&name),
         name,
         listen: listeners(section).map(|at| at.value).collect(),
-        keep_port: section.get("keep_port").unwrap_or_default(),
-        transport: match section.get::<String>("protocol").as_deref() {
-            Some("udp") => Transport::Udp,
-            _ => Transport::Tcp,
-        },
-        forward: match section.get::<String>("forward").as_deref() {
-            Some("kernel") => Forward::Kernel,
-            _ => Forward::Proxy,
-        },
-        balance: match section.get::<String>("balance").as_deref() {
-            Some("leastconn") => Balance::LeastConnections,
-            Some("source") => Balance::Source,
-            Some("first") => Balance::First,
-            Some("random") => Balance::Random,
-            _ => Balance::RoundRobin,
-        },
-        max_connections: size(section, "max_connections"),
-        max_connections_per_source: size(section, "max_connections_per_source"),
-        max_rate_per_source: size(section, "max_rate_per_source"),
-        close_when_backend_down: section.get::<String>("when_backend_down").as_deref() == Some("close"),
-        allow: section.list::<Network>("allow").into_iter().map(|at| at.value).collect(),
-        accept_proxy: section.list::<Network>("accept_proxy").into_iter().map(|at| at.value).collect(),
-        keepalive: section.get("keepalive").unwrap_or_default(),
-        drain_timeout: section.get("drain_timeout").unwrap_or_default(),
-        log: match section.get::<String>("log").as_deref() {
-            Some("connections") => ConnectionLog::Connections,
-            Some("tcplog") => ConnectionLog::Tcplog,
-            _ => ConnectionLog::None,
-        },
+        keep_port: section.get(key::SERVICE_KEEP_PORT),
+        transport: section.get(key::SERVICE_PROTOCOL),
+        forward: section.get(key::SERVICE_FORWARD),
+        balance: section.get(key::SERVICE_BALANCE),
+        max_connections: section.get(key::SERVICE_MAX_CONNECTIONS),
+        max_connections_per_source: section.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE),
+        max_rate_per_source: section.get(key::SERVICE_MAX_RATE_PER_SOURCE),
+        close_when_backend_down: section.get(key::SERVICE_WHEN_BACKEND_DOWN) == WhenBackendDown::Close,
+        allow: section.get(key::SERVICE_ALLOW),
+        accept_proxy: section.get(key::SERVICE_ACCEPT_PROXY),
+        keepalive: section.get(key::SERVICE_KEEPALIVE),
+        drain_timeout: section.get(key::SERVICE_DRAIN_TIMEOUT),
+        log: section.get(key::SERVICE_LOG),
         timeout: Timeouts {
-            connect: timeout.get("connect").unwrap_or_default(),
-            client: timeout.get("client").unwrap_or_default(),
-            server: timeout.get("server").unwrap_or_default(),
-            queue: timeout.get("queue").unwrap_or_default(),
+            connect: timeout.get(key::SERVICE_TIMEOUT_CONNECT),
+            client: timeout.get(key::SERVICE_TIMEOUT_CLIENT),
+            server: timeout.get(key::SERVICE_TIMEOUT_SERVER),
+            queue: timeout.get(key::SERVICE_TIMEOUT_QUEUE),
         },
-        backends: section
-            .sections("backend")
-            .iter()
-            .map(|own| backend(own, (section, &check), proxy_header(section), findings))
-            .collect(),
+        backends: backends(section, findings),
     }
 }
 
-/// `check` and `shared_header` are those of the service.
-fn backend(
-    section: &Section,
-    check: (&Section, &HealthCheck),
-    shared_header: Option<ProxyHeader>,
-    findings: &mut Findings<'_>,
-) -> Backend {
-    let service: String = check.0.get("name").unwrap_or_default();
-    let mut check = match section.section("check") {
-        Some(own) => health_check(check.0, Some(own), findings),
-        None => check.1.clone(),
-    };
-    let proxy_header = proxy_header(section).or(shared_header);
-    check.proxy_header = proxy_header.filter(|_| check.port.is_none());
-    let nowhere = Endpoint::Address(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
-    let name: String = section.get("name").unwrap_or_default();
-    Backend {
-        id: backend_id(&service, &name),
-        name,
-        address: section.get("address").unwrap_or(nowhere),
-        weight: section.get::<i64>("weight").and_then(|w| u16::try_from(w).ok()).unwrap_or_default(),
-        backup: section.get("backup").unwrap_or_default(),
-        max_connections: size(section, "max_connections"),
-        proxy_header,
-        check,
-    }
+/// The `[[service]]` tables of [`Config::services`](super::Config::services), in the same order.
+pub(super) fn enabled_services(file: &Section) -> impl Iterator<Item = &Section> {
+    file.sections(key::SERVICE).iter().filter(|section| section.get(key::SERVICE_ENABLED))
 }
 
-fn proxy_header(section: &Section) -> Option<ProxyHeader> {
-    section
-        .get::<String>("send_proxy")
-        .map(|word| if word == "v1" { ProxyHeader::V1 } else { ProxyHeader::V2 })
+fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr>> {
+    let ranges = section.list_at(key::SERVICE_LISTEN).into_iter();
+    ranges.flat_map(|at| at.value.addresses().map(move |value| At { value, span: at.span.clone() }))
 }
+
+const NOT_COUNTED: &str = "the kernel doesn't count connections before it forwards them";
+const REMOVE_ONE: &str = "remove one of them";
 
 /// Options that only the proxy has, with the reason.
-const PROXY_ONLY: &[(&str, &str)] = &[
-    ("max_connections", "the kernel doesn't count connections before it forwards them"),
-    ("max_connections_per_source", "the kernel doesn't count connections before it forwards them"),
-    ("max_rate_per_source", "the kernel doesn't count connections before it forwards them"),
-    ("allow", "use the host's firewall"),
-    ("accept_proxy", "the kernel removes nothing from connections"),
-    ("send_proxy", "the kernel adds nothing to connections"),
-    ("keepalive", "the kernel adds nothing to connections"),
-    ("drain_timeout", "the new holder of the virtual IP continues all connections"),
-    ("log", "the kernel doesn't report finished connections"),
-    ("timeout", "the kernel has its own timeouts for connections"),
+const PROXY_ONLY: &[(&Setting, &str)] = &[
+    (key::SERVICE_MAX_CONNECTIONS.setting, NOT_COUNTED),
+    (key::SERVICE_MAX_CONNECTIONS_PER_SOURCE.setting, NOT_COUNTED),
+    (key::SERVICE_MAX_RATE_PER_SOURCE.setting, NOT_COUNTED),
+    (key::SERVICE_ALLOW.setting, "use the host's firewall"),
+    (key::SERVICE_ACCEPT_PROXY.setting, "the kernel removes nothing from connections"),
+    (key::SERVICE_SEND_PROXY.setting, "the kernel adds nothing to connections"),
+    (key::SERVICE_KEEPALIVE.setting, "the kernel adds nothing to connections"),
+    (key::SERVICE_DRAIN_TIMEOUT.setting, "the new holder of the virtual IP continues all connections"),
+    (key::SERVICE_LOG.setting, "the kernel doesn't report finished connections"),
+    (key::SERVICE_TIMEOUT.setting, "the kernel has its own timeouts for connections"),
 ];
 
 /// Whether a service may have a backend with the same IP version as a listener. The addresses of names aren't known yet.
 fn has_backend(service: &Section, listener: SocketAddr) -> bool {
-    let backends = service.sections("backend");
-    let fits = |backend: &Section| match backend.get("address") {
+    let backends = service.sections(key::SERVICE_BACKEND);
+    let fits = |backend: &Section| match backend.get_at(key::SERVICE_BACKEND_ADDRESS).map(|at| at.value) {
         Some(Endpoint::Address(address)) => address.is_ipv4() == listener.is_ipv4(),
         _ => true,
     };
@@ -327,86 +226,87 @@ fn has_backend(service: &Section, listener: SocketAddr) -> bool {
 
 /// Whether the file shows that a backend runs on a node of the cluster.
 fn is_on_node(backend: &Section, file: &Section) -> bool {
-    let (Some(Endpoint::Address(address)), Some(cluster)) = (backend.get("address"), file.section("cluster"))
-    else {
+    let Some(address) = backend.get_at(key::SERVICE_BACKEND_ADDRESS).and_then(|at| at.value.known()) else {
         return false;
     };
-    let (ip, (_, nodes), seeds) =
-        (address.ip(), cluster.nodes::<IpAddr>("nodes"), cluster.list::<Endpoint>("seeds"));
+    let (ip, cluster) = (address.ip(), file.section(key::CLUSTER));
     ip.is_loopback()
-        || nodes.iter().any(|(_, node)| node.value == ip)
-        || seeds.iter().any(|seed| matches!(seed.value, Endpoint::Address(seed) if seed.ip() == ip))
+        || cluster.get(key::CLUSTER_NODES).nodes.values().any(|node| *node == ip)
+        || cluster.get(key::CLUSTER_SEEDS).iter().filter_map(Endpoint::known).any(|seed| seed.ip() == ip)
 }
 
 /// Reports options that the kernel can't carry out, and addresses that it doesn't forward.
 pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
-    let vips: Vec<IpAddr> =
-        file.sections("vip").iter().flat_map(positioned_addresses).map(|address| address.value.ip).collect();
+    let vips: Vec<IpAddr> = file
+        .sections(key::VIP)
+        .iter()
+        .flat_map(positioned_addresses)
+        .map(|address| address.value.ip)
+        .collect();
+    let is_kernel = |service: &&Section| service.get(key::SERVICE_FORWARD) == Forward::Kernel;
     for service in enabled_services(file) {
-        let is = |key, word| service.get::<String>(key).as_deref() == Some(word);
-        if !is("protocol", "udp") || is("forward", "kernel") {
+        if service.get(key::SERVICE_PROTOCOL) != Transport::Udp || is_kernel(&service) {
             continue;
         }
-        for section in std::iter::once(service).chain(service.sections("backend")) {
-            for key in ["accept_proxy", "send_proxy"].into_iter().filter(|key| section.mentions(key)) {
-                let message =
-                    format!("`{key}` excludes `protocol = \"udp\"`: only connections have a PROXY header");
-                findings.problem(&section.span_of(key), message, "remove one of them".to_owned());
-            }
+        let own = [(service, key::SERVICE_ACCEPT_PROXY.setting), (service, key::SERVICE_SEND_PROXY.setting)];
+        let backends = service
+            .sections(key::SERVICE_BACKEND)
+            .iter()
+            .map(|backend| (backend, key::SERVICE_BACKEND_SEND_PROXY.setting));
+        for (section, key) in own.into_iter().chain(backends).filter(|(section, key)| section.mentions(*key))
+        {
+            let message =
+                format!("`{key}` excludes `protocol = \"udp\"`: only connections have a PROXY header");
+            findings.problem(&section.span_of(key), message, REMOVE_ONE);
         }
     }
-    let is_kernel = |service: &&Section| service.get::<String>("forward").as_deref() == Some("kernel");
     for service in enabled_services(file).filter(is_kernel) {
-        for (key, reason) in PROXY_ONLY.iter().filter(|(key, _)| service.mentions(key)) {
+        for &(key, reason) in PROXY_ONLY.iter().filter(|(key, _)| service.mentions(*key)) {
             let message = format!("`service.{key}` excludes `forward = \"kernel\"`: {reason}");
-            findings.problem(&service.span_of(key), message, "remove one of them".to_owned());
+            findings.problem(&service.span_of(key), message, REMOVE_ONE);
         }
-        let ranges = service.list::<Ports>("listen").into_iter().filter(|at| at.value.is_range());
+        let ranges = service.list_at(key::SERVICE_LISTEN).into_iter().filter(|at| at.value.is_range());
         let kept =
-            service.get_at::<bool>("keep_port").filter(|at| at.value).map(|at| ("`keep_port`", at.span));
+            service.get_at(key::SERVICE_KEEP_PORT).filter(|at| at.value).map(|at| ("`keep_port`", at.span));
         for (what, span) in ranges.map(|at| ("a range of ports", at.span)).chain(kept) {
             let message = format!(
                 "{what} excludes `forward = \"kernel\"`: the kernel's rules lead from one port to one port"
             );
-            findings.problem(
-                &span,
-                message,
-                "write a service for each port, or use `forward = \"proxy\"`".to_owned(),
-            );
+            findings.problem(&span, message, "write a service for each port, or use `forward = \"proxy\"`");
         }
-        if service.get::<String>("when_backend_down").as_deref() == Some("close") {
+        if service.get(key::SERVICE_WHEN_BACKEND_DOWN) == WhenBackendDown::Close {
             let message = "`when_backend_down = \"close\"` excludes `forward = \"kernel\"`: the kernel can't close connections";
-            findings.problem(
-                &service.span_of("when_backend_down"),
-                message.into(),
-                "remove one of them".to_owned(),
-            );
+            findings.problem(&service.span_of(key::SERVICE_WHEN_BACKEND_DOWN), message, REMOVE_ONE);
         }
-        if service.get::<String>("balance").is_some_and(|balance| balance != "roundrobin") {
+        if service.get(key::SERVICE_BALANCE) != Balance::RoundRobin {
             let message =
                 "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
-            findings.problem(&service.span_of("balance"), message.into(), "remove one of them".to_owned());
+            findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }
         for (key, reason) in [
-            ("max_connections", "the kernel doesn't count connections before it forwards them"),
-            ("send_proxy", "the kernel adds nothing to the data"),
+            (key::SERVICE_BACKEND_MAX_CONNECTIONS.setting, NOT_COUNTED),
+            (key::SERVICE_BACKEND_SEND_PROXY.setting, "the kernel adds nothing to the data"),
         ] {
-            for backend in service.sections("backend").iter().filter(|backend| backend.mentions(key)) {
+            for backend in
+                service.sections(key::SERVICE_BACKEND).iter().filter(|backend| backend.mentions(key))
+            {
                 let message = format!("`backend.{key}` excludes `forward = \"kernel\"`: {reason}");
-                findings.problem(&backend.span_of(key), message, "remove one of them".to_owned());
+                findings.problem(&backend.span_of(key), message, REMOVE_ONE);
             }
         }
-        for backend in service.sections("backend").iter().filter(|backend| is_on_node(backend, file)) {
+        for backend in
+            service.sections(key::SERVICE_BACKEND).iter().filter(|backend| is_on_node(backend, file))
+        {
             let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
-            let hint = "move it to another machine, or use `forward = \"proxy\"`".to_owned();
-            findings.problem(&backend.span_of("address"), message.into(), hint);
+            let hint = "move it to another machine, or use `forward = \"proxy\"`";
+            findings.problem(&backend.span_of(key::SERVICE_BACKEND_ADDRESS), message, hint);
         }
         for listener in listeners(service).filter(|listener| !has_backend(service, listener.value)) {
             let version = if listener.value.is_ipv4() { "IPv4" } else { "IPv6" };
             let message = format!(
                 "`service.listen`: no backend has an {version} address, and the kernel doesn't forward from one IP version to the other"
             );
-            let hint = "remove the address, or use `forward = \"proxy\"`".to_owned();
+            let hint = "remove the address, or use `forward = \"proxy\"`";
             findings.problem(&listener.span, message, hint);
         }
         for listener in listeners(service).filter(|listener| !has_vip(listener, &vips)) {
@@ -419,11 +319,7 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
             let message = format!(
                 "`service.listen`: no virtual IP has {missing}, and the kernel forwards only from virtual IPs"
             );
-            findings.problem(
-                &listener.span,
-                message,
-                "add a `[[vip]]`, or use `forward = \"proxy\"`".to_owned(),
-            );
+            findings.problem(&listener.span, message, "add a `[[vip]]`, or use `forward = \"proxy\"`");
         }
     }
 }
@@ -437,7 +333,7 @@ fn has_vip(listener: &At<SocketAddr>, vips: &[IpAddr]) -> bool {
 pub(super) fn unique_listeners(file: &Section, admin: &Admin, findings: &mut Findings<'_>) {
     let mut listening = Unique::new("listening address");
     for service in enabled_services(file) {
-        let is_udp = service.get::<String>("protocol").as_deref() == Some("udp");
+        let is_udp = service.get(key::SERVICE_PROTOCOL) == Transport::Udp;
         for at in listeners(service) {
             let protocol = if is_udp { "/udp" } else { "" };
             listening.see(format!("{}{protocol}", at.value), &at.span, findings);
@@ -452,7 +348,7 @@ pub(super) fn unique_listeners(file: &Section, admin: &Admin, findings: &mut Fin
             if let Some(option) = listen.map(|_| "listen").or(on_node.map(|_| "node_port")) {
                 let message =
                     format!("`service.listen`: {} is also `admin.{option}`", shown(&at.value.to_string()));
-                findings.problem(&at.span, message, "use another port for one of them".to_owned());
+                findings.problem(&at.span, message, "use another port for one of them");
             }
         }
     }

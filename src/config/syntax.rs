@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use toml::de::Error;
 
-use super::report::Findings;
+use super::report::{Findings, Kind};
 
 /// Records the parser's errors. Only the first one of each line is useful; the others follow from it.
 pub(super) fn note(errors: &[Error], findings: &mut Findings<'_>) {
@@ -18,10 +18,11 @@ pub(super) fn note(errors: &[Error], findings: &mut Findings<'_>) {
     if let Some((_, message)) = errors.iter().find(|(_, message)| unclosed(message)) {
         let first = errors[0].0.clone();
         findings.lost_at(first.start);
-        findings.syntax(
+        findings.add(
+            Kind::Syntax,
             &first,
             (*message).to_owned(),
-            "close the bracket that was opened before this place".to_owned(),
+            Some("close the bracket that was opened before this place".into()),
         );
         return;
     }
@@ -33,7 +34,7 @@ pub(super) fn note(errors: &[Error], findings: &mut Findings<'_>) {
             let hint = hint(findings.line_text(span.start), message);
             // The hint says more about unquoted text than this part of the message.
             let message = message.trim_end_matches(", expected literal string");
-            findings.syntax(&span, message.to_owned(), hint);
+            findings.add(Kind::Syntax, &span, message.to_owned(), hint);
         }
     }
 }

@@ -4,12 +4,13 @@ use std::fmt::{self, Display};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use toml::de::DeValue;
 
 use super::options::{Kind, NEVER};
 use super::ports::{Ports, listen, ports};
 use super::report::{did_you_mean, shown};
-use super::{Endpoint, Failure, Network, VipAddress};
+use super::{Endpoint, Failure, VipAddress};
 
 /// The longest name: as long as a DNS label (RFC 1035).
 const LONGEST_NAME: usize = 63;
@@ -27,7 +28,7 @@ pub(super) enum Scalar {
     Time(Duration),
     Ip(IpAddr),
     Vip(VipAddress),
-    Network(Network),
+    Network(IpNet),
     Socket(Option<SocketAddr>),
     Ports(Ports),
     Endpoint(Endpoint),
@@ -272,9 +273,6 @@ fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Dur
     let found = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(scale)).map(Duration::from_micros);
     let range = || format!("use {} to {}", duration_text(least), duration_text(most));
     match found {
-        Some(Duration::ZERO) if least > Duration::ZERO => {
-            Err(Failure::new(format!("{} is too short", shown(written)), range()))
-        }
         Some(found) if found < least => {
             Err(Failure::new(format!("{} is too short", shown(written)), range()))
         }
@@ -298,37 +296,28 @@ pub(super) fn no_address(text: &str, hint: &str) -> Failure {
     Failure::new(format!("{} is not an address", shown(text)), hint)
 }
 
-fn network(text: &str) -> Result<Network, Failure> {
-    let (host, prefix) = text.split_once('/').unwrap_or((text, ""));
-    let Ok(ip) = host.parse::<IpAddr>() else {
-        return Err(no_address(text, "write it like 10.0.0.0/8 or 192.168.56.21"));
-    };
-    let longest = if ip.is_ipv4() { 32 } else { 128 };
-    let prefix = if text.contains('/') { prefix.parse().ok() } else { Some(longest) };
-    let Some(prefix) = prefix.filter(|prefix| *prefix <= longest) else {
-        let message = format!("the prefix length of {} is out of range", shown(text));
-        return Err(Failure::new(message, format!("use /0 to /{longest}, or no prefix length")));
-    };
-    Ok(Network { ip, prefix })
+/// An address, and its prefix length if the text has one. `least` is the shortest accepted one.
+fn with_prefix(text: &str, least: u8, hint: &str) -> Result<(IpAddr, Option<u8>), Failure> {
+    let (host, prefix) = text.split_once('/').map_or((text, None), |(host, prefix)| (host, Some(prefix)));
+    let ip: IpAddr = host.parse().map_err(|_| no_address(text, hint))?;
+    let longest = IpNet::from(ip).max_prefix_len();
+    match prefix.map(str::parse::<u8>) {
+        None => Ok((ip, None)),
+        Some(Ok(bits)) if (least..=longest).contains(&bits) => Ok((ip, Some(bits))),
+        Some(_) => {
+            let message = format!("the prefix length of {} is out of range", shown(text));
+            Err(Failure::new(message, format!("use /{least} to /{longest}, or no prefix length")))
+        }
+    }
+}
+
+fn network(text: &str) -> Result<IpNet, Failure> {
+    let (ip, prefix) = with_prefix(text, 0, "write it like 10.0.0.0/8 or 192.168.56.21")?;
+    Ok(prefix.map_or(ip.into(), |prefix| IpNet::new_assert(ip, prefix)))
 }
 
 fn vip_address(text: &str) -> Result<VipAddress, Failure> {
-    let (host, prefix) = match text.split_once('/') {
-        Some((host, prefix)) => (host, Some(prefix)),
-        None => (text, None),
-    };
-    let Ok(ip) = host.parse::<IpAddr>() else {
-        return Err(no_address(text, "write it like 192.168.56.69/24 or 192.168.56.69"));
-    };
-    let longest = if ip.is_ipv4() { 32 } else { 128 };
-    let prefix = match prefix.map(str::parse::<u8>) {
-        None => None,
-        Some(Ok(bits)) if (1..=longest).contains(&bits) => Some(bits),
-        Some(_) => {
-            let message = format!("the prefix length of {} is out of range", shown(text));
-            return Err(Failure::new(message, format!("use /1 to /{longest}, or no prefix length")));
-        }
-    };
+    let (ip, prefix) = with_prefix(text, 1, "write it like 192.168.56.69/24 or 192.168.56.69")?;
     if let Some(reason) = why_no_vip(ip, prefix) {
         let message = format!("{} can't be a virtual IP: {reason}", shown(text));
         return Err(Failure::new(message, "use a free address in the clients' network"));

@@ -4,8 +4,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::file::Section;
+use super::options as key;
 use super::report::Findings;
-use super::resolve::positioned_addresses;
+use super::vips::positioned_addresses;
+use super::words::VrrpMode;
 
 /// `vip.vrrp`
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,21 +36,21 @@ impl Vrrp {
 }
 
 pub(super) fn vrrp(vip: &Section, findings: &mut Findings<'_>) -> Option<Vrrp> {
-    let section = vip.section("vrrp")?;
-    let list = |key| section.list(key).into_iter().map(|at| at.value).collect::<Vec<IpAddr>>();
-    let byte = |key| u8::try_from(section.get::<i64>(key)?).ok();
-    let (mut addresses, peers) = (list("addresses"), list("peers"));
+    let section = vip.has(key::VIP_VRRP).then(|| vip.section(key::VIP_VRRP))?;
+    let (mut addresses, peers) = (section.get(key::VIP_VRRP_ADDRESSES), section.get(key::VIP_VRRP_PEERS));
     let own = || positioned_addresses(vip).map(|address| address.value.ip);
     let is_ipv6 = addresses.first().copied().or_else(|| own().next())?.is_ipv6();
     if addresses.is_empty() {
         addresses.extend(own().filter(|address| address.is_ipv6() == is_ipv6));
     }
-    let version = if is_ipv6 { 3 } else { byte("version")? };
-    let interval: Duration = section.get("advertisement_interval")?;
+    let version = if is_ipv6 { 3 } else { section.get_at(key::VIP_VRRP_VERSION)?.value };
+    let interval = section.get_at(key::VIP_VRRP_ADVERTISEMENT_INTERVAL)?.value;
     let mut refuse = |message: &str, hint: &str| {
-        findings.problem(&section.span, format!("`vip.vrrp`: {message}"), hint.to_owned());
+        findings.problem(&section.span, format!("`vip.vrrp`: {message}"), hint);
     };
-    if (section.get::<String>("mode")? == "unicast") != section.mentions("peers") {
+    if (section.get_at(key::VIP_VRRP_MODE)?.value == VrrpMode::Unicast)
+        != section.mentions(key::VIP_VRRP_PEERS)
+    {
         refuse(
             "`mode = \"unicast\"` and `peers` need each other",
             "name all keepalived nodes in `peers`, or remove both",
@@ -63,9 +65,17 @@ pub(super) fn vrrp(vip: &Section, findings: &mut Findings<'_>) -> Option<Vrrp> {
     if version == 2 && interval.subsec_nanos() != 0 {
         refuse("version 2 needs an interval of whole seconds", "round it, as keepalived does");
     }
-    let password = section.get::<String>("auth_pass").filter(|_| version == 2);
+    let password = section.get(key::VIP_VRRP_AUTH_PASS).filter(|_| version == 2);
     let password =
         password.map(|text| std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0)));
-    let interface = section.get("interface");
-    Some(Vrrp { vrid: byte("vrid")?, version, password, peers, interval, addresses, interface })
+    let interface = section.get(key::VIP_VRRP_INTERFACE);
+    Some(Vrrp {
+        vrid: section.get(key::VIP_VRRP_VRID),
+        version,
+        password,
+        peers,
+        interval,
+        addresses,
+        interface,
+    })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use chinthe_config::options::Setting;
 use chinthe_config::{self as config, duration_text};
 
 use super::toml_text::{options_text, quoted};
@@ -13,28 +14,29 @@ pub(super) struct Options(BTreeMap<&'static str, String>);
 
 impl Options {
     /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its previous one.
-    pub(super) fn set(&mut self, path: &'static str, value: String) -> bool {
-        let is_valid = config::accepts(path, &value);
+    pub(super) fn set(&mut self, key: impl Into<&'static Setting>, value: String) -> bool {
+        let setting = key.into();
+        let is_valid = config::accepts(setting, &value);
         if is_valid {
-            self.0.insert(path, value);
+            self.0.insert(setting.path, value);
         }
         is_valid
     }
 
-    pub(super) fn set_text(&mut self, path: &'static str, text: &str) -> bool {
-        self.set(path, quoted(text))
+    pub(super) fn set_text(&mut self, key: impl Into<&'static Setting>, text: &str) -> bool {
+        self.set(key, quoted(text))
     }
 
-    pub(super) fn set_duration(&mut self, path: &'static str, duration: Duration) -> bool {
-        self.set_text(path, &duration_text(duration))
+    pub(super) fn set_duration(&mut self, key: impl Into<&'static Setting>, duration: Duration) -> bool {
+        self.set_text(key, &duration_text(duration))
     }
 
-    pub(super) fn get(&self, path: &str) -> Option<&str> {
-        self.0.get(path).map(String::as_str)
+    pub(super) fn get(&self, key: impl Into<&'static Setting>) -> Option<&str> {
+        self.0.get(key.into().path).map(String::as_str)
     }
 
-    pub(super) fn remove(&mut self, path: &str) -> Option<String> {
-        self.0.remove(path)
+    pub(super) fn remove(&mut self, key: impl Into<&'static Setting>) -> Option<String> {
+        self.0.remove(key.into().path)
     }
 
     /// Whether the options of `service.check` fit together.
@@ -44,8 +46,9 @@ impl Options {
         config::parse(&format!("{service}{}", options_text("service", self)), "").is_ok()
     }
 
-    /// Removes and returns the options below the table `path`.
-    pub(super) fn take(&mut self, path: &str) -> Self {
+    /// Removes and returns the options in a table.
+    pub(super) fn take(&mut self, table: impl Into<&'static Setting>) -> Self {
+        let path = table.into().path;
         let is_below = |option: &str| option.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'));
         let (below, others) =
             std::mem::take(&mut self.0).into_iter().partition(|(option, _)| is_below(option));
@@ -54,7 +57,11 @@ impl Options {
     }
 
     /// Removes and returns the options that are in neither of the tables.
-    pub(super) fn take_except(&mut self, one: &str, other: &str) -> Self {
+    pub(super) fn take_except(
+        &mut self,
+        one: impl Into<&'static Setting>,
+        other: impl Into<&'static Setting>,
+    ) -> Self {
         let (one, other) = (self.take(one), self.take(other));
         let rest = std::mem::replace(self, one);
         self.extend(other);

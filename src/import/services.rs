@@ -6,13 +6,10 @@ use std::time::Duration;
 
 use super::options::Options;
 use super::report::{FileReport, Report, Severity};
-use chinthe_config::options::NEVER;
+use chinthe_config::options::{self as key, NEVER};
 
 /// The default port of chinthe's admin server.
 const ADMIN_PORT: u16 = 7781;
-
-const CHECK: &str = "service.check";
-pub(super) const CHECK_TYPE: &str = "service.check.type";
 
 /// A service with its backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,11 +61,11 @@ impl Service {
     /// A service without addresses and backends. It has the defaults of haproxy for the options that are always written.
     pub(super) fn new(file: usize, line: usize, origin: String) -> Self {
         let mut options = Options::default();
-        options.set_text("service.balance", "roundrobin");
-        options.set_text(CHECK_TYPE, "tcp");
-        options.set_text("service.check.interval", "2s");
-        options.set("service.check.fall", "3".to_owned());
-        options.set("service.check.rise", "2".to_owned());
+        options.set_text(key::SERVICE_BALANCE, "roundrobin");
+        options.set_text(key::SERVICE_CHECK_TYPE, "tcp");
+        options.set_text(key::SERVICE_CHECK_INTERVAL, "2s");
+        options.set(key::SERVICE_CHECK_FALL, "3".to_owned());
+        options.set(key::SERVICE_CHECK_RISE, "2".to_owned());
         let (name, listen, backends, decisions) = Default::default();
         Self { name, file, line, origin, listen, options, backends, decisions }
     }
@@ -80,16 +77,16 @@ impl Service {
         client: Option<Duration>,
         server: Option<Duration>,
     ) {
-        self.options.set_duration("service.timeout.connect", connect);
-        self.options.set_duration("service.timeout.client", client.unwrap_or(NEVER));
-        self.options.set_duration("service.timeout.server", server.unwrap_or(NEVER));
+        self.options.set_duration(key::SERVICE_TIMEOUT_CONNECT, connect);
+        self.options.set_duration(key::SERVICE_TIMEOUT_CLIENT, client.unwrap_or(NEVER));
+        self.options.set_duration(key::SERVICE_TIMEOUT_SERVER, server.unwrap_or(NEVER));
     }
 
     /// Moves what all health checks have in common from the backends to the service.
     ///
     /// A backend without a health check gets the usual one, a TCP connection, unless the others have a special one.
     pub(super) fn share_checks(&mut self) {
-        let take = |backend: &mut Backend| backend.options.take(CHECK);
+        let take = |backend: &mut Backend| backend.options.take(key::SERVICE_CHECK);
         let checks: Vec<Options> = self.backends.iter_mut().map(take).collect();
         let checked = || {
             self.backends
@@ -97,32 +94,36 @@ impl Service {
                 .zip(&checks)
                 .filter_map(|(backend, check)| backend.is_checked.then_some(check))
         };
-        let kind = |check: &Options| check.get(CHECK_TYPE).map(str::to_owned);
+        let kind = |check: &Options| check.get(key::SERVICE_CHECK_TYPE).map(str::to_owned);
         let first = checked().next().cloned().unwrap_or_default();
         // Most options belong to one type.
         if checked().all(|check| kind(check) == kind(&first)) {
             let common = checked().fold(first, Options::common);
             self.options.extend(common);
         }
-        let special = ["service.check.port", "service.check.tls", "service.check.steps"];
+        let special = [
+            key::SERVICE_CHECK_PORT.setting,
+            key::SERVICE_CHECK_TLS.setting,
+            key::SERVICE_CHECK_STEPS.setting,
+        ];
         let is_special = self.is_udp()
-            || self.options.get(CHECK_TYPE) != Some("\"tcp\"")
-            || special.iter().any(|option| self.options.get(option).is_some());
+            || self.options.get(key::SERVICE_CHECK_TYPE) != Some("\"tcp\"")
+            || special.into_iter().any(|option| self.options.get(option).is_some());
         for (backend, check) in self.backends.iter_mut().zip(checks) {
             if backend.is_checked {
                 backend.options.extend(check.without(&self.options));
             } else if is_special {
-                backend.options.set_text(CHECK_TYPE, "none");
+                backend.options.set_text(key::SERVICE_CHECK_TYPE, "none");
             }
         }
     }
 
     pub(super) fn is_udp(&self) -> bool {
-        self.options.get("service.protocol").is_some()
+        self.options.get(key::SERVICE_PROTOCOL).is_some()
     }
 
     pub(super) fn is_enabled(&self) -> bool {
-        self.decisions.is_empty() && self.options.get("service.enabled") != Some("false")
+        self.decisions.is_empty() && self.options.get(key::SERVICE_ENABLED) != Some("false")
     }
 
     /// Reports that `subject` is not carried over. [`Severity::Decide`] disables the service.

@@ -3,7 +3,7 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use chinthe_config::options::{Kind, Setting};
+use chinthe_config::options::{self as key, Kind, Setting};
 use chinthe_config::{MAX_RANGE_PORTS, duration_text};
 
 use super::cluster::Cluster;
@@ -162,15 +162,15 @@ fn write_service(out: &mut Lines, service: &Service, source: &str, range_ports: 
             decisions = &others[same..];
         }
         out.line("# If the service works without them, remove `enabled = false`.");
-        options.set("service.enabled", "false".to_owned());
+        options.set(key::SERVICE_ENABLED, "false".to_owned());
     }
-    options.set_text("service.name", &service.name);
-    options.set("service.listen", listen_list(service, range_ports));
+    options.set_text(key::SERVICE_NAME, &service.name);
+    options.set(key::SERVICE_LISTEN, listen_list(service, range_ports));
     out.line("[[service]]");
     out.options("service", &options);
     for backend in &service.backends {
         let mut options = backend.options.clone();
-        options.set_text("service.backend.name", &backend.name);
+        options.set_text(key::SERVICE_BACKEND_NAME, &backend.name);
         out.header("[[service.backend]]");
         out.options("service.backend", &options);
     }
@@ -223,12 +223,12 @@ impl Lines {
             };
             if let Some(inner) = inner {
                 let inner = Setting::below(inner)
-                    .filter_map(|inner| Some(format!("{} = {}", inner.key(), options.get(inner.path)?)));
+                    .filter_map(|inner| Some(format!("{} = {}", inner.key(), options.get(inner)?)));
                 let inner: Vec<String> = inner.collect();
                 if !inner.is_empty() {
                     self.value(setting.key(), format_args!("{{ {} }}", inner.join(", ")));
                 }
-            } else if let Some(value) = options.get(setting.path) {
+            } else if let Some(value) = options.get(setting) {
                 self.value(setting.key(), value);
             }
         }

@@ -73,7 +73,7 @@ pub use report::{ConnectFailure, ProxyReport, Rejection};
 pub use sources::{Source, SourceLimits};
 
 use backend_selection::PoolTable;
-use chinthe_config::{self as config, ConnectionLog, Network, Service, Timeouts};
+use chinthe_config::{self as config, ConnectionLog, IpNet, Service, Timeouts};
 use chinthe_core::{BackendId, ServiceId, Time};
 use counters::Count;
 use service_table::{ServiceIndex, ServiceTable, WorkerPlan};
@@ -96,9 +96,9 @@ pub struct ServicePlan {
     /// How many connections a client's address may have.
     pub source_limits: SourceLimits,
     /// Clients from other networks are refused; empty for none.
-    pub allow: Arc<[Network]>,
+    pub allow: Arc<[IpNet]>,
     /// Clients from these networks must send a PROXY header.
-    pub accept_proxy: Arc<[Network]>,
+    pub accept_proxy: Arc<[IpNet]>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
     /// Time without data until TCP looks for the other side. `None` if the timeouts end all connections before that.

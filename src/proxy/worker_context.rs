@@ -115,7 +115,7 @@ impl WorkerContext {
         address: IpAddr,
     ) -> Result<Option<SourcePermit>, Rejection> {
         let allow = &self.plan.services[service.position()].allow;
-        if !allow.is_empty() && !allow.iter().any(|network| network.contains(address)) {
+        if !allow.is_empty() && !allow.iter().any(|network| network.contains(&address)) {
             return Err(Rejection::NotAllowed);
         }
         let source = address.into();
@@ -140,7 +140,7 @@ impl WorkerContext {
 
     /// Whether connections from this address must begin with a PROXY header.
     pub(super) fn needs_header(&self, service: ServiceIndex, address: IpAddr) -> bool {
-        self.plan.services[service.position()].accept_proxy.iter().any(|network| network.contains(address))
+        self.plan.services[service.position()].accept_proxy.iter().any(|network| network.contains(&address))
     }
 
     pub(super) fn limits_sources(&self, service: ServiceIndex) -> bool {

@@ -4,9 +4,8 @@ use super::super::report::{FileReport, Severity};
 use super::super::services::Service;
 use super::super::toml_text::list;
 use super::syntax::Line;
-
-pub(super) const ACCEPT_PROXY: &str = "service.accept_proxy";
-const ALLOW: &str = "service.allow";
+use chinthe_config::IpNet;
+use chinthe_config::options::{self as key, Key};
 
 /// All addresses.
 pub(super) const EVERYWHERE: [&str; 2] = ["0.0.0.0/0", "::/0"];
@@ -36,20 +35,20 @@ pub(super) fn read<'s>(
             Some(Clients::Within(networks)) => networks,
             Some(Clients::Outside(_)) | None => continue,
         };
-        if set_networks(ACCEPT_PROXY, &senders, service) {
+        if set_networks(key::SERVICE_ACCEPT_PROXY, &senders, service) {
             converted.push(rule);
         }
     }
     for phase in ["connection", "session", "content"] {
         let rules: Vec<&Line> = rules(phase, &["accept", "reject"]).collect();
-        if phase == "connection" && service.options.get(ACCEPT_PROXY).is_some() {
+        if phase == "connection" && service.options.get(key::SERVICE_ACCEPT_PROXY).is_some() {
             for rule in rules {
                 let reason = "it concerns the sender of the PROXY header; chinthe's rules concern the client in the header";
                 service.remark(rule.number, Severity::Decide, &rule.quote(), reason, report);
                 converted.push(rule);
             }
         } else if let Some((networks, used)) = allowed(&rules, lines)
-            && set_networks(ALLOW, &networks, service)
+            && set_networks(key::SERVICE_ALLOW, &networks, service)
         {
             converted.extend(used);
         }
@@ -58,9 +57,9 @@ pub(super) fn read<'s>(
 }
 
 /// Fails if another rule has set the option: the second list must not replace the first one.
-pub(super) fn set_networks(path: &'static str, networks: &[&str], service: &mut Service) -> bool {
-    service.options.get(path).is_none()
-        && service.options.set(path, list(networks.iter().map(ToString::to_string)))
+pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: &mut Service) -> bool {
+    service.options.get(option).is_none()
+        && service.options.set(option, list(networks.iter().map(ToString::to_string)))
 }
 
 /// The networks that the rules of one phase let pass, and the rules that name them.

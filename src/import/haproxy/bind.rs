@@ -7,11 +7,12 @@ use chinthe_config::{MAX_RANGE_PORTS, parse_listen};
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity};
 use super::super::services::{Listener, Service};
-use super::access::{ACCEPT_PROXY, EVERYWHERE, set_networks};
+use super::access::{EVERYWHERE, set_networks};
 use super::keywords::{BIND, BIND_WITH_VALUE};
 use super::proxy::Proxy;
 use super::server::Parameters;
 use super::syntax::Line;
+use chinthe_config::options as key;
 
 /// Reads all addresses of `front` into `service`.
 pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, report: &mut FileReport<'_>) {
@@ -50,7 +51,7 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
                 report,
             );
         } else {
-            set_networks(ACCEPT_PROXY, &EVERYWHERE, service);
+            set_networks(key::SERVICE_ACCEPT_PROXY, &EVERYWHERE, service);
         }
     }
     let explicit: Vec<SocketAddr> =

@@ -6,18 +6,14 @@ use chinthe_config::Pattern;
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity, contains};
-use super::super::services::{CHECK_TYPE, Service};
+use super::super::services::Service;
 use super::super::toml_text::{list, quoted};
 use super::http_check::{Answer, Request};
 use super::parse_duration;
 use super::proxy::CHECKS;
 use super::server::Parameters;
 use super::syntax::Line;
-
-const PORT: &str = "service.check.port";
-const TLS: &str = "service.check.tls";
-const HOST: &str = "service.check.host";
-const STEPS: &str = "service.check.steps";
+use chinthe_config::options as key;
 
 /// haproxy's default interval between health checks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -94,16 +90,16 @@ impl HealthCheck {
             }
             _ => return false,
         };
-        self.options.set_text(CHECK_TYPE, kind);
+        self.options.set_text(key::SERVICE_CHECK_TYPE, kind);
         match arguments {
-            ["user", user, ..] => self.options.set_text("service.check.user", user),
+            ["user", user, ..] => self.options.set_text(key::SERVICE_CHECK_USER, user),
             _ => true,
         }
     }
 
     fn set_steps(&mut self, steps: &[Step]) -> bool {
         let steps: Vec<String> = steps.iter().map(Step::to_toml).collect();
-        steps.is_empty() || self.options.set(STEPS, format!("[{}]", steps.join(", ")))
+        steps.is_empty() || self.options.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
     }
 
     /// Reads `tcp-check` rules. Returns the first one that chinthe can't carry out, with the reason.
@@ -147,10 +143,10 @@ impl HealthCheck {
                 "linger" => {}
                 "comment" | "alpn" => drop(words.next()),
                 "ssl" => self.tls = Some(true),
-                "sni" => drop(words.next().map(|name| self.options.set_text(HOST, name))),
+                "sni" => drop(words.next().map(|name| self.options.set_text(key::SERVICE_CHECK_HOST, name))),
                 "port" => {
                     let port = words.next().copied().unwrap_or_default();
-                    if !self.options.set(PORT, port.to_owned()) {
+                    if !self.options.set(key::SERVICE_CHECK_PORT, port.to_owned()) {
                         return Err(OTHER_CHECK);
                     }
                 }
@@ -188,15 +184,19 @@ impl HealthCheck {
             }
         }
         let is_set = if request.is_simple() {
-            self.options.set_text(CHECK_TYPE, "http");
+            self.options.set_text(key::SERVICE_CHECK_TYPE, "http");
             if request.method != "GET" {
-                self.options.set_text("service.check.method", &request.method);
+                self.options.set_text(key::SERVICE_CHECK_METHOD, &request.method);
             }
-            let host = request.headers.first().is_none_or(|(_, host)| self.options.set_text(HOST, host));
-            let status =
-                answer.status().is_none_or(|status| self.options.set_text("service.check.status", &status));
-            let body = answer.body.is_none_or(|body| self.options.set_text("service.check.body", &body));
-            host && status && body && self.options.set_text("service.check.path", &request.path)
+            let host = request
+                .headers
+                .first()
+                .is_none_or(|(_, host)| self.options.set_text(key::SERVICE_CHECK_HOST, host));
+            let status = answer
+                .status()
+                .is_none_or(|status| self.options.set_text(key::SERVICE_CHECK_STATUS, &status));
+            let body = answer.body.is_none_or(|body| self.options.set_text(key::SERVICE_CHECK_BODY, &body));
+            host && status && body && self.options.set_text(key::SERVICE_CHECK_PATH, &request.path)
         } else {
             // Only a conversation can have other headers, or a body.
             let mut steps = vec![Step::Send(request.text()), Step::Expect(answer.status_line())];
@@ -219,8 +219,9 @@ impl HealthCheck {
         });
         let script = r#"exec "$0" "$@" "$CHINTHE_ADDRESS" "$CHINTHE_PORT""#;
         let command = ["/bin/sh", "-c", script, command, &host, &port].map(str::to_owned);
-        self.options.set_text(CHECK_TYPE, "exec");
-        (!self.options.set("service.check.command", list(command.into_iter()))).then_some((None, OTHER_CHECK))
+        self.options.set_text(key::SERVICE_CHECK_TYPE, "exec");
+        (!self.options.set(key::SERVICE_CHECK_COMMAND, list(command.into_iter())))
+            .then_some((None, OTHER_CHECK))
     }
 
     /// Adds the health check of a server to its `options`, which already have the intervals.
@@ -234,39 +235,45 @@ impl HealthCheck {
     ) -> Option<(&'static str, &'static str)> {
         let own = std::mem::replace(options, self.options.clone());
         options.extend(own);
-        if let Some(value) = parameters.value("port").filter(|_| self.options.get(PORT).is_none()) {
-            options.set(PORT, value.to_owned());
+        if let Some(value) =
+            parameters.value("port").filter(|_| self.options.get(key::SERVICE_CHECK_PORT).is_none())
+        {
+            options.set(key::SERVICE_CHECK_PORT, value.to_owned());
         }
-        if options.get(PORT) == Some(&port.to_string()) {
-            options.remove(PORT);
+        if options.get(key::SERVICE_CHECK_PORT) == Some(&port.to_string()) {
+            options.remove(key::SERVICE_CHECK_PORT);
         }
-        if let Some(name) = parameters.value("check-sni").filter(|_| options.get(HOST).is_none()) {
-            options.set_text(HOST, name);
+        if let Some(name) =
+            parameters.value("check-sni").filter(|_| options.get(key::SERVICE_CHECK_HOST).is_none())
+        {
+            options.set_text(key::SERVICE_CHECK_HOST, name);
         }
-        let kind = options.get(CHECK_TYPE).unwrap_or("\"tcp\"").trim_matches('"').to_owned();
-        let is_connection = kind == "tcp" && options.get(STEPS).is_none();
+        let kind = options.get(key::SERVICE_CHECK_TYPE).unwrap_or("\"tcp\"").trim_matches('"').to_owned();
+        let is_connection = kind == "tcp" && options.get(key::SERVICE_CHECK_STEPS).is_none();
         let mut unsupported =
             parameters.value("addr").filter(|address| *address != host).map(|_| ("addr", OTHER_ADDRESS));
         if parameters.has("agent-check") {
             let port = parameters.value("agent-port").unwrap_or_default().to_owned();
-            let is_agent = is_connection && options.set(PORT, port) && options.set_text(CHECK_TYPE, "agent");
+            let is_agent = is_connection
+                && options.set(key::SERVICE_CHECK_PORT, port)
+                && options.set_text(key::SERVICE_CHECK_TYPE, "agent");
             unsupported = unsupported.or((!is_agent).then_some(("agent-check", OTHER_CHECK)));
         }
         if self.tls.unwrap_or(parameters.has("check-ssl") || parameters.has("ssl")) {
             let is_encrypted = match &*kind {
-                "tcp" if is_connection => options.set_text(CHECK_TYPE, "tls"),
-                "tcp" | "http" | "redis" | "smtp" => options.set(TLS, "true".to_owned()),
+                "tcp" if is_connection => options.set_text(key::SERVICE_CHECK_TYPE, "tls"),
+                "tcp" | "http" | "redis" | "smtp" => options.set(key::SERVICE_CHECK_TLS, "true".to_owned()),
                 "tls" | "exec" => true,
                 _ => false,
             };
             unsupported = unsupported.or((!is_encrypted).then_some(("check-ssl", OTHER_CHECK)));
         }
         if kind != "http" {
-            options.remove(HOST);
+            options.remove(key::SERVICE_CHECK_HOST);
         }
         if kind == "exec" {
             // The command gets the server's own port.
-            options.remove(PORT);
+            options.remove(key::SERVICE_CHECK_PORT);
         }
         self.limit(is_connection, options);
         unsupported
@@ -276,11 +283,11 @@ impl HealthCheck {
     /// may take as long as that of a client, but not longer than the interval, and the answer as long as it says.
     fn limit(&self, is_connection: bool, options: &mut Options) {
         let Some(answer) = self.answer_timeout else { return };
-        let interval = options.get("service.check.interval").map(|text| text.trim_matches('"'));
+        let interval = options.get(key::SERVICE_CHECK_INTERVAL).map(|text| text.trim_matches('"'));
         let interval = interval.and_then(parse_duration).unwrap_or(INTERVAL);
         let limit = if is_connection { self.connect_timeout.min(interval) } else { answer };
         if limit != interval {
-            options.set_duration("service.check.timeout", limit);
+            options.set_duration(key::SERVICE_CHECK_TIMEOUT, limit);
         }
     }
 }

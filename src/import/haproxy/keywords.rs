@@ -34,6 +34,7 @@ pub(super) enum Fate {
 }
 
 use Fate::{Check, HealthCheck, Http, Logs, Protects, Reported, Sets, Structure};
+use chinthe_config::options::{self as key, Setting};
 
 /// What decides whether a keyword has an effect.
 #[derive(Debug, Clone, Copy, Default)]
@@ -108,14 +109,14 @@ const NOT_NEEDED: &str = "not needed";
 pub(super) const FRONT: &[Row] = &[
     (Structure, "bind default_backend use_backend timeout/client"),
     (
-        Sets(|words, options| words == ["0"] || options.set("service.max_connections", number(words))),
+        Sets(|words, options| words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, number(words))),
         "maxconn",
     ),
-    (Sets(|words, options| options.set("proxy.backlog", number(words))), "backlog"),
+    (Sets(|words, options| options.set(key::PROXY_BACKLOG, number(words))), "backlog"),
     (Reported(LeftOut, "not supported; `timeout client` ends these connections"), "timeout/client-fin"),
     (Http(LeftOut, "an outer load balancer can ask chinthe's `/readyz` or `/active`"), "monitor-uri monitor"),
     (Reported(Note, NOT_NEEDED), "monitor-net option/tcp-smart-accept"),
-    (Sets(|words, options| set_duration("service.keepalive", words, options)), "clitcpka-idle"),
+    (Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)), "clitcpka-idle"),
     (Reported(Note, KEEPALIVE), "option/clitcpka clitcpka-*"),
     (Reported(Decide, "chinthe doesn't limit the rate of connections"), "rate-limit"),
     (Http(Note, "only concerns logs"), "capture unique-id-format unique-id-header option/http-ignore-probes"),
@@ -140,12 +141,12 @@ pub(super) const BACK: &[Row] = &[
     ),
     (Reported(LeftOut, "chinthe uses one backup at a time"), "option/allbackups"),
     (
-        Sets(|_, options| options.set_text("service.balance", "source")),
+        Sets(|_, options| options.set_text(key::SERVICE_BALANCE, "source")),
         "stick/on/src stick/match/src stick/store-request/src",
     ),
     // The id of a TLS session. A client that keeps its server can resume its sessions.
     (
-        Sets(|_, options| options.set_text("service.balance", "source")),
+        Sets(|_, options| options.set_text(key::SERVICE_BALANCE, "source")),
         "stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
     ),
     (Reported(Decide, "chinthe doesn't remember which server a client had"), "stick"),
@@ -157,10 +158,10 @@ pub(super) const BACK: &[Row] = &[
     ),
     (Reported(LeftOut, "connections to servers have the node's own address"), "source"),
     (Reported(LeftOut, "not supported; `timeout server` ends these connections"), "timeout/server-fin"),
-    (Sets(|words, options| set_duration("service.keepalive", words, options)), "srvtcpka-idle"),
+    (Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)), "srvtcpka-idle"),
     (Reported(Note, KEEPALIVE), "option/srvtcpka srvtcpka-*"),
     (Reported(LeftOut, "chinthe sends no mail; use its metrics for alerts"), "email-alert"),
-    (Sets(|words, options| set_duration("service.timeout.queue", words, options)), "timeout/queue"),
+    (Sets(|words, options| set_duration(key::SERVICE_TIMEOUT_QUEUE, words, options)), "timeout/queue"),
     (
         Reported(Note, NOT_NEEDED),
         "option/tcp-smart-connect option/abortonclose option/prefer-last-server option/persist \
@@ -174,7 +175,7 @@ pub(super) const BACK: &[Row] = &[
 /// Lines of all kinds of proxies.
 pub(super) const ANY: &[Row] = &[
     (Structure, "mode"),
-    (Sets(|_, options| options.set("service.enabled", "false".to_owned())), "disabled"),
+    (Sets(|_, options| options.set(key::SERVICE_ENABLED, "false".to_owned())), "disabled"),
     (Reported(Note, "has an effect only through the lines that use it"), "acl stick-table declare"),
     (
         Reported(Note, "chinthe has its own status page and metrics"),
@@ -197,7 +198,7 @@ pub(super) const ANY: &[Row] = &[
     (Reported(Note, HAPROXYS_LOGS), "tcp-request/content/capture tcp-request/content/set-log-level"),
     (
         Logs(
-            |_, options| options.set_text("service.log", "tcplog"),
+            |_, options| options.set_text(key::SERVICE_LOG, "tcplog"),
             "`log = \"tcplog\"` in a service writes the same lines",
         ),
         "option/tcplog",
@@ -238,10 +239,10 @@ pub(super) const ANY: &[Row] = &[
 
 /// Lines of `global`.
 pub(super) const GLOBAL: &[Row] = &[
-    (Sets(|words, options| options.set("proxy.max_connections", number(words))), "maxconn"),
-    (Sets(|words, options| options.set("proxy.workers", number(words))), "nbthread"),
-    (Sets(|_, options| options.set("proxy.splice", "false".to_owned())), "nosplice"),
-    (Sets(|_, options| options.set_text("proxy.spin", "1ms")), "busy-polling"),
+    (Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, number(words))), "maxconn"),
+    (Sets(|words, options| options.set(key::PROXY_WORKERS, number(words))), "nbthread"),
+    (Sets(|_, options| options.set(key::PROXY_SPLICE, "false".to_owned())), "nosplice"),
+    (Sets(|_, options| options.set_text(key::PROXY_SPIN, "1ms")), "busy-polling"),
     (Logs(set_log_server, DAEMONS_LOG), "log"),
     (Reported(Note, DAEMONS_LOG), "log-tag log-send-hostname"),
     (Reported(Note, "chinthe has its own admin socket"), "stats"),
@@ -266,9 +267,9 @@ pub(super) const GLOBAL: &[Row] = &[
 /// Parameters of `bind`.
 pub(super) const BIND: &[Row] = &[
     (Structure, "v4v6 v6only accept-proxy"),
-    (Sets(|words, options| options.set("service.max_connections", number(words))), "maxconn"),
-    (Sets(|words, options| options.set("proxy.backlog", number(words))), "backlog"),
-    (Sets(|words, options| options.set_text("proxy.congestion_control", &number(words))), "cc"),
+    (Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, number(words))), "maxconn"),
+    (Sets(|words, options| options.set(key::PROXY_BACKLOG, number(words))), "backlog"),
+    (Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, &number(words))), "cc"),
     (Reported(Decide, TERMINATION), "ssl"),
     (
         Reported(Decide, "chinthe would relay this header of its clients to the servers"),
@@ -305,15 +306,15 @@ pub(super) const BIND_WITH_VALUE: &str = "alpn backlog ca-file ca-ignore-err ca-
 pub(super) const SERVER: &[Row] = &[
     (Structure, "check disabled"),
     (Sets(set_server_limit), "maxconn"),
-    (Sets(|words, options| options.set("service.backend.weight", number(words))), "weight"),
-    (Sets(|words, options| set_duration("service.check.interval", words, options)), "inter"),
-    (Sets(|words, options| options.set("service.check.fall", number(words))), "fall"),
-    (Sets(|words, options| options.set("service.check.rise", number(words))), "rise"),
-    (Sets(|_, options| options.set("service.backend.backup", "true".to_owned())), "backup"),
+    (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, number(words))), "weight"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL, words, options)), "inter"),
+    (Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, number(words))), "fall"),
+    (Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, number(words))), "rise"),
+    (Sets(|_, options| options.set(key::SERVICE_BACKEND_BACKUP, "true".to_owned())), "backup"),
     (Reported(Note, "only concerns the queue of `maxconn`"), "maxqueue minconn"),
     (Reported(Decide, "chinthe doesn't encrypt connections to backends"), "ssl"),
-    (Sets(|_, options| options.set_text("service.backend.send_proxy", "v1")), "send-proxy"),
-    (Sets(|_, options| options.set_text("service.backend.send_proxy", "v2")), "send-proxy-v2"),
+    (Sets(|_, options| options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")), "send-proxy"),
+    (Sets(|_, options| options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v2")), "send-proxy-v2"),
     (Reported(Decide, PROXY_HEADER), "send-proxy* set-proxy-v2-*"),
     (Reported(Decide, "chinthe connects directly"), "socks4"),
     (Reported(Decide, "chinthe connects from its own network namespace"), "namespace"),
@@ -321,9 +322,9 @@ pub(super) const SERVER: &[Row] = &[
     (Check(Decide, "only health checks of the server's own port have its PROXY header"), "check-send-proxy"),
     (Sets(set_when_down), "on-marked-down/shutdown-sessions"),
     (Check(LeftOut, "open connections stay where they are"), "on-marked-up/shutdown-backup-sessions"),
-    (Sets(|words, options| set_duration("service.check.interval_down", words, options)), "downinter"),
-    (Sets(|words, options| set_duration("service.check.slow_start", words, options)), "slowstart"),
-    (Sets(|words, options| set_duration("service.check.interval_fast", words, options)), "fastinter"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_DOWN, words, options)), "downinter"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_SLOW_START, words, options)), "slowstart"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_FAST, words, options)), "fastinter"),
     (
         Reported(
             Decide,
@@ -362,7 +363,7 @@ fn set_log_server(words: &[&str], options: &mut Options) -> bool {
     let address = words.first().copied().unwrap_or_default();
     let address =
         ["udp@", "ipv4@", "ipv6@"].iter().find_map(|kind| address.strip_prefix(kind)).unwrap_or(address);
-    options.set_text("log.syslog", &format!("udp://{address}"))
+    options.set_text(key::LOG_SYSLOG, &format!("udp://{address}"))
 }
 
 /// Whether a `log` line with these arguments names a server that chinthe can send logs to.
@@ -371,24 +372,24 @@ pub(super) fn is_log_server(words: &[&str]) -> bool {
 }
 
 fn set_balance(words: &[&str], options: &mut Options) -> bool {
-    if options.get("service.balance") == Some("\"source\"") {
+    if options.get(key::SERVICE_BALANCE) == Some("\"source\"") {
         // `stick on src` decides before the algorithm.
         return true;
     }
     let words = if words == ["hash", "src"] { &["source"] } else { words };
     let algorithm = words.first().copied().unwrap_or("roundrobin");
     let algorithm = algorithm.split('(').next().unwrap_or(algorithm);
-    options.set_text("service.balance", if algorithm == "static-rr" { "roundrobin" } else { algorithm })
+    options.set_text(key::SERVICE_BALANCE, if algorithm == "static-rr" { "roundrobin" } else { algorithm })
 }
 
 /// 0 means no limit.
 fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
-    words.first() == Some(&"0") || options.set("service.backend.max_connections", number(words))
+    words.first() == Some(&"0") || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, number(words))
 }
 
-fn set_duration(path: &'static str, words: &[&str], options: &mut Options) -> bool {
+fn set_duration(option: impl Into<&'static Setting>, words: &[&str], options: &mut Options) -> bool {
     let duration = words.first().and_then(|text| parse_duration(text));
-    duration.is_some_and(|duration| options.set_duration(path, duration))
+    duration.is_some_and(|duration| options.set_duration(option, duration))
 }
 
 /// `if { src_conn_cur ge 100 }`. The `sc…` counters include the new connection.
@@ -401,9 +402,9 @@ fn limit_source(words: &[&str], options: &mut Options) -> bool {
     };
     let Ok(number) = number.parse::<u32>() else { return false };
     let limit = number.saturating_add((*operator == "gt").into()).saturating_sub(includes_new);
-    options.set("service.max_connections_per_source", limit.to_string())
+    options.set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit.to_string())
 }
 
 fn set_when_down(_: &[&str], options: &mut Options) -> bool {
-    options.set_text("service.when_backend_down", "close")
+    options.set_text(key::SERVICE_WHEN_BACKEND_DOWN, "close")
 }

@@ -9,6 +9,7 @@ use super::super::words::{unique_name, valid_name};
 use super::health_check::HealthCheck;
 use super::keywords::{Context, Keyword, Row, SERVER, SERVER_WITH_VALUE, UNKNOWN};
 use super::syntax::Line;
+use chinthe_config::options as key;
 
 /// The parameters of a `bind` or `server` line. A later one replaces an earlier one with the same name.
 #[derive(Debug, Clone, Default)]
@@ -143,7 +144,7 @@ pub(super) fn read(
     let is_record = host.starts_with('_') && split_port(address(line)).1.is_none();
     // A service record (SRV) has the ports.
     let address = if is_record { host.clone() } else { format!("{host}:{port}") };
-    options.set_text("service.backend.address", &address);
+    options.set_text(key::SERVICE_BACKEND_ADDRESS, &address);
     parameters.apply(SERVER, &owner, service, &mut options, report);
     if line.word(0) == "server-template" {
         report
@@ -161,7 +162,7 @@ pub(super) fn read(
             format!("{owner}: it has no `check`; chinthe tests at most that it accepts connections"),
         );
     }
-    service.options.extend(options.take_except("service.backend", "service.check"));
+    service.options.extend(options.take_except(key::SERVICE_BACKEND, key::SERVICE_CHECK));
     let name = unique_name(&valid_name(name), |name| service.backends.iter().any(|known| known.name == name));
     service.backends.push(Backend { name, is_checked, options });
 }

@@ -15,6 +15,7 @@ use super::proxy::Proxy;
 use super::server::{self, Parameters};
 use super::syntax::Line;
 use super::{access, bind, parse_duration};
+use chinthe_config::options as key;
 
 /// Without this timeout, haproxy waits until the kernel gives up after about two minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ pub(super) fn services(
             continue;
         }
         let has_log_server = lines.iter().filter(|line| line.word(0) == "log").any(|line| {
-            let is_global = line.word(1) == "global" && globals.get("log.syslog").is_some();
+            let is_global = line.word(1) == "global" && globals.get(key::LOG_SYSLOG).is_some();
             is_global || is_log_server(&[line.word(1)])
         });
         for (index, route) in routes.iter().enumerate() {
@@ -66,8 +67,8 @@ pub(super) fn services(
             for mut service in service(front, &lines, route, &common, has_log_server, report) {
                 let is_taken = |name: &str| services.iter().any(|known| known.name == name);
                 service.name = unique_name(&valid_name(&service.name), is_taken);
-                globals.extend(service.options.take("proxy"));
-                globals.extend(service.options.take("log"));
+                globals.extend(service.options.take(key::PROXY));
+                globals.extend(service.options.take(key::LOG));
                 services.push(service);
             }
         }
@@ -200,7 +201,7 @@ fn service(
     if is_port_relative && ports.len() > MAX_SERVICES {
         is_port_relative = false;
         if servers.iter().all(|(line, _)| server::has_no_port(line)) {
-            service.options.set("service.keep_port", "true".to_owned());
+            service.options.set(key::SERVICE_KEEP_PORT, "true".to_owned());
         } else {
             let reason = "the servers' ports depend on the client's port; `keep_port` can only keep it for all servers";
             service.remark(common.line, Severity::Decide, &common.origin, reason, report);
@@ -220,10 +221,10 @@ fn service(
         let has_queue = service
             .backends
             .iter()
-            .any(|backend| backend.options.get("service.backend.max_connections").is_some());
-        if has_queue && service.options.get("service.timeout.queue").is_none() {
+            .any(|backend| backend.options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some());
+        if has_queue && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
-            service.options.set_duration("service.timeout.queue", check_timeouts.0);
+            service.options.set_duration(key::SERVICE_TIMEOUT_QUEUE, check_timeouts.0);
         }
         if service.backends.is_empty() && service.is_enabled() {
             let (line, origin) = (service.line, service.origin.clone());

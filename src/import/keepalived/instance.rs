@@ -12,6 +12,7 @@ use super::super::words::{quote, valid_name};
 use super::script;
 use super::syntax::Statement;
 use super::{Defaults, Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
+use chinthe_config::options as key;
 
 /// Length of the password in VRRP version 2. keepalived ignores the rest.
 const MAX_PASSWORD: usize = 8;
@@ -309,7 +310,7 @@ fn add_address(
         report.note(line, format!("`{address}`: only VRRP needs a link-local address"));
         return None;
     }
-    if !accepts("vip.address", &format!("{address:?}")) {
+    if !accepts(key::VIP_ADDRESS.setting, &format!("{address:?}")) {
         report.left_out(line, format!("`{address}`: not a valid address of a VIP"));
         return None;
     }

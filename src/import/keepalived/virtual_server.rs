@@ -6,11 +6,12 @@ use std::time::Duration;
 use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
 use super::super::report::{FileReport, Unconverted, contains};
-use super::super::services::{Backend, CHECK_TYPE, Listener, Service};
+use super::super::services::{Backend, Listener, Service};
 use super::super::toml_text::{self, list};
 use super::super::words::{quote, unique_name, valid_name};
 use super::syntax::Statement;
 use super::{parse_seconds, script};
+use chinthe_config::options::{self as key, Setting};
 
 /// After this time without traffic, the kernel forgets a connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -68,20 +69,20 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
     service.listen.push(Listener { address, is_implied: false });
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     // keepalived repeats a failed check once.
-    service.options.set("service.check.fall", "2".to_owned());
-    service.options.set("service.check.rise", "1".to_owned());
-    service.options.set_duration("service.check.interval", CHECK_INTERVAL);
+    service.options.set(key::SERVICE_CHECK_FALL, "2".to_owned());
+    service.options.set(key::SERVICE_CHECK_RISE, "1".to_owned());
+    service.options.set_duration(key::SERVICE_CHECK_INTERVAL, CHECK_INTERVAL);
     let host = setting(block, "virtualhost");
     for statement in block.children() {
         let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
         let is_valid = match statement.keyword() {
             "delay_loop" | "connect_timeout" | "retry" => read_check_setting(statement, &mut service.options),
-            "lb_algo" | "lvs_sched" => service.options.set_text("service.balance", algorithm(argument)),
+            "lb_algo" | "lvs_sched" => service.options.set_text(key::SERVICE_BALANCE, algorithm(argument)),
             "protocol" if argument == "TCP" => true,
             "protocol" if argument == "UDP" => {
                 service.name = valid_name(&format!("{}-udp", service.name));
                 service.set_timeouts(CONNECT_TIMEOUT, Some(UDP_TIMEOUT), Some(UDP_TIMEOUT));
-                service.options.set_text("service.protocol", "udp")
+                service.options.set_text(key::SERVICE_PROTOCOL, "udp")
             }
             "virtualhost" | "persistence_timeout" => true,
             "protocol" => {
@@ -92,7 +93,7 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
                 let number = service.backends.len();
                 read_server(statement, None, &mut service, report);
                 if let Some(backend) = service.backends.get_mut(number) {
-                    backend.options.set("service.backend.backup", "true".to_owned());
+                    backend.options.set(key::SERVICE_BACKEND_BACKUP, "true".to_owned());
                 }
                 true
             }
@@ -110,7 +111,7 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
         }
     }
     if setting(block, "persistence_timeout").is_some_and(|seconds| seconds != "0") {
-        service.options.set_text("service.balance", "source");
+        service.options.set_text(key::SERVICE_BALANCE, "source");
     }
     service.share_checks();
     if service.backends.is_empty() && service.is_enabled() {
@@ -140,20 +141,20 @@ fn read_server(block: &Statement, host: Option<&str>, service: &mut Service, rep
     };
     let host = setting(block, "virtualhost").or(host);
     let mut options = Options::default();
-    options.set_text("service.backend.address", &address.to_string());
+    options.set_text(key::SERVICE_BACKEND_ADDRESS, &address.to_string());
     let mut is_checked = false;
     for statement in block.children() {
         let argument = statement.argument();
         match statement.keyword() {
-            "weight" if options.set("service.backend.weight", argument.to_owned()) => {}
+            "weight" if options.set(key::SERVICE_BACKEND_WEIGHT, argument.to_owned()) => {}
             "uthreshold"
-                if argument == "0" || options.set("service.backend.max_connections", argument.to_owned()) => {
-            }
+                if argument == "0"
+                    || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument.to_owned()) => {}
             "virtualhost" => {}
             "delay_loop" | "connect_timeout" | "retry" if read_check_setting(statement, &mut options) => {}
             "TCP_CHECK" | "UDP_CHECK" | "HTTP_GET" | "SSL_GET" | "SMTP_CHECK" | "MISC_CHECK"
             | "PING_CHECK" => {
-                if options.get(CHECK_TYPE).is_some() {
+                if options.get(key::SERVICE_CHECK_TYPE).is_some() {
                     let reason = "chinthe has one health check for a backend";
                     service.remark(statement.line, Decide, &quote(&statement.words), reason, report);
                     continue;
@@ -183,14 +184,15 @@ fn setting<'s>(block: &'s Statement, keyword: &str) -> Option<&'s str> {
 /// Reads a setting that servers, virtual servers and their checks can have. Returns whether it is valid.
 fn read_check_setting(statement: &Statement, options: &mut Options) -> bool {
     let argument = statement.argument();
-    let mut set_duration =
-        |path| parse_seconds(argument).is_some_and(|duration| options.set_duration(path, duration));
+    let mut set_duration = |option: &'static Setting| {
+        parse_seconds(argument).is_some_and(|duration| options.set_duration(option, duration))
+    };
     match statement.keyword() {
-        "delay_loop" => set_duration("service.check.interval"),
-        "connect_timeout" | "misc_timeout" => set_duration("service.check.timeout"),
+        "delay_loop" => set_duration(key::SERVICE_CHECK_INTERVAL.setting),
+        "connect_timeout" | "misc_timeout" => set_duration(key::SERVICE_CHECK_TIMEOUT.setting),
         _ => {
             let failures = argument.parse::<u32>().map_or(0, |retries| retries.saturating_add(1));
-            options.set("service.check.fall", failures.to_string())
+            options.set(key::SERVICE_CHECK_FALL, failures.to_string())
         }
     }
 }
@@ -211,7 +213,7 @@ fn read_check(
         "PING_CHECK" if service.is_udp() => "udp",
         _ => "tcp",
     };
-    options.set_text(CHECK_TYPE, kind);
+    options.set_text(key::SERVICE_CHECK_TYPE, kind);
     if block.keyword() == "PING_CHECK" {
         report.note(block.line, "`PING_CHECK`: chinthe checks that the server accepts connections");
     }
@@ -219,14 +221,14 @@ fn read_check(
         service.remark(block.line, Decide, &quote(&block.words), OTHER_CHECK, report);
     }
     if kind == "exec" {
-        options.set("service.check.fall", "1".to_owned());
+        options.set(key::SERVICE_CHECK_FALL, "1".to_owned());
     }
     if kind == "http" {
-        options.set_text("service.check.status", "200-299");
-        host.map(|host| options.set_text("service.check.host", host));
+        options.set_text(key::SERVICE_CHECK_STATUS, "200-299");
+        host.map(|host| options.set_text(key::SERVICE_CHECK_HOST, host));
     }
     if block.keyword() == "SSL_GET" {
-        options.set("service.check.tls", "true".to_owned());
+        options.set(key::SERVICE_CHECK_TLS, "true".to_owned());
     }
     let is_group = |statement: &&Statement| matches!(statement.keyword(), "url" | "host");
     for group in block.children().iter().filter(is_group).skip(1) {
@@ -240,20 +242,20 @@ fn read_check(
                 read_check_setting(statement, options)
             }
             "connect_port" if argument.parse() == Ok(server.port()) => true,
-            "connect_port" => options.set("service.check.port", argument.to_owned()),
+            "connect_port" => options.set(key::SERVICE_CHECK_PORT, argument.to_owned()),
             "connect_ip" if argument.parse() == Ok(server.ip()) => true,
             "require_reply" if statement.words.len() == 1 => true,
             "payload" => true,
-            "path" => options.set_text("service.check.path", argument),
-            "virtualhost" => options.set_text("service.check.host", argument),
-            "regex" => options.set_text("service.check.body", argument),
+            "path" => options.set_text(key::SERVICE_CHECK_PATH, argument),
+            "virtualhost" => options.set_text(key::SERVICE_CHECK_HOST, argument),
+            "regex" => options.set_text(key::SERVICE_CHECK_BODY, argument),
             "status_code" => {
                 let codes: Vec<&str> = statement.words[1..].iter().map(|word| &*word.text).collect();
-                options.set_text("service.check.status", &codes.join(","))
+                options.set_text(key::SERVICE_CHECK_STATUS, &codes.join(","))
             }
             "misc_path" => {
                 let (command, _) = script::read_command(&statement.words[1..]);
-                options.set("service.check.command", list(command.into_iter()))
+                options.set(key::SERVICE_CHECK_COMMAND, list(command.into_iter()))
             }
             keyword => {
                 remark(statement, keyword, CHECK_SETTINGS, service, report);
@@ -265,7 +267,7 @@ fn read_check(
         }
     }
     if !options.is_valid_check() {
-        options.take("service.check");
+        options.take(key::SERVICE_CHECK);
         service.remark(block.line, Decide, &quote(&block.words), OTHER_CHECK, report);
     }
 }
@@ -277,7 +279,7 @@ fn set_datagrams(block: &Statement, options: &mut Options) -> bool {
     let send = hex.map(|hex| format!("{{ send_hex = {} }}", toml_text::quoted(&hex)));
     let expect = setting(block, "require_reply").map(|_| r#"{ expect = "^" }"#.to_owned());
     let steps: Vec<String> = send.into_iter().chain(expect).collect();
-    steps.is_empty() || options.set("service.check.steps", format!("[{}]", steps.join(", ")))
+    steps.is_empty() || options.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
 }
 
 fn remark(

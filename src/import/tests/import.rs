@@ -515,9 +515,8 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
             " acl in src 10.0.0.0/8\n acl in src ::1\n tcp-request {rules}\n server a 10.0.0.3:80"
         ))
     };
-    let text = |networks: Vec<config::Network>| {
-        networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
-    };
+    let text =
+        |networks: Vec<config::IpNet>| networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
     for rules in [
         "connection reject if !in",
         "content reject unless in",

@@ -143,8 +143,7 @@ impl Explainer<'_> {
                 takes_over,
             };
         }
-        let base_priority =
-            if self.is_witness(view.name) { 1 } else { vip.priority.on(view.name).copied().unwrap_or(100) };
+        let base_priority = if self.is_witness(view.name) { 1 } else { vip.priority.value_on(view.name) };
         let tracks = self.tracks(vip, view);
         let expected = Candidacy::new(base_priority, tracks.iter().map(|(_, _, contribution)| *contribution));
         if view.is_eligible() && view.priority() < expected.effective_priority {

@@ -391,7 +391,7 @@ impl ForecastInput {
             }
         }
         for name in nodes.iter().filter(|(_, node)| !node.is_running).map(|(name, _)| name) {
-            let base_priority = self.config.vips[0].priority.on(name).copied().unwrap_or(100);
+            let base_priority = self.config.vips[0].priority.value_on(name);
             let reason = "it is down".to_owned();
             result.candidates.push(status::Candidate {
                 node: name.clone(),

@@ -219,7 +219,7 @@ impl StatusSource<'_> {
             leader: vip.leader.clone(),
             state: election.state(),
             holder: holder.map(|id| self.member_name(id)),
-            base_priority: vip.priority.on(&identity.name).copied().unwrap_or(100),
+            base_priority: vip.priority.value_on(&identity.name),
             effective_priority: election.candidacy().effective_priority,
             term: election.term(),
             since: self.failovers.state_since(election.id()),

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use chinthe_config::identity::configured_address;
-use chinthe_config::{self as config, Config, Endpoint, HealthCheckKind, Identity};
-use chinthe_core::{self as core, BackendAddress, PreemptPolicy, Settings, VipSettings};
+use chinthe_config::{self as config, Config, Endpoint, Identity};
+use chinthe_core::{self as core, Settings};
 use chinthe_peers as peers;
-use chinthe_wire::{member_id, vip_id};
+use chinthe_wire::member_id;
 
 /// How long a starting node waits for the health views and overrides of its peers.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,7 +31,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
     let services = config.services.iter().map(|service| core::ServiceSettings {
         id: service.id,
         name: service.name.clone(),
-        backends: service.backends.iter().map(backend_settings).collect(),
+        backends: service.backends.iter().map(config::Backend::settings).collect(),
     });
     let checks = config.checks.iter().map(|check| core::CheckSettings {
         id: check.id,
@@ -54,48 +54,8 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         witness: config.cluster.witness.contains(&identity.name),
         expected_peers,
         small_cluster_peers: SMALL_CLUSTER_PEERS,
-        vips: config.vips.iter().map(|vip| vip_settings(vip, &identity.name)).collect(),
+        vips: config.vips.iter().map(|vip| vip.settings(&identity.name)).collect(),
         services: services.collect(),
         checks: checks.collect(),
-    }
-}
-
-fn backend_settings(backend: &config::Backend) -> core::BackendSettings {
-    let check = &backend.check;
-    core::BackendSettings {
-        id: backend.id,
-        name: backend.name.clone(),
-        address: match &backend.address {
-            Endpoint::Address(address) => BackendAddress::Fixed(*address),
-            name @ (Endpoint::Name(..) | Endpoint::Service(_)) => BackendAddress::Name(name.to_string()),
-        },
-        check_interval: check.interval.max(check.interval_down).max(check.interval_fast) + check.timeout,
-        rise: check.rise,
-        fall: check.fall,
-        slow_start: check.slow_start,
-        has_agent: matches!(check.kind, HealthCheckKind::Agent(_)),
-    }
-}
-
-fn vip_settings(vip: &config::Vip, node: &str) -> VipSettings {
-    let track = vip
-        .track
-        .iter()
-        .map(|track| (track.what, core::Weight { weight: track.weight, reverse: track.reverse }));
-    VipSettings {
-        id: vip.id,
-        name: vip.name.clone(),
-        base_priority: vip.priority.on(node).copied().unwrap_or(100),
-        advertisement_interval: vip.advertisement_interval,
-        preempt_policy: PreemptPolicy {
-            preempt: vip.preempt.on(node).copied().unwrap_or(true),
-            preempt_delay: vip.preempt_delay.on(node).copied().unwrap_or_default(),
-            damped: vip.preempt_damping,
-            connections_below: vip.preempt_when_connections_below,
-            placement: vip.placement,
-        },
-        probe_method: vip.probe,
-        track: track.collect(),
-        leader: vip.leader.as_deref().map(vip_id),
     }
 }

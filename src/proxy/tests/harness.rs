@@ -16,7 +16,7 @@ use crate::{
     BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, ProxyReport, ServiceCounters,
     ServicePlan, SourceLimits, Target, listen,
 };
-use chinthe_config::{self as config, Network, Timeouts};
+use chinthe_config::{self as config, IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
 
 /// Longer than any step of a test that passes.
@@ -43,8 +43,8 @@ pub(super) struct Setup {
     pub(super) settings: config::Proxy,
     pub(super) service_max_connections: Option<usize>,
     pub(super) max_connections_per_source: Option<usize>,
-    pub(super) allow: Vec<Network>,
-    pub(super) accept_proxy: Vec<Network>,
+    pub(super) allow: Vec<IpNet>,
+    pub(super) accept_proxy: Vec<IpNet>,
     pub(super) logged: Option<Arc<config::Service>>,
 }
 

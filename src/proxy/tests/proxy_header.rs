@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use super::harness::{Backend, LONG, Setup, exchange_byte};
 use crate::Rejection;
-use chinthe_config::{self as config, Network};
+use chinthe_config::{self as config, IpNet};
 
 #[test]
 fn the_address_in_a_header_that_arrives_in_pieces_counts_for_the_limit_and_the_log() {
     let (mut config, _) = config::parse(&config::example(), "example").unwrap();
     let setup = Setup {
-        accept_proxy: vec![Network { ip: Ipv4Addr::LOCALHOST.into(), prefix: 32 }],
+        accept_proxy: vec![IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 32)],
         max_connections_per_source: Some(1),
         logged: config.services.pop().map(Arc::new),
         ..Setup::default()

@@ -7,7 +7,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::harness::{Backend, LONG, SERVICE, Service, Setup, exchange_byte, targets, wait_until};
 use crate::{Pool, ProxyReport, Rejection, Source, Target};
-use chinthe_config::{Network, ProxyHeader};
+use chinthe_config::{IpNet, ProxyHeader};
 use chinthe_wire::proxy_header;
 
 const FIRST: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -81,7 +81,7 @@ fn a_full_service_reports_the_client_that_has_most_of_its_connections() {
 #[test]
 fn only_clients_of_the_allowed_networks_are_served() {
     let echo = Backend::echo();
-    let allow = vec![Network { ip: Ipv4Addr::new(127, 0, 7, 0).into(), prefix: 24 }];
+    let allow = vec![IpNet::new_assert(Ipv4Addr::new(127, 0, 7, 0).into(), 24)];
     let service = Setup { allow, ..Setup::default() }.start(&[(echo.address, 1)]);
     assert!(is_served(&mut connect(Ipv4Addr::new(127, 0, 7, 200), &service)));
     assert!(

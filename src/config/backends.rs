@@ -1,12 +1,59 @@
-//! The health check of a backend: the service's `check`, with the values that the backend replaces.
+//! Backends and their health checks: the service's `check`, with the values that the backend replaces.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::ProxyHeader;
-use super::file::{At, FromScalar, Section};
+use chinthe_core::{BackendAddress, BackendId, BackendSettings};
+use chinthe_wire::backend_id;
+
+use super::file::{At, FromValue, Section};
+use super::options::{self as key, Key, Setting};
 use super::pattern::Pattern;
 use super::report::{Findings, shown};
+use super::resolve::unique_names;
+use super::words::{CheckType, Word};
+use super::{Endpoint, ProxyHeader};
+
+/// `[[service.backend]]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backend {
+    /// The hash of the service's name and the backend's.
+    pub id: BackendId,
+    /// The name, unique within the service.
+    pub name: String,
+    /// Host and port.
+    pub address: Endpoint,
+    /// The share of new connections, 0 to 256; 0 for none.
+    pub weight: u16,
+    /// Whether it is used only while no other backend is usable.
+    pub backup: bool,
+    /// Open connections from one node; `None` for no limit.
+    pub max_connections: Option<usize>,
+    /// The header that tells the backend the client's address.
+    pub proxy_header: Option<ProxyHeader>,
+    /// Its health check.
+    pub check: HealthCheck,
+}
+
+impl Backend {
+    /// What the core needs.
+    pub fn settings(&self) -> BackendSettings {
+        let check = &self.check;
+        BackendSettings {
+            id: self.id,
+            name: self.name.clone(),
+            address: match &self.address {
+                Endpoint::Address(address) => BackendAddress::Fixed(*address),
+                name @ (Endpoint::Name(..) | Endpoint::Service(_)) => BackendAddress::Name(name.to_string()),
+            },
+            check_interval: check.interval.max(check.interval_down).max(check.interval_fast) + check.timeout,
+            rise: check.rise,
+            fall: check.fall,
+            slow_start: check.slow_start,
+            has_agent: matches!(check.kind, HealthCheckKind::Agent(_)),
+        }
+    }
+}
 
 /// `service.check`, with the values of `service.backend.check`
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,147 +146,174 @@ pub struct HttpCheck {
 }
 
 /// Options that need one of these types. All others fit every type.
-const ONLY_FOR: [(&str, &[&str]); 10] = [
-    ("method", &["http"]),
-    ("path", &["http"]),
-    ("host", &["http"]),
-    ("status", &["http"]),
-    ("body", &["http"]),
-    ("tls", &["http", "tcp", "redis", "smtp"]),
-    ("steps", &["tcp", "udp"]),
-    ("user", &["mysql", "postgres"]),
-    ("command", &["exec"]),
-    ("port", &["tcp", "udp", "http", "tls", "redis", "smtp", "mysql", "postgres", "agent"]),
-];
+const ONLY_FOR: [(&Setting, &[CheckType]); 10] = {
+    use CheckType::{Agent, Exec, Http, Mysql, Postgres, Redis, Smtp, Tcp, Tls, Udp};
+    [
+        (key::SERVICE_CHECK_METHOD.setting, &[Http]),
+        (key::SERVICE_CHECK_PATH.setting, &[Http]),
+        (key::SERVICE_CHECK_HOST.setting, &[Http]),
+        (key::SERVICE_CHECK_STATUS.setting, &[Http]),
+        (key::SERVICE_CHECK_BODY.setting, &[Http]),
+        (key::SERVICE_CHECK_TLS.setting, &[Http, Tcp, Redis, Smtp]),
+        (key::SERVICE_CHECK_STEPS.setting, &[Tcp, Udp]),
+        (key::SERVICE_CHECK_USER.setting, &[Mysql, Postgres]),
+        (key::SERVICE_CHECK_COMMAND.setting, &[Exec]),
+        (key::SERVICE_CHECK_PORT.setting, &[Tcp, Udp, Http, Tls, Redis, Smtp, Mysql, Postgres, Agent]),
+    ]
+};
 
 /// Every `PostgreSQL` server has this user at first.
 const POSTGRES_USER: &str = "postgres";
 
-/// Reads the health check of a backend with its own `check`, or that of all other backends.
-pub(super) fn health_check(
+pub(super) fn backends(service: &Section, findings: &mut Findings<'_>) -> Vec<Backend> {
+    let (sections, common) = (service.sections(key::SERVICE_BACKEND), health_check(service, None, findings));
+    unique_names("backend", sections, key::SERVICE_BACKEND_NAME, findings);
+    sections.iter().map(|section| read_backend(section, service, &common, findings)).collect()
+}
+
+fn read_backend(
+    backend: &Section,
     service: &Section,
-    backend: Option<&Section>,
+    common: &HealthCheck,
     findings: &mut Findings<'_>,
-) -> HealthCheck {
-    let absent = Section::default();
-    let options = Options::new(service.section("check").unwrap_or(&absent), backend);
-    let timeout = service.section("timeout").and_then(|timeouts| timeouts.get("check"));
+) -> Backend {
+    let own = backend.has(key::SERVICE_BACKEND_CHECK).then(|| backend.section(key::SERVICE_BACKEND_CHECK));
+    let mut check = if own.is_some() { health_check(service, own, findings) } else { common.clone() };
+    let proxy_header = backend.get(key::SERVICE_BACKEND_SEND_PROXY).or(service.get(key::SERVICE_SEND_PROXY));
+    check.proxy_header = proxy_header.filter(|_| check.port.is_none());
+    let name = backend.get(key::SERVICE_BACKEND_NAME);
+    Backend {
+        id: backend_id(&service.get(key::SERVICE_NAME), &name),
+        name,
+        address: backend.get(key::SERVICE_BACKEND_ADDRESS),
+        weight: backend.get(key::SERVICE_BACKEND_WEIGHT),
+        backup: backend.get(key::SERVICE_BACKEND_BACKUP),
+        max_connections: backend.get(key::SERVICE_BACKEND_MAX_CONNECTIONS),
+        proxy_header,
+        check,
+    }
+}
+
+/// Reads the health check of a backend with its own `check`, or that of all other backends.
+fn health_check(service: &Section, backend: Option<&Section>, findings: &mut Findings<'_>) -> HealthCheck {
+    let options = Options::new(service.section(key::SERVICE_CHECK), backend);
+    let timeout = service.section(key::SERVICE_TIMEOUT).get(key::SERVICE_TIMEOUT_CHECK);
     options.report_unused(findings);
-    let interval = options.get("interval").unwrap_or_default();
-    let count = |key| options.get::<i64>(key).and_then(|count| u32::try_from(count).ok()).unwrap_or_default();
-    let kind = kind(&options, findings);
+    let interval = options.get(key::SERVICE_CHECK_INTERVAL);
     HealthCheck {
+        kind: kind(&options, findings),
         // An agent has the port for itself.
-        port: options.port().filter(|_| !matches!(kind, HealthCheckKind::Agent(_))),
-        kind,
+        port: options.get(key::SERVICE_CHECK_PORT).filter(|_| options.kind != CheckType::Agent),
         interval,
-        interval_down: options.get("interval_down").unwrap_or(interval),
-        interval_fast: options.get("interval_fast").unwrap_or(interval),
-        timeout: options.get("timeout").or(timeout).unwrap_or(interval),
-        rise: count("rise"),
-        fall: count("fall"),
+        interval_down: options.get(key::SERVICE_CHECK_INTERVAL_DOWN).unwrap_or(interval),
+        interval_fast: options.get(key::SERVICE_CHECK_INTERVAL_FAST).unwrap_or(interval),
+        timeout: options.get(key::SERVICE_CHECK_TIMEOUT).or(timeout).unwrap_or(interval),
+        rise: options.get(key::SERVICE_CHECK_RISE),
+        fall: options.get(key::SERVICE_CHECK_FALL),
         proxy_header: None,
-        slow_start: options.get("slow_start").unwrap_or_default(),
+        slow_start: options.get(key::SERVICE_CHECK_SLOW_START).unwrap_or_default(),
     }
 }
 
 /// The options of a service's `check`, replaced by those of a backend.
 struct Options<'s> {
     service: &'s Section,
-    backend: Option<&'s Section>,
-    kind: String,
-    /// The backend has another type, so the options of the service's type don't apply.
-    has_other_type: bool,
+    /// The backend's `check` if it has one, else the service's.
+    own: &'s Section,
+    kind: CheckType,
 }
 
 impl<'s> Options<'s> {
     fn new(service: &'s Section, backend: Option<&'s Section>) -> Self {
-        let common: String = service.get("type").unwrap_or_default();
-        let kind = backend.and_then(|own| own.get("type")).unwrap_or_else(|| common.clone());
-        Self { service, backend, has_other_type: kind != common, kind }
+        let own = backend.unwrap_or(service);
+        let typed = if own.has(key::SERVICE_CHECK_TYPE) { own } else { service };
+        Self { service, own, kind: typed.get(key::SERVICE_CHECK_TYPE) }
     }
 
-    fn section(&self, key: &str) -> Option<&'s Section> {
-        let own = self.backend.filter(|own| own.mentions(key));
-        let is_shared = !self.has_other_type || ONLY_FOR.iter().all(|(only, _)| *only != key);
-        own.or(is_shared.then_some(self.service))
+    /// The table whose value of `key` applies.
+    fn source(&self, key: &'static Setting) -> &'s Section {
+        // A backend with another type doesn't get the options of the service's type.
+        let has_other_type = self.kind != self.service.get(key::SERVICE_CHECK_TYPE);
+        let is_withheld = has_other_type && ONLY_FOR.iter().any(|(only, _)| *only == key);
+        if is_withheld || self.own.mentions(key) { self.own } else { self.service }
     }
 
-    fn get<T: FromScalar>(&self, key: &str) -> Option<T> {
-        self.section(key)?.get(key)
+    fn get<T: FromValue>(&self, key: Key<T>) -> T {
+        self.source(key.setting).get(key)
     }
 
-    fn get_at<T: FromScalar>(&self, key: &str) -> Option<At<T>> {
-        self.section(key)?.get_at(key)
-    }
-
-    fn port(&self) -> Option<u16> {
-        self.get::<i64>("port").and_then(|port| u16::try_from(port).ok())
+    fn get_at<T: FromValue>(&self, key: Key<T>) -> Option<At<T::Item>> {
+        self.source(key.setting).get_at(key)
     }
 
     fn report_unused(&self, findings: &mut Findings<'_>) {
-        let written = self.backend.unwrap_or(self.service);
+        // A wrong type is reported already.
+        if !self.source(key::SERVICE_CHECK_TYPE.setting).has(key::SERVICE_CHECK_TYPE) {
+            return;
+        }
         for (key, types) in ONLY_FOR {
-            if written.mentions(key) && !types.contains(&self.kind.as_str()) {
-                let message = format!("`{key}` has no meaning for a check of type {}", shown(&self.kind));
-                let hint = format!("remove it, or use `type = \"{}\"`", types[0]);
-                findings.problem(&written.span_of(key), message, hint);
+            if self.own.mentions(key) && !types.contains(&self.kind) {
+                let message = format!("`{key}` has no meaning for a check of type `{}`", self.kind.word());
+                let hint = format!("remove it, or use `type = \"{}\"`", types[0].word());
+                findings.problem(&self.own.span_of(key), message, hint);
             }
         }
     }
 
     /// Reports an option that this type needs.
-    fn report_missing(&self, key: &str, example: &str, findings: &mut Findings<'_>) {
-        let section = self.backend.unwrap_or(self.service);
-        if !self.section(key).is_some_and(|section| section.mentions(key)) {
-            let message = format!("a check of type {} needs `{key}`", shown(&self.kind));
-            findings.absence(&section.span, message, format!("for example `{key} = {example}`"));
+    fn report_missing(&self, key: &'static Setting, example: &str, findings: &mut Findings<'_>) {
+        if !self.source(key).mentions(key) {
+            let message = format!("a check of type `{}` needs `{key}`", self.kind.word());
+            findings.absence(&self.own.span, message, format!("for example `{key} = {example}`"));
         }
     }
 }
 
 fn kind(options: &Options<'_>, findings: &mut Findings<'_>) -> HealthCheckKind {
-    let talk = |protocol| HealthCheckKind::Talk { tls: options.get("tls").unwrap_or_default(), protocol };
-    match options.kind.as_str() {
-        "http" => HealthCheckKind::Http(http(options, findings)),
-        "tls" => HealthCheckKind::Talk { tls: true, protocol: Protocol::Steps(Vec::new()) },
-        "udp" => HealthCheckKind::Udp(steps(options, findings)),
-        "redis" => talk(Protocol::Redis),
-        "smtp" => talk(Protocol::Smtp),
-        "mysql" => talk(Protocol::Mysql(user(options, findings))),
-        "postgres" => {
+    let tls = options.get(key::SERVICE_CHECK_TLS).unwrap_or(false);
+    let talk = |protocol| HealthCheckKind::Talk { tls, protocol };
+    match options.kind {
+        CheckType::Tcp => match steps(options, findings) {
+            steps if steps.is_empty() && !tls => HealthCheckKind::Connect,
+            steps => talk(Protocol::Steps(steps)),
+        },
+        CheckType::Http => HealthCheckKind::Http(http(options, findings)),
+        CheckType::Tls => HealthCheckKind::Talk { tls: true, protocol: Protocol::Steps(Vec::new()) },
+        CheckType::Udp => HealthCheckKind::Udp(steps(options, findings)),
+        CheckType::Redis => talk(Protocol::Redis),
+        CheckType::Smtp => talk(Protocol::Smtp),
+        CheckType::Mysql => talk(Protocol::Mysql(user(options, findings))),
+        CheckType::Postgres => {
             let user = user(options, findings).unwrap_or_else(|| POSTGRES_USER.to_owned());
             talk(Protocol::Postgres(user))
         }
-        "exec" => {
-            options.report_missing("command", "[\"/usr/local/bin/backend-ok\"]", findings);
-            let command = options.section("command").map(|section| section.list("command"));
-            HealthCheckKind::Exec(command.into_iter().flatten().map(|at| at.value).collect())
+        CheckType::Exec => {
+            options.report_missing(
+                key::SERVICE_CHECK_COMMAND.setting,
+                "[\"/usr/local/bin/backend-ok\"]",
+                findings,
+            );
+            HealthCheckKind::Exec(options.get(key::SERVICE_CHECK_COMMAND))
         }
-        "agent" => {
-            options.report_missing("port", "8009", findings);
-            HealthCheckKind::Agent(options.port().unwrap_or_default())
+        CheckType::Agent => {
+            options.report_missing(key::SERVICE_CHECK_PORT.setting, "8009", findings);
+            HealthCheckKind::Agent(options.get(key::SERVICE_CHECK_PORT).unwrap_or_default())
         }
-        "none" => HealthCheckKind::None,
-        _ => match talk(Protocol::Steps(steps(options, findings))) {
-            HealthCheckKind::Talk { tls: false, protocol: Protocol::Steps(steps) } if steps.is_empty() => {
-                HealthCheckKind::Connect
-            }
-            talk => talk,
-        },
+        CheckType::None => HealthCheckKind::None,
     }
 }
 
 fn http(options: &Options<'_>, findings: &mut Findings<'_>) -> HttpCheck {
     /// Characters that have to be written as `%` and two digits (RFC 3986).
     const NOT_IN_PATH: &str = "\"#<>\\^`{|}";
-    let mut word = |key: &str, default: &str, is_allowed: fn(char) -> bool| {
-        let Some(at) = options.get_at::<String>(key) else { return default.to_owned() };
+    let mut word = |key: Key<Option<String>>, default: &str, is_allowed: fn(char) -> bool| {
+        let Some(at) = options.get_at(key) else { return default.to_owned() };
+        let key = key.setting;
         if let Some(character) = at.value.chars().find(|c| !c.is_ascii_graphic() || !is_allowed(*c)) {
             let message =
                 format!("`{key}`: {} has a character that HTTP doesn't allow here", shown(&at.value));
             let hint = match character {
-                ' '..='~' if key == "path" => {
+                ' '..='~' if key == key::SERVICE_CHECK_PATH.setting => {
                     format!("write %{:02X} instead of `{character}`", character as u32)
                 }
                 ' '..='~' => format!("remove `{character}`"),
@@ -249,26 +323,22 @@ fn http(options: &Options<'_>, findings: &mut Findings<'_>) -> HttpCheck {
         }
         at.value
     };
-    let method = word("method", "GET", |c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    let path = word("path", "/", |c| !NOT_IN_PATH.contains(c));
-    let host = word("host", "", |_| true);
+    let method = word(key::SERVICE_CHECK_METHOD, "GET", |c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let path = word(key::SERVICE_CHECK_PATH, "/", |c| !NOT_IN_PATH.contains(c));
+    let host = word(key::SERVICE_CHECK_HOST, "", |_| true);
     if !path.starts_with('/') && path != "*" {
-        let span = options.get_at::<String>("path").map(|at| at.span).unwrap_or_default();
+        let span = options.get_at(key::SERVICE_CHECK_PATH).map(|at| at.span).unwrap_or_default();
         findings.problem(
             &span,
             format!("`path`: {} has no slash at its start", shown(&path)),
             format!("write \"/{path}\""),
         );
     }
-    let status = options.get_at::<String>("status").map(|at| {
+    let status = options.get_at(key::SERVICE_CHECK_STATUS).map(|at| {
         let ranges = status_ranges(&at.value);
         if ranges.is_none() {
             let message = format!("`status`: {} is no list of status codes", shown(&at.value));
-            findings.problem(
-                &at.span,
-                message,
-                "write it like \"200\", \"200-399\" or \"200,204\"".to_owned(),
-            );
+            findings.problem(&at.span, message, "write it like \"200\", \"200-399\" or \"200,204\"");
         }
         ranges.unwrap_or_default()
     });
@@ -277,8 +347,8 @@ fn http(options: &Options<'_>, findings: &mut Findings<'_>) -> HttpCheck {
         path,
         host: Some(host).filter(|host| !host.is_empty()),
         status: status.unwrap_or_else(|| vec![200..=399]),
-        body: pattern(options.get_at("body"), "body", findings),
-        tls: options.get("tls").unwrap_or(false),
+        body: pattern(options.get_at(key::SERVICE_CHECK_BODY), "body", findings),
+        tls: options.get(key::SERVICE_CHECK_TLS).unwrap_or(false),
     }
 }
 
@@ -295,34 +365,33 @@ fn status_ranges(text: &str) -> Option<Vec<RangeInclusive<u16>>> {
 }
 
 fn steps(options: &Options<'_>, findings: &mut Findings<'_>) -> Vec<Step> {
-    let rows = options.section("steps").map(|section| section.sections("steps")).unwrap_or_default();
+    let rows = options.source(key::SERVICE_CHECK_STEPS.setting).sections(key::SERVICE_CHECK_STEPS);
     rows.iter().filter_map(|row| step(row, findings)).collect()
 }
 
 fn step(row: &Section, findings: &mut Findings<'_>) -> Option<Step> {
-    const KEYS: [&str; 4] = ["send", "send_hex", "expect", "expect_hex"];
-    if KEYS.iter().filter(|key| row.mentions(key)).count() != 1 {
-        let message = "`steps`: an entry needs exactly one key".to_owned();
-        findings.problem(&row.span, message, "use `send`, `send_hex`, `expect` or `expect_hex`".to_owned());
+    if Setting::below(key::SERVICE_CHECK_STEPS.setting.path).filter(|key| row.mentions(*key)).count() != 1 {
+        let message = "`steps`: an entry needs exactly one key";
+        findings.problem(&row.span, message, "use `send`, `send_hex`, `expect` or `expect_hex`");
         return None;
     }
-    let mut hex = |key: &str| {
-        let at = row.get_at::<String>(key)?;
+    let mut hex = |key: Key<Option<String>>| {
+        let (at, key) = (row.get_at(key)?, key.setting);
         let bytes = bytes_of_hex(&at.value);
         if bytes.is_none() {
             let message = format!("`{key}`: {} is not hexadecimal", shown(&at.value));
-            findings.problem(&at.span, message, "write two digits per byte: \"0a 00 ff\"".to_owned());
+            findings.problem(&at.span, message, "write two digits per byte: \"0a 00 ff\"");
         }
         bytes
     };
-    if let Some(bytes) = hex("send_hex") {
+    if let Some(bytes) = hex(key::SERVICE_CHECK_STEPS_SEND_HEX) {
         Some(Step::Send(bytes))
-    } else if let Some(bytes) = hex("expect_hex") {
+    } else if let Some(bytes) = hex(key::SERVICE_CHECK_STEPS_EXPECT_HEX) {
         Some(Step::Expect(Pattern::exactly(&bytes)))
-    } else if let Some(text) = row.get::<String>("send") {
+    } else if let Some(text) = row.get(key::SERVICE_CHECK_STEPS_SEND) {
         Some(Step::Send(text.into_bytes()))
     } else {
-        pattern(row.get_at("expect"), "expect", findings).map(Step::Expect)
+        pattern(row.get_at(key::SERVICE_CHECK_STEPS_EXPECT), "expect", findings).map(Step::Expect)
     }
 }
 
@@ -342,7 +411,7 @@ fn pattern(text: Option<At<String>>, key: &str, findings: &mut Findings<'_>) -> 
         Ok(pattern) => Some(pattern),
         Err(reason) => {
             let message = format!("`{key}`: {} is no regular expression: {reason}", shown(&at.value));
-            findings.problem(&at.span, message, "put a backslash before special characters".to_owned());
+            findings.problem(&at.span, message, "put a backslash before special characters");
             None
         }
     }
@@ -351,7 +420,7 @@ fn pattern(text: Option<At<String>>, key: &str, findings: &mut Findings<'_>) -> 
 fn user(options: &Options<'_>, findings: &mut Findings<'_>) -> Option<String> {
     /// More than any of the servers accepts.
     const LONGEST: usize = 128;
-    let at = options.get_at::<String>("user")?;
+    let at = options.get_at(key::SERVICE_CHECK_USER)?;
     // The protocols end the name with a zero byte.
     if at.value.len() > LONGEST || at.value.contains('\0') {
         let message = format!("`user`: {} can't be the name of a user", shown(&at.value));

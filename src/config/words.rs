@@ -1,0 +1,87 @@
+//! The words that options accept, each with its variant of an enum.
+
+use chinthe_core::{Placement, ProbeMethod};
+
+use super::file::FromScalar;
+use super::values::Scalar;
+use super::{Access, Balance, ConnectionLog, Detail, Forward, ProxyHeader, Transport};
+
+/// An enum whose variants are words in the file.
+pub(super) trait Word {
+    /// In the order of the documentation.
+    const WORDS: &[&str];
+
+    fn word(self) -> &'static str;
+}
+
+macro_rules! words {
+    ($($type:ty: $($word:literal => $variant:ident),*;)*) => {$(
+        impl Word for $type {
+            const WORDS: &[&str] = &[$($word),*];
+
+            fn word(self) -> &'static str {
+                match self { $(Self::$variant => $word),* }
+            }
+        }
+
+        impl FromScalar for $type {
+            fn from_scalar(scalar: &Scalar) -> Option<Self> {
+                match scalar { $(Scalar::Text(text) if text == $word => Some(Self::$variant),)* _ => None }
+            }
+        }
+    )*};
+}
+
+words! {
+    QuorumKind: "none" => None, "majority" => Majority;
+    Access: "metrics" => Metrics, "read" => Read, "write" => Write;
+    Detail: "full" => Full, "holder" => Holder, "aggregate" => Aggregate;
+    Placement: "address" => Address, "spread" => Spread;
+    ProbeMethod: "address" => Arp, "none" => Timeout;
+    VrrpMode: "multicast" => Multicast, "unicast" => Unicast;
+    Transport: "tcp" => Tcp, "udp" => Udp;
+    Forward: "proxy" => Proxy, "kernel" => Kernel;
+    Balance: "roundrobin" => RoundRobin, "leastconn" => LeastConnections, "source" => Source, "first" => First, "random" => Random;
+    WhenBackendDown: "keep" => Keep, "close" => Close;
+    ProxyHeader: "v1" => V1, "v2" => V2;
+    ConnectionLog: "none" => None, "connections" => Connections, "tcplog" => Tcplog;
+    CheckType: "tcp" => Tcp, "udp" => Udp, "http" => Http, "tls" => Tls, "redis" => Redis, "smtp" => Smtp, "mysql" => Mysql,
+        "postgres" => Postgres, "exec" => Exec, "agent" => Agent, "none" => None;
+}
+
+/// `cluster.quorum`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QuorumKind {
+    None,
+    Majority,
+}
+
+/// `vip.vrrp.mode`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VrrpMode {
+    Multicast,
+    Unicast,
+}
+
+/// `service.when_backend_down`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WhenBackendDown {
+    Keep,
+    Close,
+}
+
+/// `service.check.type`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckType {
+    Tcp,
+    Udp,
+    Http,
+    Tls,
+    Redis,
+    Smtp,
+    Mysql,
+    Postgres,
+    Exec,
+    Agent,
+    None,
+}
