@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::arguments::TargetArguments;
+use super::arguments::{ChangeArguments, TargetArguments};
 use chinthe_config::{self as config, Admin, Config, Failure};
 use chinthe_report::admin::{Target, read_token_text};
 
@@ -29,20 +29,14 @@ pub(super) fn target(arguments: &TargetArguments) -> Result<Target, Failure> {
     Ok(configured.unwrap_or_else(|| Target::Socket(PathBuf::from(DEFAULT_SOCKET))))
 }
 
-/// The token in `token_file`. For TCP, the default is the file that the configuration names.
-pub(super) fn token(
-    token_file: Option<&Path>,
-    target: &Target,
-    arguments: &TargetArguments,
-) -> Result<Option<String>, Failure> {
-    let file = match (token_file, target) {
-        (Some(file), _) => Some(file.to_owned()),
-        (None, Target::Tcp(..) | Target::Tls(..)) => {
-            load_config(&arguments.config).and_then(|config| config.admin.token_file)
-        }
-        (None, Target::Socket(_)) => None,
-    };
-    file.as_deref().map(read_token_text).transpose()
+/// The node, and the token in `--token-file`. For TCP, the default is the file that the configuration names.
+pub(super) fn target_with_token(arguments: &ChangeArguments) -> Result<(Target, Option<String>), Failure> {
+    let target = target(&arguments.target)?;
+    let file = arguments.token_file.clone().or_else(|| match target {
+        Target::Tcp(..) | Target::Tls(..) => load_config(&arguments.target.config)?.admin.token_file,
+        Target::Socket(_) => None,
+    });
+    Ok((target, file.as_deref().map(read_token_text).transpose()?))
 }
 
 fn load_config(file: &Path) -> Option<Config> {

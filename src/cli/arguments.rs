@@ -281,6 +281,16 @@ pub(super) struct TargetArguments {
     pub(super) ca_file: Option<PathBuf>,
 }
 
+/// The node that a command changes.
+#[derive(Debug, Args)]
+pub(super) struct ChangeArguments {
+    #[command(flatten)]
+    pub(super) target: TargetArguments,
+    /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
+    #[arg(long, value_name = "FILE")]
+    pub(super) token_file: Option<PathBuf>,
+}
+
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("subject").required(true).args(["backend", "node"]))]
 pub(super) struct StateArguments {
@@ -328,10 +338,7 @@ pub(super) struct ReloadArguments {
     #[arg(long)]
     pub(super) cluster: bool,
     #[command(flatten)]
-    pub(super) target: TargetArguments,
-    /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
-    #[arg(long, value_name = "FILE")]
-    pub(super) token_file: Option<PathBuf>,
+    pub(super) node: ChangeArguments,
 }
 
 #[derive(Debug, Subcommand)]
@@ -358,10 +365,7 @@ pub(super) struct UpgradeArguments {
     #[arg(long)]
     pub(super) if_new: bool,
     #[command(flatten)]
-    pub(super) target: TargetArguments,
-    /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
-    #[arg(long, value_name = "FILE")]
-    pub(super) token_file: Option<PathBuf>,
+    pub(super) node: ChangeArguments,
 }
 
 /// A weight; `None` is the one in the configuration.
@@ -385,10 +389,7 @@ pub(super) struct OverrideArguments {
     #[arg(long = "for", value_name = "DURATION")]
     pub(super) duration: Option<String>,
     #[command(flatten)]
-    pub(super) target: TargetArguments,
-    /// File with the token that `--admin` needs; by default `admin.token_file` of the configuration
-    #[arg(long, value_name = "FILE")]
-    pub(super) token_file: Option<PathBuf>,
+    pub(super) node: ChangeArguments,
 }
 
 fn log_format() -> impl TypedValueParser<Value = Format> {

@@ -57,8 +57,7 @@ fn set(
     let goal = Goal::of(&target, &setting);
     let request = OverrideRequest { target, settings: vec![setting], duration };
 
-    let node = admin_target::target(&arguments.target)?;
-    let token = admin_target::token(arguments.token_file.as_deref(), &node, &arguments.target)?;
+    let (node, token) = admin_target::target_with_token(&arguments.node)?;
     let before = goal.is_some().then(|| admin::fetch_status(&node)).transpose()?;
     let overrides = admin::set_override(&node, token.as_deref(), &request)?;
     print(&summary(&request.target, &overrides.entries))?;

@@ -9,15 +9,13 @@ use chinthe_config::ErrorReport;
 use chinthe_report::admin::{self, Reloaded};
 
 pub(super) fn run(arguments: &ReloadArguments) -> Result<ExitCode, ErrorReport> {
-    let target = admin_target::target(&arguments.target)?;
-    let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
+    let (target, token) = admin_target::target_with_token(&arguments.node)?;
     print(&summary(&admin::reload(&target, token.as_deref(), arguments.cluster)?))?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn upgrade(arguments: &UpgradeArguments) -> Result<ExitCode, ErrorReport> {
-    let target = admin_target::target(&arguments.target)?;
-    let token = admin_target::token(arguments.token_file.as_deref(), &target, &arguments.target)?;
+    let (target, token) = admin_target::target_with_token(&arguments.node)?;
     print(&summary(&admin::upgrade(&target, token.as_deref(), arguments.if_new)?))?;
     Ok(ExitCode::SUCCESS)
 }

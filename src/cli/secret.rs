@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::admin_target;
-use super::arguments::{RotateArguments, TargetArguments};
+use super::arguments::{ChangeArguments, RotateArguments, TargetArguments};
 use super::output::print;
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, files, read_secret_from};
 use chinthe_core::MemberState;
@@ -60,8 +60,8 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, ErrorRepor
     };
     let local =
         TargetArguments { config: arguments.config.clone(), socket: None, admin: None, ca_file: None };
-    let target = admin_target::target(&local)?;
-    let token = admin_target::token(None, &target, &local)?;
+    let (target, token) =
+        admin_target::target_with_token(&ChangeArguments { target: local, token_file: None })?;
     let reload = || admin::reload(&target, token.as_deref(), false);
     let id = secret_id(new.as_bytes());
 

@@ -26,7 +26,7 @@ const LABELS: [(&str, AnsiColor); 7] = [
 pub(super) struct Screen {
     /// In characters.
     pub(super) width: usize,
-    /// It understands escape sequences.
+    /// The terminal understands escape sequences.
     pub(super) can_redraw: bool,
     pub(super) has_colour: bool,
 }

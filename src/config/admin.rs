@@ -12,7 +12,7 @@ use super::report::Findings;
 pub struct Admin {
     /// The TCP address of the HTTP server; `None` for `""`.
     pub listen: Option<SocketAddr>,
-    /// Its Unix socket; `None` for `""`.
+    /// The server's Unix socket; `None` for `""`.
     pub socket: Option<PathBuf>,
     /// The file with the token for changes over TCP; `None` refuses them.
     pub token_file: Option<PathBuf>,

@@ -25,13 +25,13 @@ pub struct Backend {
     pub address: Endpoint,
     /// The share of new connections, 0 to 256; 0 for none.
     pub weight: u16,
-    /// Whether it is used only while no other backend is usable.
+    /// Whether the backend is used only while no other backend is usable.
     pub backup: bool,
     /// Open connections from one node; `None` for no limit.
     pub max_connections: Option<usize>,
     /// The header that tells the backend the client's address.
     pub proxy_header: Option<ProxyHeader>,
-    /// Its health check.
+    /// The backend's health check.
     pub check: HealthCheck,
 }
 
@@ -64,9 +64,9 @@ pub struct HealthCheck {
     pub port: Option<u16>,
     /// From the end of one check to the start of the next.
     pub interval: Duration,
-    /// The same while the backend is down.
+    /// The interval while the backend is down.
     pub interval_down: Duration,
-    /// The same while the backend is going down or coming up.
+    /// The interval while the backend is going down or coming up.
     pub interval_fast: Duration,
     /// The longest check.
     pub timeout: Duration,

@@ -125,7 +125,7 @@ pub struct Config {
     pub services: Vec<Service>,
     /// Names of the services with `enabled = false`. The status shows them, nothing else uses them.
     pub disabled_services: Vec<String>,
-    /// The same options as text, for the digest and for the difference to another configuration.
+    /// All options as text, for the digest and for the difference to another configuration.
     pub(crate) values: changes::Values,
 }
 
@@ -236,7 +236,7 @@ pub struct PerNode<T> {
 }
 
 impl<T> PerNode<T> {
-    /// The same value on every node.
+    /// One value for every node.
     pub fn all(value: T) -> Self {
         Self { default: Some(value), nodes: BTreeMap::new() }
     }

@@ -50,7 +50,7 @@ pub struct Service {
     pub keepalive: Duration,
     /// How long open connections may continue on a node that has released their VIP.
     pub drain_timeout: Duration,
-    /// Whether its finished connections are logged.
+    /// Whether finished connections are logged.
     pub log: ConnectionLog,
     /// Timeouts of its connections.
     pub timeout: Timeouts,
@@ -118,7 +118,7 @@ pub enum Balance {
 }
 
 impl Balance {
-    /// Whether it compares the backends' open connections.
+    /// Whether the method compares the backends' open connections.
     pub const fn compares_connections(self) -> bool {
         matches!(self, Self::LeastConnections | Self::Random)
     }
@@ -132,7 +132,7 @@ pub enum ConnectionLog {
     None,
     /// A line with named fields for each finished connection.
     Connections,
-    /// The same in `HAProxy`'s format.
+    /// A line for each finished connection in `HAProxy`'s format.
     Tcplog,
 }
 

@@ -1,31 +1,18 @@
 //! Whether the backends accept connections.
 
 use std::net::{SocketAddr, TcpStream};
-use std::thread;
 use std::time::Duration;
 
 use super::names::resolve;
-use super::{Case, Finding};
+use super::{Case, Finding, in_parallel};
 use chinthe_config::{Backend, Endpoint, Service, Transport};
 use chinthe_health as health;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    thread::scope(|scope| {
-        let with_connections = |service: &&Service| service.transport == Transport::Tcp;
-        let running = case.config.services.iter().filter(with_connections).map(|service| {
-            let backends = service.backends.iter();
-            let connecting: Vec<_> = backends.map(|backend| scope.spawn(|| connect(backend))).collect();
-            (service, connecting)
-        });
-        let running: Vec<_> = running.collect();
-        let findings = running.into_iter().flat_map(|(service, connecting)| {
-            let outcomes = connecting.into_iter().map(|one| one.join().expect("a check doesn't panic"));
-            judge(service, outcomes.collect())
-        });
-        findings.collect()
-    })
+    let services = case.config.services.iter().filter(|service| service.transport == Transport::Tcp);
+    in_parallel(services, |service| judge(service, in_parallel(&service.backends, connect))).concat()
 }
 
 /// Tries the addresses until one accepts connections on the backend's port, and on that of its health check.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ptr;
 
 use super::{Case, Finding};
-use chinthe_config::{Vip, VipAddress};
+use chinthe_config::{IpNet, Vip, VipAddress};
 
 /// A network interface of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,15 +91,7 @@ fn prefix_length(mask: IpAddr) -> u8 {
 }
 
 fn same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
-    match (one, other) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => {
-            (one.to_bits() ^ other.to_bits()).leading_zeros() >= u32::from(prefix)
-        }
-        (IpAddr::V6(one), IpAddr::V6(other)) => {
-            (one.to_bits() ^ other.to_bits()).leading_zeros() >= u32::from(prefix)
-        }
-        _ => false,
-    }
+    IpNet::new(one, prefix).is_ok_and(|network| network.contains(&other))
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {

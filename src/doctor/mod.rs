@@ -166,11 +166,15 @@ pub(crate) fn examine(file: &Path, config: Config, node: Option<&str>) -> Result
         forwarding::check,
         daemon::check,
     ];
-    let case = &case;
-    Ok(thread::scope(|scope| {
-        let running = checks.map(|check| scope.spawn(move || check(case)));
-        running.into_iter().flat_map(|check| check.join().expect("a check doesn't panic")).collect()
-    }))
+    Ok(in_parallel(checks, |check| check(&case)).concat())
+}
+
+/// Gives each item its own thread, because most checks wait for the network. The results are in the order of the items.
+fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+    thread::scope(|scope| {
+        let running: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        running.into_iter().map(|thread| thread.join().expect("a check doesn't panic")).collect()
+    })
 }
 
 /// The status of the daemon that runs this node on this host.

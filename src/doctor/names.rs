@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use super::{Case, Finding};
+use super::{Case, Finding, in_parallel};
 use chinthe_config::Endpoint;
 use chinthe_config::identity::{Host, ThisHost};
 
@@ -51,10 +51,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         Endpoint::Name(name, port) => Some((name, *port)),
         Endpoint::Address(_) | Endpoint::Service(_) => None,
     });
-    thread::scope(|scope| {
-        let running: Vec<_> = names.map(|(name, port)| scope.spawn(move || check_seed(name, port))).collect();
-        running.into_iter().map(|check| check.join().expect("a check doesn't panic")).collect()
-    })
+    in_parallel(names, |(name, port)| check_seed(name, port))
 }
 
 fn check_seed(name: &str, port: u16) -> Finding {

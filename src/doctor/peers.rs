@@ -34,20 +34,20 @@ const POLL_TIME: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// Another node, and what has arrived from it.
 #[derive(Debug)]
 pub(super) struct Peer {
-    /// Its name in the configuration, or its address.
+    /// The node's name in the configuration, or its address.
     pub(super) name: String,
     pub(super) address: SocketAddr,
-    /// It answers queries.
+    /// The node answers queries.
     answers: bool,
     /// The machine reports that no program has opened its port.
     is_closed: bool,
-    /// Its datagrams arrive at this node's port.
+    /// The node's datagrams arrive at this node's port.
     arrives: bool,
     /// Why its datagrams can't be read.
     rejected: Option<Reject>,
     /// How far its clock differs from this host's.
     clock_difference: Duration,
-    /// Its state.
+    /// The node's state.
     pub(super) advertisement: Option<Advertisement>,
 }
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::thread;
 use std::time::Duration;
 
-use super::{Case, Finding};
+use super::{Case, Finding, in_parallel};
 use chinthe_config::Vip;
 use chinthe_core::{Mac, VipState};
 
@@ -18,12 +18,8 @@ const PATIENCE: Duration = Duration::from_millis(1200);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let addresses =
-        || case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (vip, one.ip)));
-    thread::scope(|scope| {
-        let running: Vec<_> =
-            addresses().map(|(vip, ip)| scope.spawn(move || check_address(case, vip, ip))).collect();
-        running.into_iter().map(|check| check.join().expect("a check doesn't panic")).collect()
-    })
+        case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (vip, one.ip)));
+    in_parallel(addresses, |(vip, ip)| check_address(case, vip, ip))
 }
 
 fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {

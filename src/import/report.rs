@@ -29,13 +29,13 @@ impl fmt::Display for ReportLine {
 /// What happened to a line, from the least to the most important.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// It is not needed, or chinthe does the same in another way.
+    /// The line is not needed, or chinthe does the same in another way.
     Note,
-    /// It contained a mistake, which the new configuration does not have.
+    /// The line contained a mistake, which the new configuration does not have.
     Repaired,
-    /// It had an effect and was not carried over.
+    /// The line had an effect and was not carried over.
     LeftOut,
-    /// It protected something, and chinthe can't do the same. The service is written with `enabled = false`, until an
+    /// The line protected something, and chinthe can't do the same. The service is written with `enabled = false`, until an
     /// operator decides.
     Decide,
 }

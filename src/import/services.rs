@@ -44,7 +44,7 @@ pub(super) struct Decision {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listener {
     pub(super) address: SocketAddr,
-    /// Whether it follows from an IPv6 address that also accepts IPv4. Another service may have it explicitly.
+    /// Whether the address follows from an IPv6 address that also accepts IPv4. Another service may have it explicitly.
     pub(super) is_implied: bool,
 }
 

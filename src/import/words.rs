@@ -27,11 +27,11 @@ pub(super) struct Format {
 /// What a backslash does. A double quote inside double quotes can always be escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Escapes {
-    /// It is an ordinary character.
+    /// A backslash is an ordinary character.
     None,
     /// The next character loses its special meaning.
     Literal,
-    /// The same for spaces, quotes and `#`. `\r`, `\n`, `\t` and `\x0a` are control characters. Other backslashes stay.
+    /// A backslash escapes spaces, quotes and `#`. `\r`, `\n`, `\t` and `\x0a` are control characters. Other backslashes stay.
     Haproxy,
 }
 

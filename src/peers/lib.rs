@@ -59,7 +59,7 @@ const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The sockets, and the addresses of the other nodes.
 pub struct Peers {
     unicast: UnicastSocket,
-    /// The same socket for the gossip thread.
+    /// A copy of the unicast socket for the gossip thread.
     gossip_socket: Arc<Mutex<UdpSocket>>,
     beacons: BeaconSockets,
     envelope: Envelope,

@@ -56,7 +56,7 @@ pub(super) fn read<'s>(
     lines.iter().copied().filter(|line| converted.iter().all(|rule| rule.number != line.number)).collect()
 }
 
-/// Fails if another rule has set the option: the second list must not replace the first one.
+/// Sets a list of networks, unless another rule has set the option: the second list must not replace the first one.
 pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: &mut Service) -> bool {
     service.options.get(option).is_none()
         && service.options.set(option, list(networks.iter().map(ToString::to_string)))

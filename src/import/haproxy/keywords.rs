@@ -15,17 +15,17 @@ pub(super) type Row = (Fate, &'static str);
 /// What becomes of a keyword.
 #[derive(Clone, Copy)]
 pub(super) enum Fate {
-    /// It sets options of chinthe. The function gets the words after the keyword and returns whether they are valid.
+    /// The keyword sets options of chinthe. The function gets the words after the keyword and returns whether they are valid.
     Sets(fn(&[&str], &mut Options) -> bool),
-    /// The same for a line that protects the service: if it can't be converted, the service is disabled.
+    /// Like `Sets`, for a line that protects the service: if it can't be converted, the service is disabled.
     Protects(fn(&[&str], &mut Options) -> bool),
-    /// The same for a line about logs. It is reported with this explanation if they aren't sent to a log server.
+    /// Like `Sets`, for a line about logs. It is reported with this explanation if they aren't sent to a log server.
     Logs(fn(&[&str], &mut Options) -> bool, &'static str),
-    /// It is reported with this explanation. [`Severity::Decide`] disables the service.
+    /// The keyword is reported with this explanation. [`Severity::Decide`] disables the service.
     Reported(Severity, &'static str),
-    /// The same, but it has no effect without `mode http`.
+    /// Like `Reported`, but the keyword has no effect without `mode http`.
     Http(Severity, &'static str),
-    /// The same, but it has no effect unless a server has `check`.
+    /// Like `Reported`, but the keyword has no effect unless a server has `check`.
     Check(Severity, &'static str),
     /// `health_check` reads it. It has no effect unless a server has `check`.
     HealthCheck,

@@ -18,7 +18,7 @@ pub(super) struct Parameters<'s>(Vec<Parameter<'s>>);
 #[derive(Debug, Clone)]
 struct Parameter<'s> {
     line: usize,
-    /// Whether it is from a `default-server` line.
+    /// Whether the parameter is from a `default-server` line.
     is_default: bool,
     /// The name, and the value if there is one.
     words: Vec<&'s str>,
@@ -81,7 +81,7 @@ pub(super) fn has_relative_port(line: &Line) -> bool {
     port.is_none_or(|port| port.starts_with(['+', '-']))
 }
 
-/// Whether it leaves the whole port to the listener.
+/// Whether a `server` line leaves the whole port to the listener.
 pub(super) fn has_no_port(line: &Line) -> bool {
     split_port(address(line)).1.is_none() && !address(line).starts_with('_')
 }

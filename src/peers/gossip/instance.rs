@@ -41,7 +41,7 @@ const PUSHES: u32 = 2;
 const MAX_PUSHED: usize = 30;
 /// How many peers that do not answer are tried in each round.
 const SILENT_PEERS: usize = 3;
-/// The same while this instance is new: chitchat chooses at random, and some peers would wait for seconds.
+/// Replaces [`SILENT_PEERS`] while this instance is new: chitchat chooses at random, and some peers would wait for seconds.
 const SILENT_PEERS_AT_START: usize = 30;
 /// How often a leaving node repeats that it leaves.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(30);
@@ -98,7 +98,7 @@ struct Instance {
 
 struct WatchedNamesake {
     since: Instant,
-    /// Its heartbeat when it had settled. Only a running node increases it.
+    /// The namesake's heartbeat when it had settled. Only a running node increases it.
     heartbeat: Option<Heartbeat>,
     is_reported: bool,
 }
