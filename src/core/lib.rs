@@ -24,7 +24,8 @@
 //! |---|---|
 //! | interface | `event` (inputs and outputs), `settings`, `transition` (what logs and metrics report) |
 //! | who holds a VIP | `vip` (one record per VIP), `node` (what all VIPs share), `quorum` (votes), `timing` (leases, holds and fence) |
-//! | the control loop | `pacing` (stalls, deadlines and the stop) |
+//! | the control loop | `pacing` (stalls, deadlines and the stop), `supervisor` (when the guard is replaced) |
+//! | the guard process | `guard` (a state machine of its own: addresses, fence and draining) |
 //! | whether this node may hold VIPs | `readiness`, `connections` |
 //! | other nodes | `members`, `message`, `advertise`, `receive`, `reliable` (resignations that are sent until acknowledged) |
 //! | backends and checks | `services` |
@@ -33,6 +34,7 @@
 mod advertise;
 mod connections;
 mod event;
+pub mod guard;
 mod ids;
 mod members;
 mod message;
@@ -47,6 +49,7 @@ mod reliable;
 mod saved;
 mod services;
 mod settings;
+pub mod supervisor;
 mod time;
 pub mod timing;
 mod transition;

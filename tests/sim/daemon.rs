@@ -1,30 +1,24 @@
-//! A daemon process: the core, and the driver's loop around it.
+//! A daemon process: the real core, supervisor and pacing, in a loop that reads simulated sockets.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe_core::{Core, Input, Message, Output, Time, VipState};
+use chinthe_core::guard::{self, Report, VipOrder, VipReport};
+use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
+use chinthe_core::supervisor::{Action, Supervisor};
+use chinthe_core::{Core, Input, Message, Output, Time, VipId, VipState};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::gossip::Gossip;
-use crate::guard::InheritedHold;
-use crate::machine::{address, incarnation, member, process_number, settings};
+use crate::machine::{address, incarnation, member, process_number, settings, vip_id, vip_index};
 use crate::network::{ReplayFilter, Verdict};
 use crate::world::{Datagram, Event, Payload, World};
 
-/// A daemon that wakes later than this, or than half an interval, has stalled.
-const STALL: Duration = Duration::from_millis(15);
-/// How long a new guard may take for its first report.
-const GUARD_START: Duration = Duration::from_millis(900);
-/// A guard that is lost this soon after its start is replaced after the same time, not at once.
-const GUARD_RESTART_DELAY: Duration = Duration::from_secs(1);
-/// How long the daemon assumes that a lost guard's holds last.
-const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
-/// How long a stopping daemon waits until its resignations are acknowledged.
-const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of datagrams that wait for a stopped daemon in the socket's buffer.
 pub(crate) const SOCKET_BUFFER: usize = 2000;
+/// A daemon that needs more rounds at the same moment keeps the processor busy.
+const MAX_ROUNDS: u32 = 6;
 
 /// One daemon.
 #[derive(Debug)]
@@ -32,32 +26,48 @@ pub(crate) struct Daemon {
     /// Increases with every start.
     pub(crate) incarnation: u64,
     pub(crate) core: Core,
+    supervisor: Supervisor,
+    pacing: Pacing,
+    shutdown: Option<Shutdown>,
     /// SIGSTOP: all that arrives has to wait.
     pub(crate) stopped: bool,
     pub(crate) replay_filter: ReplayFilter,
     /// The counter of its last datagram.
     pub(crate) counter: u64,
     pub(crate) guard: Option<u64>,
+    /// The guard has closed the channel.
     pub(crate) guard_lost: bool,
-    /// The guard is replaced unless it reports something before this time.
-    guard_timeout_at: Option<Time>,
-    /// When the guard was started. `None` for the first one.
-    guard_started_at: Option<Time>,
-    /// When the next guard may be started.
-    next_guard_at: Time,
-    /// The guard's reports. With a hold: its term.
-    pub(crate) reports: VecDeque<(Input, Option<u32>)>,
+    /// The orders that are not sent yet.
+    pub(crate) orders: Vec<(VipId, VipOrder)>,
+    /// The guard's packets.
+    pub(crate) reports: VecDeque<Vec<Report>>,
     pub(crate) datagrams: VecDeque<Datagram>,
     /// Inputs from the daemon's other threads.
     pub(crate) inputs: VecDeque<Input>,
     pub(crate) gossip: Gossip,
-    /// When it has to wake up next.
+    /// For each VIP that drains: when its last connection ends.
+    pub(crate) draining_until: Vec<Option<Time>>,
+    /// Where the loop continues.
+    phase: Phase,
+    /// When the loop has to wake up next, and when it last did.
     deadline: Time,
-    stopping_since: Option<Time>,
+    woke_at: Time,
     /// The state of each VIP that it last advertised, and since when, in simulation time.
     pub(crate) advertised: Vec<(VipState, Time)>,
     /// When it was started or continued, in simulation time.
     pub(crate) running_since: Time,
+}
+
+/// The parts of a round of the control loop. The daemon can stall in each of them.
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    Wake,
+    Reports,
+    Datagrams,
+    Inputs,
+    Deadline,
+    Supervise,
+    Sleep,
 }
 
 impl Daemon {
@@ -65,97 +75,101 @@ impl Daemon {
         let vips = core.vips().len();
         Self {
             incarnation,
+            supervisor: Supervisor::new(&core),
             core,
+            pacing: Pacing::default(),
+            shutdown: None,
             stopped: false,
             replay_filter: ReplayFilter::default(),
             counter: 0,
             guard: None,
             guard_lost: false,
-            guard_timeout_at: None,
-            guard_started_at: None,
-            next_guard_at: local,
+            orders: Vec::new(),
             reports: VecDeque::new(),
             datagrams: VecDeque::new(),
             inputs: VecDeque::new(),
             gossip: Gossip::new(machines, now),
+            draining_until: vec![None; vips],
+            phase: Phase::Wake,
             deadline: local,
-            stopping_since: None,
+            woke_at: local,
             advertised: vec![(VipState::Initialize, now); vips],
             running_since: now,
         }
     }
 
-    fn has_stalled(&self, local: Time) -> bool {
-        local.since(self.deadline) > STALL.max(self.core.interval() / 2)
+    pub(crate) fn order(&mut self, vip: VipId, order: VipOrder, local: Time) {
+        self.supervisor.record_order(&order, local);
+        self.orders.push((vip, order));
     }
 
-    /// Records that the guard was sent an order that it has to answer.
-    pub(crate) fn expect_report(&mut self, local: Time) {
-        let timeout = self.core.guard_timeout();
-        self.guard_timeout_at.get_or_insert(local + timeout);
-    }
-
-    /// After the daemon has stalled, the guard gets its full time again. It may have stalled, too.
-    fn restart_guard_timeout(&mut self, local: Time) {
-        let timeout = self.core.guard_timeout();
-        self.guard_timeout_at = self.guard_timeout_at.map(|at| at.max(local + timeout));
-    }
-
-    fn has_lost_guard(&self, local: Time) -> bool {
-        self.guard.is_some() && (self.guard_lost || self.guard_timeout_at.is_some_and(|at| local >= at))
-    }
-
-    /// Gives the guard up. Returns its holds, which continue for a limited time, unless guards are lost repeatedly.
-    fn give_up_guard(&mut self, local: Time) -> Vec<Input> {
-        (self.guard, self.guard_lost, self.guard_timeout_at) = (None, false, None);
-        let at_once = self.guard_started_at.is_none_or(|at| local.since(at) >= GUARD_RESTART_DELAY);
-        self.next_guard_at = if at_once { local } else { local + GUARD_RESTART_DELAY };
-        let until = local + HOLD_WITHOUT_GUARD;
-        let held = self.core.vips().iter().filter(|vip| at_once && vip.hold_until().is_some());
-        held.map(|vip| Input::Held { vip: vip.id(), until }).collect()
-    }
-
-    /// A release does not wait until the pause between two guards is over.
-    pub(crate) fn start_missing_guard_at(&mut self, local: Time) {
-        if self.guard.is_none() {
-            self.next_guard_at = local;
+    /// Begins the draining of a VIP, or ends it.
+    pub(crate) fn set_draining(&mut self, vip: VipId, until: Option<Time>) {
+        let known = &mut self.draining_until[vip_index(vip)];
+        if known.is_some() != until.is_some() {
+            *known = until;
+            self.inputs.push_back(Input::Draining { vip, draining: until.is_some() });
         }
     }
 
-    /// The holds with which a new guard continues, if one has to be started now.
-    fn holds_for_new_guard(&self, local: Time) -> Option<Vec<Option<InheritedHold>>> {
-        if self.guard.is_some() || local < self.next_guard_at {
-            return None;
+    /// Whether the node stops, but waits for connections.
+    pub(crate) fn is_stopping_slowly(&self) -> bool {
+        self.shutdown.is_some() && self.draining_until.iter().any(Option::is_some)
+    }
+
+    /// The next input from another thread, or from the end of a VIP's last connection.
+    fn next_input(&mut self, local: Time) -> Option<Input> {
+        if let Some(vip) =
+            self.draining_until.iter().position(|until| until.is_some_and(|until| local >= until))
+        {
+            self.set_draining(vip_id(vip), None);
+            self.order(vip_id(vip), VipOrder::Release { drain: false }, local);
         }
-        let holds = self.core.vips().iter().map(|vip| {
-            let until = vip.hold_until().filter(|until| local < *until)?;
-            Some(InheritedHold { until, term: vip.term() })
-        });
-        Some(holds.collect())
+        let input = self.inputs.pop_front()?;
+        if input == Input::Shutdown {
+            self.shutdown.get_or_insert_with(|| Shutdown::new(local));
+        }
+        Some(input)
     }
 
-    pub(crate) fn set_guard(&mut self, guard: u64, is_first: bool, local: Time) {
-        (self.guard, self.guard_lost) = (Some(guard), false);
-        self.guard_timeout_at = (!is_first).then_some(local + GUARD_START);
-        self.guard_started_at = (!is_first).then_some(local);
-        self.core.handle(Input::GuardIncarnation(incarnation(guard)), local);
+    /// Returns the inputs that follow from a packet of the guard.
+    fn read_reports(&mut self, reports: Vec<Report>, local: Time) -> Vec<Input> {
+        let mut inputs = Vec::new();
+        for report in reports {
+            inputs.extend(self.supervisor.handle_report(&report, &self.core));
+            match report {
+                Report::Started => {
+                    let orders: Vec<_> = Supervisor::first_orders(&self.core).collect();
+                    orders.into_iter().for_each(|(vip, order)| self.order(vip, order, local));
+                }
+                Report::Vip(vip, VipReport::NotDraining) => self.set_draining(vip, None),
+                _ => {}
+            }
+        }
+        inputs
     }
 
-    /// When it has to wake up, if the core needs its deadline at `deadline`.
-    fn next_wake_up(&self, deadline: Time) -> Time {
-        let guard_at = if self.guard.is_none() { Some(self.next_guard_at) } else { self.guard_timeout_at };
-        let stop_at = self.stopping_since.map(|since| since + STOP_TIMEOUT);
-        [guard_at, stop_at].into_iter().flatten().fold(deadline, Time::min)
+    /// Whether the process ends now. Simulated gossip needs no time to leave.
+    fn has_stopped(&mut self, local: Time) -> bool {
+        let Some(shutdown) = &mut self.shutdown else { return false };
+        let is_draining = self.draining_until.iter().any(Option::is_some);
+        let mut steps = std::iter::from_fn(|| shutdown.next_step(&self.core, is_draining, true, local));
+        steps.any(|step| step == ShutdownStep::Exit)
     }
 
-    fn can_exit(&self, local: Time) -> bool {
-        self.stopping_since.is_some_and(|since| self.core.is_stopped() || local.since(since) > STOP_TIMEOUT)
+    fn next_deadline(&self, local: Time) -> Time {
+        // The real loop wakes up for the status at this interval. Only a stop depends on that.
+        let stop_check = self.shutdown.as_ref().map(|_| local + Duration::from_millis(100));
+        let others = [self.supervisor.next_deadline(), stop_check]
+            .into_iter()
+            .chain(self.draining_until.iter().copied());
+        others.flatten().fold(self.core.next_deadline(local), Time::min)
     }
 }
 
-/// The driver's loop.
+/// The control loop.
 impl World {
-    fn daemon_mut(&mut self, index: usize) -> &mut Daemon {
+    pub(crate) fn daemon_mut(&mut self, index: usize) -> &mut Daemon {
         self.machines[index].daemon.as_mut().expect("the daemon runs")
     }
 
@@ -164,62 +178,117 @@ impl World {
         if !self.machines[index].daemon_runs() {
             return;
         }
-        let local = self.local(index);
-        if self.daemon_mut(index).has_stalled(local) {
-            self.trace.note(self.now, || format!("n{} has stalled", index + 1));
-            self.daemon_mut(index).restart_guard_timeout(local);
-            self.handle(index, Input::Stalled);
+        let (local, mut rounds) = (self.local(index), 0);
+        // The daemon may have stalled between two outputs.
+        self.carry_out_all(index, usize::MAX);
+        while !self.daemon_mut(index).stopped {
+            let next = match self.daemon_mut(index).phase {
+                Phase::Wake => self.wake(index, local),
+                Phase::Reports => self.read_guard(index, local),
+                Phase::Datagrams => self.read_peers(index),
+                Phase::Inputs => self.read_input(index, local),
+                Phase::Deadline => {
+                    let daemon = self.daemon_mut(index);
+                    if daemon.pacing.is_deadline_due(&daemon.core, local) {
+                        self.handle(index, Input::Deadline);
+                    }
+                    Phase::Supervise
+                }
+                Phase::Supervise => self.supervise_guard(index, local),
+                Phase::Sleep => {
+                    rounds += 1;
+                    if self.sleep(index, local, rounds) {
+                        return;
+                    }
+                    Phase::Wake
+                }
+            };
+            self.daemon_mut(index).phase = next;
         }
-        while let Some((report, term)) = self.daemon_mut(index).reports.pop_front() {
-            let daemon = self.daemon_mut(index);
-            daemon.guard_timeout_at = None;
-            // The report of a hold can answer an order of an earlier election.
-            let is_outdated = matches!(report, Input::Held { vip, .. }
-                if term.is_some_and(|term| daemon.core.vip(vip).is_none_or(|vip| term != vip.term())));
-            if !is_outdated {
-                self.handle(index, report);
-            }
-        }
-        while let Some(datagram) = self.daemon_mut(index).datagrams.pop_front() {
-            self.receive(index, &datagram);
-        }
-        while let Some(input) = self.daemon_mut(index).inputs.pop_front() {
-            if input == Input::Shutdown {
-                self.daemon_mut(index).stopping_since = Some(local);
-            }
-            self.handle(index, input);
-        }
-        self.report_synced(index);
-        let mut deadline = self.handle_deadlines(index, local);
-        if self.supervise_guard(index, local) {
-            deadline = self.daemon_mut(index).core.next_deadline(local);
-        }
-        let daemon = self.daemon_mut(index);
-        if daemon.can_exit(local) {
-            self.trace.note(self.now, || format!("n{} has stopped", index + 1));
-            self.leave_gossip(index);
-            return self.end_daemon(index);
-        }
-        daemon.deadline = daemon.next_wake_up(deadline);
-        let deadline = daemon.deadline;
-        self.wake_daemon_at(index, deadline);
     }
 
-    /// Handles the deadlines that are due, and returns the next one. A core that has no later deadline after that would
-    /// keep the processor busy.
-    fn handle_deadlines(&mut self, index: usize, local: Time) -> Time {
-        for _ in 0..3 {
-            let deadline = self.daemon_mut(index).core.next_deadline(local);
-            if deadline > local {
-                return deadline;
-            }
-            self.handle(index, Input::Deadline);
+    fn wake(&mut self, index: usize, local: Time) -> Phase {
+        let daemon = self.daemon_mut(index);
+        daemon.woke_at = local;
+        if daemon.pacing.wake(&daemon.core, daemon.deadline, local) {
+            daemon.supervisor.extend_answer_time(local);
+            self.handle(index, Input::Stalled);
         }
-        let deadline = self.daemon_mut(index).core.next_deadline(local);
-        if deadline <= local {
+        Phase::Reports
+    }
+
+    fn read_guard(&mut self, index: usize, local: Time) -> Phase {
+        let daemon = self.daemon_mut(index);
+        let Some(reports) = daemon.reports.pop_front() else {
+            if std::mem::take(&mut daemon.guard_lost) {
+                daemon.guard = None;
+                daemon.supervisor.lose(local);
+            }
+            return Phase::Datagrams;
+        };
+        let inputs = daemon.read_reports(reports, local);
+        self.handle_all(index, inputs);
+        Phase::Reports
+    }
+
+    fn read_peers(&mut self, index: usize) -> Phase {
+        let mut inputs = Vec::new();
+        while let Some(datagram) = self.daemon_mut(index).datagrams.pop_front() {
+            inputs.extend(self.receive(index, &datagram));
+        }
+        self.handle_all(index, inputs);
+        Phase::Inputs
+    }
+
+    fn read_input(&mut self, index: usize, local: Time) -> Phase {
+        let Some(input) = self.daemon_mut(index).next_input(local) else {
+            self.report_synced(index);
+            return Phase::Deadline;
+        };
+        self.handle(index, input);
+        Phase::Inputs
+    }
+
+    fn supervise_guard(&mut self, index: usize, local: Time) -> Phase {
+        let daemon = self.daemon_mut(index);
+        match daemon.supervisor.next_action(&mut daemon.core, daemon.woke_at, local) {
+            None => return Phase::Sleep,
+            Some(Action::Start(holds)) => self.start_next_guard(index, &holds),
+            Some(action @ (Action::KillHung | Action::KillOutdated)) => {
+                (daemon.guard, daemon.guard_lost) = (None, false);
+                daemon.reports.clear();
+                self.trace.note(self.now, || format!("n{} gives its guard up", index + 1));
+                if action == Action::KillHung {
+                    self.with_invariants(|invariants, world| invariants.check_hung_guard(world, index));
+                }
+                self.machines[index].guard = None;
+            }
+        }
+        self.carry_out_all(index, usize::MAX);
+        Phase::Supervise
+    }
+
+    /// Ends a round. False if the next one begins at once.
+    fn sleep(&mut self, index: usize, local: Time, rounds: u32) -> bool {
+        let daemon = self.daemon_mut(index);
+        if daemon.has_stopped(local) {
+            self.trace.note(self.now, || format!("n{} has stopped", index + 1));
+            self.leave_gossip(index);
+            self.end_daemon(index);
+            return true;
+        }
+        let deadline = daemon.next_deadline(local);
+        (daemon.deadline, daemon.phase) = (deadline, Phase::Wake);
+        let has_input =
+            !(daemon.inputs.is_empty() && daemon.reports.is_empty() && daemon.datagrams.is_empty());
+        if deadline <= local || has_input || daemon.guard_lost {
+            if rounds < MAX_ROUNDS {
+                return false;
+            }
             self.invariants.report_busy_loop(self.now, index);
         }
-        deadline
+        self.wake_daemon_at(index, deadline);
+        true
     }
 
     fn wake_daemon_at(&mut self, index: usize, deadline: Time) {
@@ -234,35 +303,16 @@ impl World {
         }
     }
 
-    /// Replaces a guard that has died or hangs. Returns whether anything has changed.
-    fn supervise_guard(&mut self, index: usize, local: Time) -> bool {
-        let is_lost = self.daemon_mut(index).has_lost_guard(local);
-        if is_lost {
-            self.trace.note(self.now, || format!("n{} gives its guard up", index + 1));
-            let guard = self.daemon_mut(index).guard;
-            self.machines[index].guards.retain(|g| Some(g.id) != guard);
-            for held in self.daemon_mut(index).give_up_guard(local) {
-                self.handle(index, held);
-            }
-        }
-        let holds = self.daemon_mut(index).holds_for_new_guard(local);
-        if let Some(holds) = &holds {
-            self.start_next_guard(index, holds);
-        }
-        is_lost || holds.is_some()
-    }
-
-    fn receive(&mut self, index: usize, datagram: &Datagram) {
+    fn receive(&mut self, index: usize, datagram: &Datagram) -> Option<Input> {
         if datagram.to != index {
-            return;
+            return None;
         }
         let (from, sender) = (datagram.from, datagram.incarnation);
         let me = self.daemon_mut(index).incarnation;
         match &*datagram.payload {
             Payload::Guard { id, resignation } => {
                 if self.daemon_mut(index).replay_filter.accepts_guard(from, *id) {
-                    let input = Input::GuardResigned { of: member(from), resignation: *resignation };
-                    self.handle(index, input);
+                    return Some(Input::GuardResigned { of: member(from), resignation: *resignation });
                 }
             }
             Payload::Challenge => {
@@ -286,17 +336,17 @@ impl World {
                         if let Message::Advertisement(advertisement) = message {
                             daemon.replay_filter.record_guard(from, process_number(advertisement.guard));
                         }
-                        let input = Input::Received {
+                        return Some(Input::Received {
                             from: member(from),
                             address: address(from),
                             incarnation: incarnation(sender),
                             message: message.clone(),
-                        };
-                        self.handle(index, input);
+                        });
                     }
                 }
             }
         }
+        None
     }
 
     /// A running daemon reads its configuration file again.
@@ -311,7 +361,8 @@ impl World {
         let Some(daemon) = &mut machine.daemon else { return };
         self.trace.note(self.now, || format!("n{} reloads its configuration", index + 1));
         daemon.core.reload(settings, local);
-        self.carry_out_all(index);
+        daemon.supervisor.reload(&daemon.core, false);
+        self.carry_out_all(index, 1);
         self.schedule_publication(index);
         self.read_entries_again(index);
         self.run_daemon(index);
@@ -320,7 +371,10 @@ impl World {
     /// The daemon's process ends. Its guard notices that the channel closes.
     pub(crate) fn end_daemon(&mut self, index: usize) {
         if let Some(guard) = self.machines[index].daemon.take().and_then(|daemon| daemon.guard) {
-            self.schedule_in(CHANNEL_DELAY, Event::DaemonLost { machine: index, guard });
+            self.schedule_in(
+                CHANNEL_DELAY,
+                Event::Channel { machine: index, guard, event: guard::Event::DaemonEnded },
+            );
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use chinthe_core::{AdminState, OverrideTarget, OverrideValue};
 
+use crate::kernel::Request;
 use crate::machine::{Common, Node, SERVICE, backend_name, member, node_name, vip_name};
 use crate::network::Quality;
 use crate::random::Random;
@@ -94,6 +95,25 @@ pub(crate) enum Fault {
     },
     /// Another program removes the VIPs' addresses.
     RemoveAddresses(usize),
+    /// Each request to the kernel takes up to this time.
+    SlowKernel {
+        machine: usize,
+        delay: Duration,
+    },
+    /// The guard needs this time for each packet.
+    Busy {
+        machine: usize,
+        packet_time: Duration,
+    },
+    /// The kernel refuses these requests.
+    Refuse {
+        machine: usize,
+        request: Option<Request>,
+    },
+    Stall {
+        machine: usize,
+        stall: Stall,
+    },
     Command(OperatorCommand),
     /// The gossip thread dies or is started again.
     Gossip {
@@ -108,6 +128,22 @@ pub(crate) enum Fault {
     },
     /// SIGHUP.
     Reload(usize),
+}
+
+/// A process gets no CPU time in the middle of its work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Stall {
+    /// The stall begins at an action of the guard, else at an output of the daemon.
+    pub(crate) in_guard: bool,
+    /// How many actions or outputs come before that one.
+    pub(crate) after: usize,
+    /// The regular ones count too, not only those of a VIP that moves.
+    pub(crate) counts_all: bool,
+    /// The guard's action has its effect before the stall, not after it.
+    pub(crate) is_after_action: bool,
+    /// The other process stalls, too.
+    pub(crate) stops_both: bool,
+    pub(crate) lasting: Duration,
 }
 
 /// A command of an operator on one machine.
@@ -238,6 +274,38 @@ impl Faults {
         self.sort_events();
     }
 
+    /// Adds slow, busy and refusing kernels, and stalls. They matter while a VIP moves, so the likely holder fails meanwhile.
+    pub(crate) fn add_guard_faults(&mut self, random: &mut Random, nodes: &[Node]) {
+        let best = (0..nodes.len()).max_by_key(|machine| nodes[*machine].base_priority).unwrap_or(0);
+        for _ in 0..=random.below(2) {
+            let (at, kind) = (random.up_to(self.heal_at), random.below(6));
+            let ends_at = at + random.up_to(Duration::from_secs(3));
+            for machine in 0..nodes.len() {
+                if random.below(3) > 0 {
+                    let (begin, end) = draw_guard_fault(kind, machine, random);
+                    self.events.push((at, begin));
+                    self.events.extend(end.map(|end| (ends_at, end)));
+                }
+            }
+            let (other, mut at) = (random.below(nodes.len()), at);
+            let machine = random.pick(&[best, best, other]);
+            // At the second time the VIP returns to a node on which it drains.
+            for _ in 0..=random.below(2) {
+                let (begin, end) = match random.below(5) {
+                    0 => (Fault::Terminate(machine), Fault::Start(machine)),
+                    1 => (Fault::Kill { machine, daemon: true, guard: false }, Fault::Start(machine)),
+                    2 => (Fault::Kill { machine, daemon: false, guard: true }, Fault::Start(machine)),
+                    _ => (Fault::Link { machine, up: false }, Fault::Link { machine, up: true }),
+                };
+                for fault in [begin, end] {
+                    at = at + random.up_to(Duration::from_secs(1));
+                    self.events.push((at, fault));
+                }
+            }
+        }
+        self.sort_events();
+    }
+
     fn sort_events(&mut self) {
         self.events.retain(|(at, _)| *at < self.heal_at);
         self.events.sort_by_key(|(at, _)| *at);
@@ -331,6 +399,37 @@ fn draw_fault(
     events.push((at, begin));
     if ends_at < end {
         events.push((ends_at, end_of_fault));
+    }
+}
+
+/// Draws what hinders a guard, and its end.
+fn draw_guard_fault(kind: usize, machine: usize, random: &mut Random) -> (Fault, Option<Fault>) {
+    match kind {
+        0 => {
+            let delay = Duration::from_millis(random.pick(&[5, 30, 150, 600]));
+            (Fault::SlowKernel { machine, delay }, Some(Fault::SlowKernel { machine, delay: Duration::ZERO }))
+        }
+        1 => {
+            let packet_time = Duration::from_micros(random.pick(&[20, 200]));
+            (Fault::Busy { machine, packet_time }, Some(Fault::Busy { machine, packet_time: Duration::ZERO }))
+        }
+        2 => {
+            let request =
+                Some(random.pick(&[Request::AddAddress, Request::RemoveAddress, Request::MoveRules]));
+            (Fault::Refuse { machine, request }, Some(Fault::Refuse { machine, request: None }))
+        }
+        _ => {
+            let (counts_all, longest) = (random.below(4) == 0, random.pick(&[150, 1500, 3500]));
+            let stall = Stall {
+                in_guard: kind < 5,
+                after: random.below(if counts_all { 40 } else { 5 }),
+                counts_all,
+                is_after_action: random.coin(),
+                stops_both: random.below(4) > 0,
+                lasting: random.up_to(Duration::from_millis(longest)),
+            };
+            (Fault::Stall { machine, stall }, None)
+        }
     }
 }
 

@@ -1,388 +1,504 @@
-//! A guard process: it keeps the addresses of the VIPs in the kernel, and announces and probes them.
-//!
-//! The guard only returns [`Action`]s. `actions` carries them out on the machine and the network.
+//! A guard process. The real [`Guard`] decides, and this module carries out its actions on the simulated kernel and network.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe_core::{Cause, Input, LinkState, Mac, Time};
+use chinthe_core::guard::{self, Action, Guard, GuardVip, GuardedVip, Report, VipOrder, VipReport};
+use chinthe_core::timing::{GUARD_HEARTBEAT, RULE_LIFETIME};
+use chinthe_core::{LinkState, Time, VipId};
 
-use crate::kernel::LEASE;
-use crate::machine::vip_id;
+use crate::actions::CHANNEL_DELAY;
+use crate::kernel::{Entry, Request};
+use crate::machine::{mac, vip_id, vip_index};
+use crate::world::{Arp, Event, Payload, World};
 
-/// How often the leases are refreshed.
-const REFRESH: Duration = Duration::from_millis(500);
-/// After a refresh the kernel has the address for at least this time.
-const SURE_LEASE: Duration = LEASE.saturating_sub(Duration::from_millis(100));
-/// The times of the announcements after a takeover or a conflict.
-const ANNOUNCEMENTS: [Duration; 5] = [
-    Duration::ZERO,
-    Duration::from_millis(10),
-    Duration::from_millis(100),
-    Duration::from_secs(1),
-    Duration::from_secs(5),
-];
-/// After the last of them the VIP is announced this often.
-const REGULAR_ANNOUNCEMENT: Duration = Duration::from_secs(60);
-/// The announcements start again only after this time, unless another holder has just released the VIP.
-const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
-/// A hold ends when this many checks in a row find the fence closed.
-const CLOSED_FENCE_CHECKS: u32 = 2;
-/// Other machines' probes count for this long.
-const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
-/// A new guard opens the fence for an inherited hold for at least this much longer than the hold.
-const FENCE_AFTER_HOLD: Duration = Duration::from_millis(10);
+/// The longest time that a kernel without faults needs for a request. It is part of the delay of the reports.
+const KERNEL_DELAY: Duration = Duration::from_micros(300);
 
-/// An order of the daemon.
-#[derive(Copy, Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Order {
-    Hold { vip: usize, until: Time, term: u32 },
-    Release { vip: usize },
-    Announce { vip: usize, anew: bool },
-    Probe { vip: usize, mac: Option<Mac> },
-}
-
-/// What a guard does, in this order.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
-    /// Opens the fence for a VIP. This comes before the address, so that no packet is dropped.
-    OpenFence(usize),
-    /// Sets the fence up again and opens it for an inherited hold.
-    OpenFenceFor {
-        vip: usize,
-        duration: Duration,
-    },
-    /// Adds the address or refreshes its lease.
-    AddAddress(usize),
-    RemoveAddress(usize),
-    /// Sends gratuitous ARP packets.
-    Announce(usize),
-    /// Checks whether the fence is open for a held VIP.
-    CheckFence(usize),
-    /// Sends an ARP request to all machines, and another one to the machine with this address.
-    Probe(usize, Option<Mac>),
-    /// Reports a hold to the daemon.
-    ReportHold {
-        vip: usize,
-        until: Time,
-        term: u32,
-    },
-    /// Sends another report to the daemon.
-    Report(Input),
-    /// Sends a resignation to the other nodes: VIP and term.
-    Resign(usize, u32),
-    /// Ends the process.
-    Exit,
-}
-
-/// A hold with which a new guard continues.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct InheritedHold {
-    pub(crate) until: Time,
-    pub(crate) term: u32,
-}
-
-/// One guard.
+/// One guard process.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct GuardProcess {
     /// Unique in the simulation.
     pub(crate) id: u64,
+    guard: Guard,
     /// SIGSTOP: all that arrives has to wait.
     pub(crate) stopped: bool,
-    /// When it begins its work, in simulation time. `None` once it has.
-    pub(crate) starts_at: Option<Time>,
-    /// The daemon has ended.
-    pub(crate) orphaned: bool,
-    pub(crate) orders: VecDeque<Order>,
-    /// ARP replies and announcements that it has not read yet: VIP and sender.
-    arp_packets: Vec<(usize, Mac)>,
-    /// The state and address of the interface, if the daemon does not know them yet.
-    pub(crate) link: Option<(bool, Mac)>,
-    /// When it wakes up by itself, in simulation time.
-    pub(crate) wakes_at: Option<Time>,
-    vips: Vec<Vip>,
-    inherited: Vec<Option<InheritedHold>>,
-    refresh_at: Time,
+    /// When the process was started or continued, in simulation time.
+    pub(crate) running_since: Time,
+    /// The packets of the daemon, and the end of the channel.
+    pub(crate) channel: VecDeque<guard::Event>,
+    /// The packets of other machines.
+    packets: Vec<guard::Event>,
+    /// The kernel has reported a change of the interface or its addresses.
+    pub(crate) has_changes: bool,
+    reported_link: Option<bool>,
+    /// The reports that are not sent yet.
+    reports: Vec<Report>,
+    /// The action that has begun.
+    call: Option<Call>,
+    /// The leases that the kernel is renewing: the call, and for each VIP where its address is.
+    renewal: Option<(Call, Vec<(usize, Entry)>)>,
+    has_fence: bool,
+    /// For each VIP whether it is hidden and whether it is moving, as last written to the kernel.
+    move_rules: Vec<(bool, bool)>,
+    /// For each VIP: the latest end of a hold that the daemon has ordered.
+    ordered_until: Vec<Time>,
+    /// When the guard last had no action, in simulation time.
+    idle_at: Time,
+    /// When the process wakes up by itself, in simulation time.
+    wakes_at: Option<Time>,
+    has_ended: bool,
 }
 
-#[derive(Debug, Clone, Default)]
-struct Vip {
-    hold: Option<Hold>,
-    /// The term of the last hold that has ended.
-    ended_term: Option<u32>,
-    /// The kernel has reported that another process removed the address.
-    removed: bool,
-    /// When other machines last sent a probe.
-    competitors: BTreeMap<Mac, Time>,
+/// An action between the guard's decision and its effect.
+#[derive(Debug)]
+struct Call {
+    action: Action,
+    /// By the machine's clock.
+    decided_at: Time,
+    /// The other times are in simulation time.
+    begins_at: Time,
+    ends_at: Time,
+    /// When the process reports that it waits for the kernel.
+    heartbeat_at: Option<Time>,
 }
 
-#[derive(Debug, Clone)]
-struct Hold {
-    until: Time,
-    term: u32,
-    /// Until then the kernel is sure to have the address.
-    leased_until: Time,
-    /// The number of announcements since `announcing_since`.
-    announcements: usize,
-    announcing_since: Time,
-    announce_at: Time,
-    /// How many checks in a row have found the fence closed.
-    fence_closed: u32,
-}
-
-impl Vip {
-    /// Ends the hold, if there is one.
-    fn end_hold(&mut self) -> Option<Hold> {
-        let hold = self.hold.take()?;
-        self.ended_term = Some(hold.term);
-        Some(hold)
-    }
-}
-
-impl Hold {
-    fn new(until: Time, term: u32, now: Time) -> Self {
-        let leased_until = now + SURE_LEASE;
-        Self {
-            until: until.min(leased_until),
-            term,
-            leased_until,
-            announcements: 0,
-            announcing_since: now,
-            announce_at: now,
-            fence_closed: 0,
-        }
-    }
-
-    fn report(&self, vip: usize) -> Action {
-        Action::ReportHold { vip, until: self.until, term: self.term }
-    }
-}
-
-/// What the guard does when a hold ends although the daemon has not released it.
-fn end_hold(vip: usize, term: u32) -> [Action; 3] {
-    let report = Action::Report(Input::HoldLost { vip: vip_id(vip), cause: Cause::HoldExpired });
-    [Action::RemoveAddress(vip), report, Action::Resign(vip, term)]
-}
-
-impl Guard {
-    /// The first guard of a daemon. It has removed the addresses that an earlier daemon left.
-    pub(crate) fn first(id: u64, vips: usize, now: Time) -> Self {
+impl GuardProcess {
+    /// A process that begins its work at `starts_at`.
+    pub(crate) fn new(id: u64, vips: Vec<GuardVip>, starts_at: Time, local: Time) -> Self {
+        let inherited = vips.iter().map(|vip| vip.inherited.map_or(Time::ZERO, |hold| hold.until));
         Self {
             id,
+            ordered_until: inherited.collect(),
+            guard: Guard::new(vips, local),
             stopped: false,
-            starts_at: None,
-            orphaned: false,
-            orders: VecDeque::new(),
-            arp_packets: Vec::new(),
-            link: None,
+            running_since: starts_at,
+            channel: VecDeque::new(),
+            packets: Vec::new(),
+            has_changes: false,
+            reported_link: None,
+            reports: Vec::new(),
+            call: None,
+            renewal: None,
+            has_fence: false,
+            move_rules: Vec::new(),
+            idle_at: starts_at,
             wakes_at: None,
-            vips: vec![Vip::default(); vips],
-            inherited: Vec::new(),
-            refresh_at: now + REFRESH,
+            has_ended: false,
         }
     }
 
-    /// A guard that continues with the holds of a lost one.
-    pub(crate) fn next(id: u64, inherited: &[Option<InheritedHold>], starts_at: Time, now: Time) -> Self {
-        let first = Self::first(id, inherited.len(), now);
-        Self { starts_at: Some(starts_at), inherited: inherited.to_vec(), ..first }
+    /// Whether the process has started, runs, and is in no action that takes long.
+    pub(crate) fn is_responsive(&self, now: Time) -> bool {
+        !self.stopped && now >= self.running_since && self.call.is_none()
     }
 
-    /// Receives an ARP reply or announcement for a VIP. The socket's buffer is limited, so duplicates are dropped.
-    pub(crate) fn receive_arp(&mut self, vip: usize, from: Mac) {
-        if !self.arp_packets.contains(&(vip, from)) {
-            self.arp_packets.push((vip, from));
+    /// Receives a packet for a VIP. The socket's buffer is limited, so duplicates are dropped.
+    pub(crate) fn receive(&mut self, vip: usize, packet: guard::Event) {
+        if vip < self.guard.vips().len() && !self.packets.contains(&packet) {
+            self.packets.push(packet);
         }
     }
 
-    /// Receives an ARP probe for a VIP. The next report on a probe of this guard contains it.
-    pub(crate) fn receive_probe(&mut self, vip: usize, from: Mac, now: Time) {
-        self.vips[vip].competitors.insert(from, now);
-    }
-
-    /// The kernel reports that another process has removed a VIP's address.
-    pub(crate) fn report_removal(&mut self, vip: usize) {
-        self.vips[vip].removed = true;
-    }
-
-    /// Handles everything that has arrived and everything that is due.
-    pub(crate) fn run(&mut self, now: Time) -> Vec<Action> {
-        let mut actions = Vec::new();
-        if self.starts_at.take().is_some() {
-            self.continue_inherited_holds(now, &mut actions);
-        }
-        while let Some(order) = self.orders.pop_front() {
-            self.carry_out(order, now, &mut actions);
-        }
-        if self.orphaned {
-            for (index, vip) in self.vips.iter_mut().enumerate() {
-                actions.push(Action::RemoveAddress(index));
-                actions.extend(vip.hold.take().map(|hold| Action::Resign(index, hold.term)));
+    fn read_packets(&mut self, local: Time) {
+        for packet in self.packets.drain(..) {
+            // Each simulated machine that answers ARP requests also answers ICMP echo requests.
+            if let guard::Event::Claimed(vip, _) = packet {
+                self.guard.handle(guard::Event::EchoReply(vip), local);
             }
-            actions.push(Action::Exit);
-            return actions;
+            self.guard.handle(packet, local);
         }
-        self.report_arp_packets(&mut actions);
-        for (index, vip) in self.vips.iter_mut().enumerate() {
-            if vip.hold.as_ref().is_some_and(|hold| now >= hold.until)
-                && let Some(hold) = vip.end_hold()
-            {
-                actions.extend(end_hold(index, hold.term));
-            }
+    }
+
+    fn read_orders(&mut self, event: guard::Event, local: Time) {
+        if let guard::Event::Orders(orders) = &event {
+            orders.iter().for_each(|(vip, order)| self.record_order(*vip, order));
         }
-        if now >= self.refresh_at {
-            self.refresh_at = now + REFRESH;
-            for (index, vip) in self.vips.iter_mut().enumerate() {
-                if let Some(hold) = &mut vip.hold {
-                    hold.leased_until = now + SURE_LEASE;
-                    actions.extend([Action::AddAddress(index), Action::CheckFence(index)]);
-                }
-            }
+        self.guard.handle(event, local);
+    }
+
+    fn record_order(&mut self, vip: VipId, order: &VipOrder) {
+        if let (VipOrder::Hold { until, .. }, Some(known)) =
+            (order, self.ordered_until.get_mut(vip_index(vip)))
+        {
+            *known = (*known).max(*until);
         }
-        for vip in 0..self.vips.len() {
-            self.announce_if_due(vip, now, &mut actions);
+    }
+
+    fn needed_move_rules(&self) -> impl Iterator<Item = (bool, bool)> {
+        self.guard.vips().iter().map(|vip| (vip.is_hidden(), vip.is_moving()))
+    }
+
+    /// Where the addresses of VIPs belong.
+    fn entries(&self, vips: &[usize]) -> Vec<(usize, Entry)> {
+        let entry = |vip: &GuardedVip| if vip.is_draining { Entry::LoopbackAddress } else { Entry::Address };
+        vips.iter().map(|vip| (*vip, entry(&self.guard.vips()[*vip]))).collect()
+    }
+
+    /// Whether the process waits for the kernel during an action.
+    fn waits_for_kernel(&self, action: &Action) -> bool {
+        match action {
+            Action::UpdateMoveRules => !self.needed_move_rules().eq(self.move_rules.iter().copied()),
+            Action::OpenFence(_) | Action::CloseFence(_) | Action::UninstallFence(_) => self.has_fence,
+            Action::InstallFence
+            | Action::ReadInterfaces
+            | Action::RemoveLeftovers(_)
+            | Action::AddAddresses(_)
+            | Action::RemoveAddresses(_)
+            | Action::RemoveFromLoopback(_) => true,
+            _ => false,
         }
-        if let Some((up, mac)) = self.link.take() {
-            let state = if up { LinkState::Up } else { LinkState::Down };
-            actions.extend(
-                (0..self.vips.len()).map(|vip| Action::Report(Input::Link { vip: vip_id(vip), state, mac })),
+    }
+}
+
+/// The scheduling of the guards.
+impl World {
+    /// Lets a guard work until it has to wait, and schedules its next wake-up.
+    pub(crate) fn run_guard(&mut self, index: usize) {
+        let (now, machine) = (self.now, &mut self.machines[index]);
+        let can_run = machine.runs();
+        let Some(mut process) =
+            machine.guard.take_if(|guard| can_run && !guard.stopped && now >= guard.running_since)
+        else {
+            return;
+        };
+        let wake_at = self.work(index, &mut process);
+        self.schedule_kernel_check(index);
+        if process.has_ended {
+            self.send_reports(index, &mut process);
+            return self.schedule_in(
+                CHANNEL_DELAY + KERNEL_DELAY,
+                Event::GuardLost { machine: index, guard: process.id },
             );
         }
-        for vip in 0..self.vips.len() {
-            if std::mem::take(&mut self.vips[vip].removed) && self.vips[vip].hold.is_some() {
-                self.end_removed_hold(vip, &mut actions);
-            }
+        let wake_at = wake_at.into_iter().chain(process.renewal.as_ref().map(|(call, _)| call.ends_at)).min();
+        if let Some(at) = wake_at
+            .filter(|at| process.wakes_at.is_none_or(|known| *at + CHANNEL_DELAY < known || known <= now))
+        {
+            let at = at.max(now) + self.random.up_to(CHANNEL_DELAY);
+            process.wakes_at = Some(at);
+            self.schedule_at(at, Event::WakeGuard(index));
         }
-        actions
+        self.machines[index].guard = Some(process);
     }
 
-    /// When it has to wake up next.
-    pub(crate) fn deadline(&self) -> Option<Time> {
-        let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
-        holds.map(|hold| hold.until.min(hold.announce_at).min(self.refresh_at)).min()
-    }
-
-    /// Continues with the inherited holds, and removes the other addresses.
-    fn continue_inherited_holds(&mut self, now: Time, actions: &mut Vec<Action>) {
-        let mut fences = Vec::new();
-        for (vip, inherited) in std::mem::take(&mut self.inherited).into_iter().enumerate() {
-            let cause = match inherited {
-                Some(InheritedHold { until, term }) if now < until => {
-                    let hold = Hold::new(until, term, now);
-                    let rest = hold.until.since(now);
-                    let duration = rest + (rest / 8).max(FENCE_AFTER_HOLD);
-                    fences.push(Action::OpenFenceFor { vip, duration });
-                    actions.extend([Action::AddAddress(vip), hold.report(vip)]);
-                    self.vips[vip].hold = Some(hold);
-                    continue;
+    /// The loop of the process. Returns when it can continue, in simulation time.
+    fn work(&mut self, index: usize, process: &mut GuardProcess) -> Option<Time> {
+        let (now, local) = (self.now, self.local(index));
+        let mut has_read_all = false;
+        while !process.stopped && !process.has_ended {
+            if let Some((call, leases)) = process.renewal.take_if(|(call, _)| now >= call.ends_at) {
+                self.finish(index, process, call, &leases);
+            }
+            if let Some(call) = process.call.take_if(|call| now >= call.ends_at) {
+                self.finish(index, process, call, &[]);
+            } else if let Some(Call { ends_at, heartbeat_at, .. }) = &mut process.call {
+                if heartbeat_at.is_some_and(|at| now >= at) {
+                    *heartbeat_at = Some(now + GUARD_HEARTBEAT);
+                    process.reports.push(Report::Waiting);
                 }
-                Some(InheritedHold { term, .. }) => {
-                    self.vips[vip].ended_term = Some(term);
-                    Cause::HoldExpired
+                let Some(heartbeat_at) = *heartbeat_at else { return Some(*ends_at) };
+                let wake_at = heartbeat_at.min(*ends_at);
+                self.send_reports(index, process);
+                return Some(wake_at);
+            } else if let Some(action) = process.guard.next_action(local) {
+                self.begin(index, process, action, local);
+            } else if let Some(event) = process.channel.pop_front() {
+                self.send_reports(index, process);
+                process.read_orders(event, local);
+            } else if !std::mem::replace(&mut has_read_all, true) {
+                process.read_packets(local);
+                if std::mem::take(&mut process.has_changes) {
+                    self.read_interface(index, process);
                 }
-                None => Cause::GuardLost,
-            };
-            let report = Action::Report(Input::HoldLost { vip: vip_id(vip), cause });
-            actions.extend([Action::RemoveAddress(vip), report]);
-        }
-        actions.extend(fences);
-        actions.push(Action::Report(Input::FenceInstalled));
-    }
-
-    fn carry_out(&mut self, order: Order, now: Time, actions: &mut Vec<Action>) {
-        match order {
-            Order::Hold { vip, until, term } => {
-                let Vip { hold, ended_term, .. } = &mut self.vips[vip];
-                match hold {
-                    Some(hold) if now < hold.until => {
-                        hold.until = hold.until.max(until.min(hold.leased_until));
-                        hold.term = term;
-                        actions.push(hold.report(vip));
-                    }
-                    Some(_) => {}
-                    // The daemon has sent this renewal before it read that the hold has ended.
-                    None if *ended_term == Some(term) => {
-                        actions.push(Action::Report(Input::Released { vip: vip_id(vip) }));
-                    }
-                    None if now >= until => {
-                        actions.push(Action::Report(Input::HoldLost {
-                            vip: vip_id(vip),
-                            cause: Cause::HoldExpired,
-                        }));
-                    }
-                    None => {
-                        let hold = Hold::new(until, term, now);
-                        let report = hold.report(vip);
-                        self.vips[vip].hold = Some(hold);
-                        actions.extend([Action::OpenFence(vip), Action::AddAddress(vip), report]);
-                        self.announce_if_due(vip, now, actions);
-                    }
+                if process.guard.next_deadline().is_some_and(|deadline| local >= deadline) {
+                    process.guard.handle(guard::Event::Deadline, local);
                 }
-            }
-            Order::Release { vip } => {
-                self.vips[vip].end_hold();
-                actions.extend([
-                    Action::RemoveAddress(vip),
-                    Action::Report(Input::Released { vip: vip_id(vip) }),
-                ]);
-            }
-            Order::Announce { vip, anew } => {
-                let hold = self.vips[vip].hold.as_mut();
-                if let Some(hold) =
-                    hold.filter(|hold| anew || now.since(hold.announcing_since) >= ANNOUNCE_AGAIN)
-                {
-                    (hold.announcements, hold.announcing_since, hold.announce_at) = (0, now, now);
-                }
-            }
-            Order::Probe { vip, mac } => {
-                // The report of the probe means that all earlier replies have been reported.
-                self.report_arp_packets(actions);
-                let mut competitors = std::mem::take(&mut self.vips[vip].competitors);
-                competitors.retain(|_, at| now.since(*at) < COMPETITOR_MEMORY);
-                let competitors = competitors.into_keys().collect();
-                actions.extend([
-                    Action::Probe(vip, mac),
-                    Action::Report(Input::AddressProbed { vip: vip_id(vip), competitors }),
-                ]);
+            } else {
+                self.send_reports(index, process);
+                process.idle_at = now;
+                return process
+                    .guard
+                    .next_deadline()
+                    .map(|deadline| self.machines[index].clock.global(deadline));
             }
         }
+        None
     }
 
-    /// Handles the result of [`Action::CheckFence`]. If the fence stays closed, another node may have taken the VIP.
-    pub(crate) fn record_fence(&mut self, vip: usize, is_open: bool) -> Vec<Action> {
-        let Some(hold) = &mut self.vips[vip].hold else { return Vec::new() };
-        hold.fence_closed = if is_open { 0 } else { hold.fence_closed + 1 };
-        if hold.fence_closed < CLOSED_FENCE_CHECKS {
-            return Vec::new();
+    /// Begins an action. The process can stall before its effect, or after it.
+    fn begin(&mut self, index: usize, process: &mut GuardProcess, action: Action, local: Time) {
+        let (now, kernel) = (self.now, &self.machines[index].kernel);
+        let waits = process.waits_for_kernel(&action);
+        let ends_at = match &action {
+            Action::Pause(time) => now + *time,
+            Action::Ping(_, range) | Action::Probe(_, range, _) => {
+                now + kernel.packet_time * range.len() as u32
+            }
+            Action::AwaitRenewal => process.renewal.as_ref().map_or(now, |(call, _)| call.ends_at),
+            _ if waits && !kernel.delay.is_zero() => now + self.random.up_to(kernel.delay),
+            _ => now,
+        };
+        let heartbeat_at = (waits || action == Action::AwaitRenewal).then(|| now + GUARD_HEARTBEAT);
+        let call = Call { action, decided_at: local, begins_at: now, ends_at, heartbeat_at };
+        if ends_at > now {
+            self.machines[index].record_delay(ends_at);
         }
-        let term = hold.term;
-        self.vips[vip].end_hold();
-        end_hold(vip, term).into()
-    }
-
-    fn report_arp_packets(&mut self, actions: &mut Vec<Action>) {
-        for (vip, mac) in self.arp_packets.drain(..) {
-            actions.push(Action::Report(Input::AddressAnswered { vip: vip_id(vip), mac, by_ip: true }));
-        }
-    }
-
-    fn announce_if_due(&mut self, vip: usize, now: Time, actions: &mut Vec<Action>) {
-        let Some(hold) = &mut self.vips[vip].hold else { return };
-        if now < hold.announce_at || now >= hold.until {
+        let stall = self.take_stall(index, true, waits);
+        process.stopped = stall.is_some();
+        if ends_at > now || stall.is_some_and(|stall| !stall.is_after_action) {
+            process.call = Some(call);
             return;
         }
-        hold.announcements += 1;
-        hold.announce_at = match ANNOUNCEMENTS.get(hold.announcements) {
-            Some(after) => (hold.announcing_since + *after).max(now),
-            None => now + REGULAR_ANNOUNCEMENT,
-        };
-        actions.push(Action::Announce(vip));
+        self.finish(index, process, call, &[]);
+        if process.stopped {
+            let action = Action::Pause(Duration::ZERO);
+            process.call =
+                Some(Call { action, decided_at: local, begins_at: now, ends_at, heartbeat_at: None });
+        }
     }
 
-    /// Another program has removed the address, so the hold is over. The daemon decides which node acquires the VIP.
-    fn end_removed_hold(&mut self, vip: usize, actions: &mut Vec<Action>) {
-        self.vips[vip].end_hold();
-        let report = Action::Report(Input::HoldLost { vip: vip_id(vip), cause: Cause::AddressRemoved });
-        actions.extend([Action::RemoveAddress(vip), report]);
+    /// Lets an action, or the renewal of `leases`, take effect. Checks the VIPs for which the kernel begins to answer.
+    fn finish(&mut self, index: usize, process: &mut GuardProcess, call: Call, leases: &[(usize, Entry)]) {
+        let (now, machine) = (self.now, &mut self.machines[index]);
+        if now > call.begins_at {
+            machine.record_delay(now);
+        }
+        let silent: Vec<usize> = match call.action {
+            // These actions are frequent, or are meant to let the kernel answer.
+            Action::Report(_) | Action::Ping(..) | Action::Probe(..) | Action::UninstallFence(Some(_)) => {
+                Vec::new()
+            }
+            _ => (0..process.guard.vips().len()).filter(|vip| !machine.kernel.answers(*vip)).collect(),
+        };
+        if leases.is_empty() {
+            self.act(index, process, call.action, call.decided_at);
+        } else {
+            let refused = self.lease(index, process, leases);
+            process.guard.handle(guard::Event::Renewed(refused), self.local(index));
+        }
+        for vip in silent {
+            let machine = &mut self.machines[index];
+            if !machine.kernel.answers(vip) {
+                continue;
+            }
+            self.trace.note(now, || format!("n{} kernel: answers for vip{}", index + 1, vip + 1));
+            if machine.delayed_until >= now {
+                machine.answered_late_at = now;
+            }
+            // A guard that is delayed for longer than its rules last can't rely on them.
+            if now.since(process.idle_at) < RULE_LIFETIME * 4 / 5 {
+                let is_ordered = call.decided_at < process.ordered_until[vip];
+                let lacks_fence = process.has_fence && !machine.kernel.has(vip, Entry::Fenced);
+                self.invariants.check_first_answer(now, index, is_ordered, lacks_fence);
+            }
+        }
+    }
+
+    fn send_reports(&mut self, index: usize, process: &mut GuardProcess) {
+        if process.reports.is_empty() {
+            return;
+        }
+        let delay = self.random.up_to(CHANNEL_DELAY + KERNEL_DELAY);
+        let at = (self.now + delay).max(self.machines[index].last_report_at);
+        self.machines[index].last_report_at = at;
+        let reports = std::mem::take(&mut process.reports);
+        self.schedule_at(at, Event::Reports { machine: index, guard: process.id, reports });
+    }
+}
+
+/// The actions of the guards.
+impl World {
+    fn act(&mut self, index: usize, process: &mut GuardProcess, action: Action, decided_at: Time) {
+        let (now, local) = (self.now, self.local(index));
+        let all = 0..process.guard.vips().len();
+        if process.waits_for_kernel(&action) {
+            self.trace.note(now, || format!("n{} guard: {action:?}", index + 1));
+        }
+        let kernel = &mut self.machines[index].kernel;
+        match action {
+            Action::Report(report) => process.reports.push(report),
+            Action::SendReports => self.send_reports(index, process),
+            Action::ReportInterfaces => self.read_interface(index, process),
+            Action::ReadInterfaces => {
+                self.read_interface(index, process);
+                let unusable = all.filter(|_| !self.machines[index].link).collect();
+                process.guard.handle(guard::Event::Finished(unusable), local);
+            }
+
+            Action::RemoveLeftovers(vips) => {
+                if kernel.refuses == Some(Request::RemoveAddress) && !vips.is_empty() {
+                    process.has_ended = true;
+                    return process
+                        .reports
+                        .push(Report::Refused { error: String::new(), hint: String::new() });
+                }
+                vips.iter().for_each(|vip| kernel.set(*vip, Entry::Address, None, now));
+                all.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
+            }
+            Action::AddAddresses(vips) => {
+                let refused = self.lease(index, process, &process.entries(&vips));
+                process.guard.handle(guard::Event::Finished(refused), local);
+            }
+            Action::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
+            Action::RemoveFromLoopback(vips) => self.remove(index, process, vips, Entry::LoopbackAddress),
+            Action::Renew(vips) => self.renew(index, process, &vips, decided_at),
+            Action::UpdateMoveRules if process.waits_for_kernel(&action) => {
+                self.write_move_rules(index, process)
+            }
+
+            Action::InstallFence if self.common.fenced => {
+                for (at, vip) in process.guard.vips().iter().enumerate() {
+                    let open_for = vip.fence_open_for(false, self.fence_time, local);
+                    let open_until = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
+                    kernel.set(at, Entry::FenceOpen, open_until, now);
+                    kernel.set(at, Entry::Fenced, open_for.map(|_| local + RULE_LIFETIME), now);
+                }
+                process.has_fence = true;
+                process.reports.push(Report::FenceInstalled);
+            }
+            Action::OpenFence(vips) if process.has_fence => {
+                for vip in vips {
+                    kernel.set(vip, Entry::FenceOpen, Some(local + self.fence_time), now);
+                    kernel.set(vip, Entry::Fenced, Some(local + RULE_LIFETIME), now);
+                }
+            }
+            Action::CloseFence(vips) if process.has_fence => {
+                vips.iter().for_each(|vip| kernel.set(*vip, Entry::FenceOpen, None, now));
+            }
+            Action::RemoveFence(vips) => {
+                vips.iter().for_each(|vip| kernel.set(*vip, Entry::Fenced, None, now))
+            }
+            Action::UninstallFence(blocked) => {
+                all.for_each(|vip| kernel.set(vip, Entry::Fenced, None, now));
+                process.has_fence = false;
+                if blocked.is_some() {
+                    // The fence has silenced the VIP until now, so another node may have it.
+                    self.machines[index].answered_late_at = now;
+                    self.has_lost_fence = true;
+                }
+            }
+
+            Action::Announce(vips) => vips.into_iter().for_each(|(vip, _)| self.announce(index, vip)),
+            Action::ReadAnswers => process.read_packets(local),
+            // The first address stands for all addresses of the VIP.
+            Action::Probe(vip, range, known) if range.start == 0 && self.machines[index].link => {
+                for to in (0..self.machines.len()).filter(|to| *to != index) {
+                    self.send_arp(index, to, vip, Arp::Request);
+                    if known == Some(mac(to)) {
+                        self.send_arp(index, to, vip, Arp::Request);
+                    }
+                }
+            }
+            Action::Resign(resignations) => {
+                for resignation in resignations {
+                    let payload = Rc::new(Payload::Guard { id: process.id, resignation });
+                    (0..self.machines.len()).for_each(|to| self.send(index, to, 0, 0, &payload));
+                }
+            }
+            Action::Exit => process.has_ended = true,
+            Action::UpdateMoveRules
+            | Action::InstallFence
+            | Action::OpenFence(_)
+            | Action::CloseFence(_)
+            | Action::Probe(..)
+            | Action::Ping(..)
+            | Action::AwaitRenewal
+            | Action::Pause(_) => {}
+        }
+    }
+
+    /// Whether the kernel refuses a request. The guard reports that.
+    fn refuses(&mut self, index: usize, process: &mut GuardProcess, request: Request) -> bool {
+        let refuses = self.machines[index].kernel.refuses == Some(request);
+        if refuses {
+            process.reports.push(Report::Trouble { text: String::new() });
+        }
+        refuses
+    }
+
+    /// Adds or renews addresses, and returns the VIPs for which the kernel refuses that.
+    fn lease(&mut self, index: usize, process: &mut GuardProcess, leases: &[(usize, Entry)]) -> Vec<usize> {
+        if self.refuses(index, process, Request::AddAddress) {
+            return leases.iter().map(|(vip, _)| *vip).collect();
+        }
+        let local = self.local(index);
+        for (vip, entry) in leases {
+            self.machines[index].kernel.lease(*vip, *entry, local, self.now, &mut self.random);
+        }
+        Vec::new()
+    }
+
+    fn remove(&mut self, index: usize, process: &mut GuardProcess, mut vips: Vec<usize>, entry: Entry) {
+        if !self.refuses(index, process, Request::RemoveAddress) {
+            vips.drain(..).for_each(|vip| self.machines[index].kernel.set(vip, entry, None, self.now));
+        }
+        process.guard.handle(guard::Event::Finished(vips), self.local(index));
+    }
+
+    /// Renews the rules at once. The leases follow while the guard goes on.
+    fn renew(&mut self, index: usize, process: &mut GuardProcess, vips: &[usize], decided_at: Time) {
+        let (now, local) = (self.now, self.local(index));
+        let leases = process.entries(vips);
+        self.write_move_rules(index, process);
+        let kernel = &mut self.machines[index].kernel;
+        for (vip, _) in leases.iter().filter(|(_, entry)| process.has_fence && *entry == Entry::Address) {
+            kernel.set(*vip, Entry::Fenced, Some(local + RULE_LIFETIME), now);
+            process.guard.handle(guard::Event::FenceChecked(*vip, kernel.has(*vip, Entry::FenceOpen)), local);
+        }
+        if !leases.is_empty() {
+            let ends_at = if kernel.delay.is_zero() { now } else { now + self.random.up_to(kernel.delay) };
+            let call = Call {
+                action: Action::AwaitRenewal,
+                decided_at,
+                begins_at: now,
+                ends_at,
+                heartbeat_at: None,
+            };
+            process.renewal = Some((call, leases));
+        }
+    }
+
+    fn write_move_rules(&mut self, index: usize, process: &mut GuardProcess) {
+        let local = self.local(index);
+        if self.refuses(index, process, Request::MoveRules) {
+            process.move_rules.clear();
+            return process.guard.handle(guard::Event::MoveRulesRefused, local);
+        }
+        process.move_rules = process.needed_move_rules().collect();
+        for (vip, (is_hidden, _)) in process.move_rules.iter().enumerate() {
+            self.machines[index].kernel.set(
+                vip,
+                Entry::Hidden,
+                is_hidden.then(|| local + RULE_LIFETIME),
+                self.now,
+            );
+        }
+    }
+
+    /// Reports the state of the link if it has changed, and looks for missing addresses.
+    fn read_interface(&mut self, index: usize, process: &mut GuardProcess) {
+        let (machine, local) = (&self.machines[index], self.local(index));
+        let has_changed = process.reported_link.replace(machine.link) != Some(machine.link);
+        let state = if machine.link { LinkState::Up } else { LinkState::Down };
+        for vip in 0..process.guard.vips().len() {
+            if has_changed {
+                let report = VipReport::Link { state, mac: mac(index), knows_subnet: true };
+                process.reports.push(Report::Vip(vip_id(vip), report));
+            }
+            if machine.link && !machine.kernel.has(vip, Entry::Address) {
+                process.guard.handle(guard::Event::AddressMissing(vip), local);
+            }
+        }
+    }
+
+    fn announce(&mut self, index: usize, vip: usize) {
+        // A closed fence drops the announcement.
+        if self.machines[index].answers(vip) {
+            for to in (0..self.machines.len() + self.clients.len()).filter(|to| *to != index) {
+                self.send_arp(index, to, vip, Arp::Announcement);
+            }
+        }
     }
 }

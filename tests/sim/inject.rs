@@ -3,11 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use chinthe_core::timing::LEASE_RENEWAL;
 use chinthe_core::{Input, Override};
 
 use crate::actions::CHANNEL_DELAY;
-use crate::faults::{Fault, OperatorCommand};
-use crate::machine::{backend_address, backend_id, mac, member, vip_id};
+use crate::daemon::Daemon;
+use crate::faults::{Fault, OperatorCommand, Stall};
+use crate::kernel::{Entry, Request};
+use crate::machine::{Machine, backend_address, backend_id, member, vip_id};
 use crate::network::Quality;
 use crate::world::{Event, World};
 
@@ -33,7 +36,7 @@ impl World {
                 if let Some(running) = &mut machine.daemon {
                     running.stopped |= daemon;
                 }
-                machine.guards.iter_mut().for_each(|running| running.stopped |= guard);
+                machine.guard.iter_mut().for_each(|running| running.stopped |= guard);
             }
             Fault::Continue(machine) => self.continue_processes(*machine),
             Fault::Pause { machine, clock_stands } => {
@@ -46,8 +49,8 @@ impl World {
             Fault::Kill { machine, daemon, guard } => self.kill(*machine, *daemon, *guard),
             Fault::PowerOff(machine) => {
                 let machine = &mut self.machines[*machine];
-                machine.kernel.remove_all(now);
-                machine.guards.clear();
+                machine.kernel.clear(now);
+                machine.guard = None;
                 (machine.daemon, machine.paused, machine.powered) = (None, None, false);
             }
             Fault::Start(machine) => {
@@ -71,9 +74,15 @@ impl World {
             }
             Fault::RemoveAddresses(machine) => {
                 if self.machines[*machine].runs() {
-                    (0..self.common.vips).for_each(|vip| self.remove_address(*machine, vip, None));
+                    let kernel = &mut self.machines[*machine].kernel;
+                    (0..self.common.vips).for_each(|vip| kernel.set(vip, Entry::Address, None, now));
+                    self.report_interface_change(*machine);
                 }
             }
+            Fault::SlowKernel { machine, delay } => self.machines[*machine].kernel.delay = *delay,
+            Fault::Busy { machine, packet_time } => self.machines[*machine].kernel.packet_time = *packet_time,
+            Fault::Refuse { machine, request } => self.set_refusal(*machine, *request),
+            Fault::Stall { machine, stall } => self.machines[*machine].stall = Some(*stall),
             Fault::Command(command) => self.run_command(command),
             Fault::Gossip { machine, runs } => self.set_gossip_runs(*machine, *runs),
             Fault::Configure { machine, node, config } => {
@@ -93,13 +102,17 @@ impl World {
         self.network.healed_at = now;
         self.wake_up_delay = Duration::ZERO;
         for (machine, off) in stay_off.iter().enumerate() {
+            let Machine { kernel, stall, .. } = &mut self.machines[machine];
+            (kernel.delay, kernel.packet_time, *stall) = Default::default();
+            self.set_refusal(machine, None);
             self.resume(machine);
             self.continue_processes(machine);
             self.set_link(machine, true);
             self.set_gossip_runs(machine, true);
-            if *off {
+            if *off || self.machines[machine].daemon.as_ref().is_some_and(Daemon::is_stopping_slowly) {
                 self.kill(machine, true, false);
-            } else {
+            }
+            if !*off {
                 self.start(machine);
             }
         }
@@ -124,14 +137,45 @@ impl World {
         }
     }
 
-    fn continue_processes(&mut self, index: usize) {
+    fn set_refusal(&mut self, index: usize, request: Option<Request>) {
+        let machine = &mut self.machines[index];
+        if std::mem::replace(&mut machine.kernel.refuses, request).is_some() {
+            // The guard tries again with its next renewal.
+            machine.record_delay(self.now + LEASE_RENEWAL * 11 / 10);
+        }
+    }
+
+    /// Counts an action of the guard or an output of the daemon. Returns the stall that begins with it, and stops the processes;
+    /// a guard that is running stops itself.
+    pub(crate) fn take_stall(&mut self, index: usize, in_guard: bool, is_change: bool) -> Option<Stall> {
+        let machine = &mut self.machines[index];
+        let stall = machine
+            .stall
+            .as_mut()
+            .filter(|stall| stall.in_guard == in_guard && (is_change || stall.counts_all))?;
+        if stall.after > 0 {
+            stall.after -= 1;
+            return None;
+        }
+        let stall = machine.stall.take()?;
+        machine.daemon.iter_mut().for_each(|daemon| daemon.stopped |= !in_guard || stall.stops_both);
+        machine.guard.iter_mut().for_each(|guard| guard.stopped |= stall.stops_both);
+        self.trace.note(self.now, || format!("-- n{} stalls: {stall:?}", index + 1));
+        self.schedule_in(stall.lasting, Event::EndStall(index));
+        Some(stall)
+    }
+
+    pub(crate) fn continue_processes(&mut self, index: usize) {
         let now = self.now;
         let machine = &mut self.machines[index];
         let daemon_stopped = machine.daemon.as_ref().is_some_and(|daemon| daemon.stopped);
-        if !daemon_stopped && machine.guards.iter().all(|guard| !guard.stopped) {
+        if !daemon_stopped && machine.guard.as_ref().is_none_or(|guard| !guard.stopped) {
             return;
         }
-        machine.guards.iter_mut().for_each(|guard| guard.stopped = false);
+        if let Some(guard) = machine.guard.as_mut().filter(|guard| guard.stopped) {
+            guard.stopped = false;
+            guard.running_since = guard.running_since.max(now);
+        }
         if let Some(daemon) = machine.daemon.as_mut() {
             daemon.stopped = false;
             daemon.running_since = now;
@@ -141,13 +185,10 @@ impl World {
 
     /// Runs the processes of a machine, in a random order.
     fn wake_processes(&mut self, index: usize) {
-        let guards: Vec<u64> = self.machines[index].guards.iter().map(|guard| guard.id).collect();
         if self.random.coin() {
             self.run_daemon(index);
         }
-        for guard in guards {
-            self.run_guard(index, guard);
-        }
+        self.run_guard(index);
         self.run_daemon(index);
     }
 
@@ -160,9 +201,7 @@ impl World {
         }
         machine.back_since = self.now;
         // The kernel checks its timers before any process runs.
-        self.schedule_in(Duration::ZERO, Event::CheckLeases(index));
-        self.schedule_in(Duration::ZERO, Event::CheckFences(index));
-        self.run_to(self.now);
+        self.check_kernel(index);
         self.wake_processes(index);
     }
 
@@ -175,23 +214,15 @@ impl World {
         if up {
             machine.back_since = self.now;
         }
-        // A witness does not use the VIPs' interfaces.
-        if self.common.witness == Some(index) {
-            return;
-        }
-        machine.guards.iter_mut().for_each(|guard| guard.link = Some((up, mac(index))));
-        let guards: Vec<u64> = machine.guards.iter().map(|guard| guard.id).collect();
-        for guard in guards {
-            self.run_guard(index, guard);
+        if let Some(guard) = &mut machine.guard {
+            guard.has_changes = true;
+            self.run_guard(index);
         }
     }
 
     fn kill(&mut self, machine: usize, daemon: bool, guard: bool) {
-        if guard {
-            let killed: Vec<u64> = self.machines[machine].guards.drain(..).map(|guard| guard.id).collect();
-            for guard in killed {
-                self.schedule_in(CHANNEL_DELAY, Event::GuardLost { machine, guard });
-            }
+        if let Some(killed) = self.machines[machine].guard.take_if(|_| guard) {
+            self.schedule_in(CHANNEL_DELAY, Event::GuardLost { machine, guard: killed.id });
         }
         if daemon {
             self.end_daemon(machine);

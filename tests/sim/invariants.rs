@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use chinthe_core::timing::{GUARD_HEARTBEAT, LONGEST_LEASE};
 use chinthe_core::{AdminState, Cause, Time, Transition, VipState};
 
-use crate::kernel::{LEASE, LEASE_DELAY};
 use crate::machine::node_name;
 use crate::world::World;
 
@@ -106,10 +106,39 @@ impl Invariants {
         }
     }
 
+    /// A guard lets its kernel answer only while the daemon's order lasts, and only inside the fence. Otherwise a stall at this
+    /// moment leaves two holders.
+    pub(crate) fn check_first_answer(
+        &mut self,
+        now: Time,
+        index: usize,
+        is_ordered: bool,
+        lacks_fence: bool,
+    ) {
+        if !is_ordered {
+            self.report(
+                now,
+                format!("the guard of n{} lets its kernel answer after the end of the hold", index + 1),
+            );
+        } else if lacks_fence {
+            self.report(now, format!("the guard of n{} lets its kernel answer without a fence", index + 1));
+        }
+    }
+
+    /// A guard that has run all the time does not count as hung, however slow its kernel or its machine is.
+    pub(crate) fn check_hung_guard(&mut self, world: &World, index: usize) {
+        let machine = &world.machines[index];
+        if let Some(guard) = machine.guard.as_ref().filter(|guard| !guard.stopped)
+            && world.now > guard.running_since.max(machine.back_since) + GUARD_HEARTBEAT * 3
+        {
+            self.report(world.now, format!("n{} takes its guard for hung although it works", index + 1));
+        }
+    }
+
     /// Checks the current state of the world.
     pub(crate) fn check(&mut self, world: &World) {
         for (index, machine) in world.machines.iter().enumerate() {
-            if machine.is_whole() {
+            if machine.is_whole(world.now) {
                 self.whole_since[index].get_or_insert(world.now);
             } else {
                 self.whole_since[index] = None;
@@ -139,9 +168,10 @@ impl Invariants {
                 .max(*advertised_since)
                 .max(daemon.running_since)
                 .max(machine.back_since)
+                .max(machine.hindered_until(world.now))
                 // A new guard reports at once which addresses are missing.
                 .max(self.whole_since[index].unwrap_or(Time::ZERO));
-            let guard = if machine.is_whole() { Duration::ZERO } else { WITHOUT_GUARD };
+            let guard = if machine.is_whole(world.now) { Duration::ZERO } else { WITHOUT_GUARD };
             // When grants are about to expire, no beacon is sent, so the fence closes before the hold ends.
             let grants = if world.common.majority { world.common.interval } else { Duration::ZERO };
             if world.now.since(since) > REPORT_DELAY + guard + grants + world.wake_up_delay {
@@ -184,7 +214,9 @@ impl Invariants {
     /// Two machines that reach each other answer at the same time only after a fault, and not for long.
     fn check_connected_pair(&mut self, world: &World, a: usize, b: usize, since: Time) {
         let others = || (0..world.machines.len()).filter(|c| *c != a && *c != b);
-        let back_since = world.machines[a].back_since.max(world.machines[b].back_since);
+        let back_since =
+            [a, b].map(|index| world.machines[index].back_since.max(world.machines[index].answered_late_at));
+        let back_since = back_since[0].max(back_since[1]);
         let connected_since = world.network.connected_since(a, b);
         let mut reunited = connected_since.max(back_since).max(world.network.healed_at);
         let is_whole = |index: usize| self.whole_since[index].is_some_and(|since| since <= reunited);
@@ -211,6 +243,10 @@ impl Invariants {
             }
             advertisement_time(world) + leftover_time(world) + ROUND_TRIPS + world.wake_up_delay
         };
+        // A hindered guard ends later what a fault has begun.
+        if since <= reunited + allowed {
+            reunited = reunited.max(hindered_until(world, a, b));
+        }
         if world.now > reunited + allowed {
             let (a, b) = (a + 1, b + 1);
             let text = format!("n{a} and n{b} both answer since {since:?}, connected since {reunited:?}");
@@ -226,7 +262,7 @@ impl Invariants {
         } else {
             leftover_time(world) + ROUND_TRIPS + world.wake_up_delay
         };
-        if world.now > since + allowed {
+        if world.now > since.max(hindered_until(world, a, b)) + allowed {
             let (a, b) = (a + 1, b + 1);
             self.report(
                 world.now,
@@ -241,7 +277,8 @@ impl Invariants {
         let leftover = leftover_time(world) + ROUND_TRIPS + world.wake_up_delay;
         let is_whole = |index: usize| self.whole_since[index].is_some_and(|whole| whole + leftover <= since);
         let clock_stood_until = world.machines[a].clock_stood_until.max(world.machines[b].clock_stood_until);
-        let allowed_until = (since + leftover).max(clock_stood_until + grant_time(world) + ROUND_TRIPS);
+        let allowed_until = (since.max(hindered_until(world, a, b)) + leftover)
+            .max(clock_stood_until + grant_time(world) + ROUND_TRIPS);
         if is_whole(a) && is_whole(b) || world.now > allowed_until {
             let (a, b) = (a + 1, b + 1);
             self.report(
@@ -252,9 +289,13 @@ impl Invariants {
     }
 }
 
+fn hindered_until(world: &World, a: usize, b: usize) -> Time {
+    world.machines[a].hindered_until(world.now).max(world.machines[b].hindered_until(world.now))
+}
+
 /// How long a kernel answers after daemon and guard have died or hang, or after the machine was paused.
 fn leftover_time(world: &World) -> Duration {
-    if world.common.fenced { world.fence_time } else { LEASE + LEASE_DELAY }
+    if world.common.fenced && !world.has_lost_fence { world.fence_time } else { LONGEST_LEASE }
 }
 
 /// How long a voter's promise is valid.

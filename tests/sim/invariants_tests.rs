@@ -9,6 +9,7 @@ use chinthe_core::{
 
 use crate::converged::{check_shares, converged};
 use crate::faults::Fault;
+use crate::kernel::Entry;
 use crate::machine::{Common, Node, SERVICE_ID, member, node_name, vip_id, vip_name};
 use crate::trace::Trace;
 use crate::world::World;
@@ -32,12 +33,12 @@ fn cluster(common: &Common) -> World {
 fn add_address(world: &mut World, machine: usize) {
     let local = world.local(machine);
     let mut random = world.random.clone();
-    world.machines[machine].kernel.add(0, local, &mut random);
+    world.machines[machine].kernel.lease(0, Entry::Address, local, world.now, &mut random);
 }
 
 /// Removes the VIP's address from a machine's kernel without a notification of its guard.
 fn remove_address(world: &mut World, machine: usize) {
-    world.machines[machine].kernel.remove(0, world.now);
+    world.machines[machine].kernel.set(0, Entry::Address, None, world.now);
 }
 
 /// Passes an override to some nodes only.

@@ -1,121 +1,130 @@
-//! The VIPs' addresses in a machine's kernel: their leases and the fence.
+//! The VIPs in a machine's kernel: their leases, the fence, and the rules that hide draining VIPs.
 //!
-//! Both outlast the processes that have set them, which is why a dead node's kernel can still answer for a VIP. Times are
+//! All of them outlast the processes that have set them, which is why a dead node's kernel can still answer for a VIP. Times are
 //! by the machine's clock unless stated otherwise.
 
 use std::time::Duration;
 
 use chinthe_core::Time;
+use chinthe_core::timing::{LEASE, LONGEST_LEASE};
 
 use crate::random::Random;
 
-/// How long the kernel keeps an address that is not refreshed.
-pub(crate) const LEASE: Duration = Duration::from_secs(2);
-/// The kernel removes expired addresses up to this much later.
-pub(crate) const LEASE_DELAY: Duration = Duration::from_millis(1250);
-
 /// The state of all VIPs in one kernel.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Kernel {
     vips: Vec<Vip>,
-    /// The kernel supports the fence: it drops the packets of a VIP that is not kept open.
-    fenced: bool,
-    /// When the fence is checked next, in simulation time.
-    pub(crate) fence_check_at: Option<Time>,
+    /// Each request takes up to this time, because other programs lock the network configuration.
+    pub(crate) delay: Duration,
+    /// The time to send a packet. It is long on a busy machine.
+    pub(crate) packet_time: Duration,
+    pub(crate) refuses: Option<Request>,
+    /// When the timers are checked next, in simulation time.
+    pub(crate) check_at: Option<Time>,
+}
+
+/// A kind of request that a kernel can refuse.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Request {
+    AddAddress,
+    RemoveAddress,
+    MoveRules,
+}
+
+/// What the kernel has for a VIP until a timer ends it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Entry {
+    Address,
+    LoopbackAddress,
+    /// The rule that drops ARP replies for a draining VIP.
+    Hidden,
+    /// The fence is around the VIP. It drops all packets unless it is open.
+    Fenced,
+    FenceOpen,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Vip {
-    /// When the address expires. `None` if the kernel does not have it.
-    leased_until: Option<Time>,
-    /// When the address was last removed or fenced, in simulation time.
+    /// The end of each [`Entry`].
+    ends: [Option<Time>; 5],
+    answers: bool,
+    /// When the kernel last stopped answering, in simulation time.
     silent_since: Time,
-    fence_open: bool,
-    fence_open_until: Time,
 }
 
 impl Kernel {
-    pub(crate) fn new(fenced: bool, vips: usize) -> Self {
-        Self { vips: vec![Vip::default(); vips], fenced, fence_check_at: None }
+    pub(crate) fn new(vips: usize) -> Self {
+        Self { vips: vec![Vip::default(); vips], ..Self::default() }
     }
 
-    pub(crate) fn has_address(&self, vip: usize) -> bool {
-        self.vips[vip].leased_until.is_some()
+    pub(crate) fn has(&self, vip: usize, entry: Entry) -> bool {
+        self.vips[vip].has(entry)
     }
 
-    /// Whether it answers ARP requests for the VIP.
+    /// Whether the kernel answers ARP requests for the VIP.
     pub(crate) fn answers(&self, vip: usize) -> bool {
-        self.vips[vip].answers(self.fenced)
+        self.vips[vip].answers
     }
 
-    /// When it last stopped answering for the VIP, in simulation time.
+    /// When the kernel last stopped answering for the VIP, in simulation time.
     pub(crate) fn silent_since(&self, vip: usize) -> Time {
         self.vips[vip].silent_since
     }
 
-    /// Adds the address or refreshes its lease. Returns when it expires.
-    pub(crate) fn add(&mut self, vip: usize, local: Time, random: &mut Random) -> Time {
-        let until = local + LEASE + random.up_to(LEASE_DELAY);
-        self.vips[vip].leased_until = Some(until);
-        until
+    /// Adds or renews an entry until `end`, or removes it.
+    pub(crate) fn set(&mut self, vip: usize, entry: Entry, end: Option<Time>, now: Time) {
+        self.vips[vip].ends[entry as usize] = end;
+        self.vips[vip].update(now);
     }
 
-    /// Removes the address. Returns whether it was there.
-    pub(crate) fn remove(&mut self, vip: usize, now: Time) -> bool {
-        self.vips[vip].remove(now)
+    /// Adds an address or renews its lease.
+    pub(crate) fn lease(&mut self, vip: usize, entry: Entry, local: Time, now: Time, random: &mut Random) {
+        self.set(vip, entry, Some(local + random.between(LEASE, LONGEST_LEASE)), now);
     }
 
-    pub(crate) fn remove_all(&mut self, now: Time) {
+    /// The machine loses its power.
+    pub(crate) fn clear(&mut self, now: Time) {
         for vip in &mut self.vips {
-            vip.remove(now);
+            vip.ends = [None; 5];
+            vip.update(now);
         }
-    }
-
-    /// Removes the expired addresses. Returns when the next one expires.
-    pub(crate) fn remove_expired(&mut self, local: Time, now: Time) -> Option<Time> {
-        for vip in &mut self.vips {
-            if vip.leased_until.is_some_and(|until| local >= until) {
-                vip.remove(now);
-            }
-        }
-        self.vips.iter().filter_map(|vip| vip.leased_until).min()
-    }
-
-    /// Opens the fence for a VIP.
-    pub(crate) fn open_fence(&mut self, vip: usize, until: Time) {
-        let vip = &mut self.vips[vip];
-        (vip.fence_open, vip.fence_open_until) = (true, until);
     }
 
     /// A beacon keeps an open fence open. It does not open a closed one.
     pub(crate) fn extend_fence(&mut self, until: Time) {
-        for vip in &mut self.vips {
-            vip.fence_open_until = vip.fence_open_until.max(until);
+        for vip in self.vips.iter_mut().filter(|vip| vip.has(Entry::Fenced) && vip.has(Entry::FenceOpen)) {
+            vip.ends[Entry::FenceOpen as usize] = Some(until);
         }
     }
 
-    /// Closes the fences that were not kept open. Returns when the next one closes.
-    pub(crate) fn close_expired_fences(&mut self, local: Time, now: Time) -> Option<Time> {
+    /// Removes the entries whose time is over. True if an address is among them.
+    pub(crate) fn remove_expired(&mut self, local: Time, now: Time) -> bool {
+        let mut has_removed_address = false;
         for vip in &mut self.vips {
-            if vip.answers(self.fenced) && local >= vip.fence_open_until {
-                vip.silent_since = now;
-            }
-            vip.fence_open &= local < vip.fence_open_until;
+            has_removed_address |= vip.ends[Entry::Address as usize].is_some_and(|end| local >= end);
+            vip.ends.iter_mut().for_each(|end| _ = end.take_if(|end| local >= *end));
+            vip.update(now);
         }
-        self.vips.iter().filter(|vip| vip.fence_open).map(|vip| vip.fence_open_until).min()
+        has_removed_address
+    }
+
+    /// When the next entry ends.
+    pub(crate) fn next_timer(&self) -> Option<Time> {
+        self.vips.iter().flat_map(|vip| vip.ends).flatten().min()
     }
 }
 
 impl Vip {
-    fn answers(&self, fenced: bool) -> bool {
-        self.leased_until.is_some() && (self.fence_open || !fenced)
+    fn has(&self, entry: Entry) -> bool {
+        self.ends[entry as usize].is_some()
     }
 
-    fn remove(&mut self, now: Time) -> bool {
-        let had_address = self.leased_until.take().is_some();
-        if had_address {
+    fn update(&mut self, now: Time) {
+        let has_address = self.has(Entry::Address) || self.has(Entry::LoopbackAddress);
+        let is_blocked = self.has(Entry::Hidden) || self.has(Entry::Fenced) && !self.has(Entry::FenceOpen);
+        let answers = has_address && !is_blocked;
+        if std::mem::replace(&mut self.answers, answers) && !answers {
             self.silent_since = now;
         }
-        had_address
     }
 }

@@ -10,7 +10,8 @@ use chinthe_core::{
 };
 
 use crate::daemon::Daemon;
-use crate::guard::Guard;
+use crate::faults::Stall;
+use crate::guard::GuardProcess;
 use crate::kernel::Kernel;
 
 /// The settings that all nodes of a cluster share.
@@ -19,7 +20,11 @@ pub(crate) struct Common {
     pub(crate) interval: Duration,
     /// The number of VIPs. They have the same settings.
     pub(crate) vips: usize,
-    /// They are one group.
+    /// The number of addresses of each VIP.
+    pub(crate) addresses: usize,
+    /// How long connections stay open after a planned move. `None` if there are none.
+    pub(crate) drain_time: Option<Duration>,
+    /// The VIPs are one group.
     pub(crate) grouped: bool,
     pub(crate) placement: Placement,
     /// Repeated hand-backs are delayed.
@@ -55,6 +60,8 @@ impl Common {
         Self {
             interval,
             vips: 1,
+            addresses: 1,
+            drain_time: None,
             grouped: false,
             placement: Placement::Address,
             // In scripted tests nodes come and go all the time.
@@ -114,11 +121,16 @@ pub(crate) struct Machine {
     /// When its link came back or the machine was resumed.
     pub(crate) back_since: Time,
     pub(crate) kernel: Kernel,
-    /// When the kernel checks its leases next.
-    pub(crate) lease_check_at: Option<Time>,
+    /// Until when an action of the guard was delayed, or the kernel has refused it.
+    pub(crate) delayed_until: Time,
+    /// When the kernel last began to answer for a VIP through such an action. No guard can prevent that: the delay can come after
+    /// its last look at the clock.
+    pub(crate) answered_late_at: Time,
+    /// A stall that waits for its moment.
+    pub(crate) stall: Option<Stall>,
     pub(crate) daemon: Option<Daemon>,
-    /// There can be several: a guard whose daemon is dead runs until it has removed the addresses.
-    pub(crate) guards: Vec<Guard>,
+    /// A guard whose daemon is dead runs until it has removed the addresses, or until the next daemon starts.
+    pub(crate) guard: Option<Box<GuardProcess>>,
     /// When the daemon wakes up by itself.
     pub(crate) daemon_wakes_at: Option<Time>,
     /// Orders and reports arrive in the order in which they were sent.
@@ -148,10 +160,12 @@ impl Machine {
             clock_stood_until: Time::ZERO,
             link: true,
             back_since: Time::ZERO,
-            kernel: Kernel::new(common.fenced, common.vips),
-            lease_check_at: None,
+            kernel: Kernel::new(common.vips),
+            delayed_until: Time::ZERO,
+            answered_late_at: Time::ZERO,
+            stall: None,
             daemon: None,
-            guards: Vec::new(),
+            guard: None,
             daemon_wakes_at: None,
             last_order_at: Time::ZERO,
             last_report_at: Time::ZERO,
@@ -175,41 +189,49 @@ impl Machine {
         self.runs() && self.daemon.as_ref().is_some_and(|daemon| !daemon.stopped)
     }
 
-    /// Whether the daemon and its guard run.
-    pub(crate) fn is_whole(&self) -> bool {
-        let guard = self.daemon.as_ref().and_then(|daemon| daemon.guard);
-        let runs = |guard: &Guard| !guard.stopped && guard.starts_at.is_none();
-        self.daemon_runs() && self.guards.iter().any(|g| Some(g.id) == guard && runs(g))
+    /// Whether the daemon and its guard run, and the kernel does what the guard requests.
+    pub(crate) fn is_whole(&self, now: Time) -> bool {
+        let is_responsive = self.guard.as_ref().is_some_and(|guard| guard.is_responsive(now));
+        self.daemon_runs() && is_responsive && self.kernel.refuses.is_none()
+    }
+
+    pub(crate) fn record_delay(&mut self, until: Time) {
+        self.delayed_until = self.delayed_until.max(until);
+    }
+
+    /// The latest moment at which the guard could not do what it had decided.
+    pub(crate) fn hindered_until(&self, now: Time) -> Time {
+        if self.kernel.refuses.is_some() { now } else { self.delayed_until }
     }
 }
 
-const MILLION: i128 = 1_000_000;
+const MILLION: i64 = 1_000_000;
 
 /// A machine's monotonic clock. It runs slightly too fast or too slow, and can stand still while the machine is paused.
 #[derive(Debug, Clone)]
 pub(crate) struct Clock {
     /// Its value when the simulation's clock shows zero.
-    offset: i128,
+    offset: i64,
     /// How much too fast it runs, in parts per million.
-    rate: i128,
+    rate: i64,
     /// How long it has stood still.
     stood: Duration,
 }
 
 impl Clock {
     pub(crate) fn new(offset: Duration, rate: i32) -> Self {
-        Self { offset: offset.as_nanos() as i128, rate: i128::from(rate), stood: Duration::ZERO }
+        Self { offset: offset.as_nanos() as i64, rate: rate.into(), stood: Duration::ZERO }
     }
 
     /// Converts simulation time to the machine's time.
     pub(crate) fn local(&self, at: Time) -> Time {
-        let run = i128::from((at - self.stood).as_nanos());
-        Time::from_nanos((self.offset + run * (MILLION + self.rate) / MILLION) as u64)
+        let run = (at - self.stood).as_nanos() as i64;
+        Time::from_nanos((self.offset + run + (run * self.rate).div_euclid(MILLION)) as u64)
     }
 
     /// Converts the machine's time to the first moment of simulation time at which the clock shows it.
     pub(crate) fn global(&self, local: Time) -> Time {
-        let run = (i128::from(local.as_nanos()) - self.offset).max(0) * MILLION;
+        let run = (local.as_nanos() as i64 - self.offset).max(0) * MILLION;
         // Rounded up, so that no process wakes too early.
         let run = (run + MILLION + self.rate - 1) / (MILLION + self.rate);
         Time::from_nanos(run as u64) + self.stood

@@ -1,8 +1,8 @@
-//! A simulator for whole clusters. Real cores run on a virtual clock, with simulated guards, kernels, clients and a
-//! network with faults. The same seed always gives the same run.
+//! A simulator for whole clusters. Real cores, supervisors and guards run on a virtual clock, with simulated kernels,
+//! channels, clients and a network with faults. The same seed always gives the same run.
 //!
 //! * The simulation: `world` has the queue of events. `machine`, `kernel`, `daemon` and `guard` are the parts of a node,
-//!   and `actions` carries out what cores and guards request. `network`, `gossip` and `client` are the rest.
+//!   and `actions` carries out what the cores request. `network`, `gossip` and `client` are the rest.
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes wrong, and `inject` lets
 //!   it happen. `invariants` checks every step, and `converged` the state at the end.
 //! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), and

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::Duration;
 
+use chinthe_core::timing::{LONGEST_HOLD, LONGEST_LEASE};
 use chinthe_core::{Placement, ProbeMethod};
 
 use crate::converged::{converged, is_hand_back_delayed};
 use crate::faults::{CLOCK_DIFFERENCE, Faults};
-use crate::kernel::{LEASE, LEASE_DELAY};
 use crate::machine::{Common, Node};
 use crate::random::Random;
 use crate::trace::Trace;
@@ -31,13 +31,15 @@ pub(crate) enum Features {
     DeadPorts,
     /// Also an attacker who repeats messages.
     Attacker,
+    /// Also draining, many addresses, kernels that are slow or refuse, and stalls between two actions.
+    GuardFaults,
     /// The VIPs are one group.
     Group,
 }
 
 impl Features {
     /// Everything for VIPs without a group.
-    pub(crate) const ALL: Self = Self::Attacker;
+    pub(crate) const ALL: Self = Self::GuardFaults;
 }
 
 /// The result of a run.
@@ -67,10 +69,9 @@ const REACH_DELAY: Duration = Duration::from_secs(3);
 const MOVE_TIME: Duration = Duration::from_millis(200);
 /// The time until all clients send to the holder.
 const CLIENT_TIME: Duration = Duration::from_secs(2);
-/// The shortest and the longest time of a majority's grants, and the longest hold.
+/// The shortest and the longest time of a majority's grants.
 const SHORTEST_GRANT: Duration = Duration::from_millis(500);
 const LONGEST_GRANT: Duration = Duration::from_millis(2700);
-const LONGEST_HOLD: Duration = Duration::from_millis(1600);
 /// Nothing may move for this long at the end. Most runs check a shorter time.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 const SHORT_QUIET_TIME: Duration = Duration::from_secs(2);
@@ -82,6 +83,7 @@ const RELOADS_SEED: u64 = 0x4e10_ad00;
 const LARGE_CLUSTERS_SEED: u64 = 0xc0d0_0000;
 const ONE_SEED_SEED: u64 = 0x5eed_0000;
 const DEAD_PORTS_SEED: u64 = 0xdead_0000;
+const GUARD_FAULTS_SEED: u64 = 0x6a4d_0000;
 
 /// What is drawn from one seed.
 struct Scenario {
@@ -129,6 +131,15 @@ impl Scenario {
                 faults.add_dead_ports(&mut dead_ports, nodes.len());
             }
         }
+        if features >= Features::GuardFaults {
+            let mut guards = Random::new(seed ^ GUARD_FAULTS_SEED);
+            common.drain_time =
+                guards.pick(&[None, Some(Duration::from_secs(1)), Some(Duration::from_secs(3))]);
+            if guards.coin() {
+                common.addresses = guards.pick(&[1, 1, 1, chinthe_config::MAX_VIP_ADDRESSES / common.vips]);
+                faults.add_guard_faults(&mut guards, &nodes);
+            }
+        }
         if features == Features::Group {
             (common.grouped, common.vips, common.placement) = (true, common.vips.max(2), Placement::Address);
         }
@@ -144,7 +155,7 @@ impl Scenario {
         }
         if common.probe_method == ProbeMethod::Timeout {
             // Two nodes whose checks end at the same moment may both have to start again.
-            time += (LEASE + LEASE_DELAY + LONGEST_HOLD) * 2;
+            time += (LONGEST_LEASE + LONGEST_HOLD) * 2;
         }
         if common.gossip.is_some() {
             time += SYNC_TIME;
@@ -248,7 +259,7 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
 fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Option<usize>>, String> {
     let Scenario { common, faults, .. } = scenario;
     let checks = common.check_interval.unwrap_or_default() * (common.rise.max(common.fall) + 1);
-    let limit = LEASE + LEASE_DELAY + SETTLE_TIME + common.interval * 10 + checks + scenario.extra_time();
+    let limit = LONGEST_LEASE + SETTLE_TIME + common.interval * 10 + checks + scenario.extra_time();
     let is_any_barred = (0..world.machines.len()).any(|machine| world.is_barred(machine));
     world.run_to(world.now + faults.overrides_expire_after());
     if common.backends > 0 {

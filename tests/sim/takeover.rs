@@ -198,7 +198,7 @@ fn a_guard_that_hangs_or_dies_is_replaced_and_the_vip_stays() {
         world.inject(&fault);
         assert_answers_for(&mut world, Duration::from_secs(5));
         assert_ne!(guard_of_holder(&world), first_guard);
-        assert!(world.machines[0].is_whole());
+        assert!(world.machines[0].is_whole(world.now));
         assert_eq!(world.invariants.transitions_since(begin), 0);
         assert_eq!(world.invariants.violations, []);
         assert_eq!(converged(&world), Ok(vec![Some(0)]));
@@ -235,7 +235,7 @@ fn a_guard_that_dies_just_after_its_start_is_replaced_after_a_delay() {
     world.inject_for(&kill, Duration::from_millis(600));
     assert_eq!(guard_of_holder(&world), None);
     world.run_to(world.now + Duration::from_secs(6));
-    assert!(world.machines[0].is_whole());
+    assert!(world.machines[0].is_whole(world.now));
     assert_eq!(world.invariants.violations, []);
     assert_eq!(converged(&world), Ok(vec![Some(0)]));
 }

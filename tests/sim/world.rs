@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe_core::{Input, Message, Resignation, Time};
+use chinthe_core::guard::{self, GuardVip, InheritedHold, Report};
+use chinthe_core::{Input, Message, Resignation, Time, VipId};
 
+use crate::actions::CHANNEL_DELAY;
 use crate::client::{Client, Request};
 use crate::daemon::{Daemon, SOCKET_BUFFER};
 use crate::gossip::GossipMessage;
-use crate::guard::{Guard, InheritedHold, Order};
+use crate::guard::GuardProcess;
 use crate::invariants::Invariants;
 use crate::machine::{
-    Clock, Common, Machine, Node, SERVICE_ID, backend_address, backend_id, check_id, core, mac,
+    Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, check_id, core,
+    incarnation, mac, vip_id,
 };
 use crate::network::Network;
 use crate::random::Random;
@@ -36,6 +39,8 @@ pub(crate) struct World {
     pub(crate) common: Common,
     /// How long a beacon keeps the fence open.
     pub(crate) fence_time: Duration,
+    /// A guard has given its fence up.
+    pub(crate) has_lost_fence: bool,
     pub(crate) network: Network,
     pub(crate) machines: Vec<Machine>,
     /// Each client's ARP entry for each VIP.
@@ -103,18 +108,17 @@ pub(crate) enum Event {
         machine: usize,
         incarnation: u64,
     },
-    /// A guard receives an order.
-    Order {
+    /// A guard receives orders, or notices that its daemon has ended.
+    Channel {
         machine: usize,
         guard: u64,
-        order: Order,
+        event: guard::Event,
     },
-    /// A daemon receives its guard's report. With a hold: its term.
-    Report {
+    /// A daemon receives its guard's reports.
+    Reports {
         machine: usize,
         guard: u64,
-        report: Box<Input>,
-        term: Option<u32>,
+        reports: Vec<Report>,
     },
     /// A backend is checked.
     HealthCheck {
@@ -130,19 +134,11 @@ pub(crate) enum Event {
         check: usize,
     },
     WakeDaemon(usize),
-    WakeGuard {
-        machine: usize,
-        guard: u64,
-    },
-    /// A kernel removes expired addresses.
-    CheckLeases(usize),
-    /// A kernel closes fences.
-    CheckFences(usize),
-    /// A guard notices that its daemon has ended.
-    DaemonLost {
-        machine: usize,
-        guard: u64,
-    },
+    WakeGuard(usize),
+    /// A kernel removes expired addresses and rules.
+    CheckKernel(usize),
+    /// The processes of a machine continue after a [`Stall`](crate::faults::Stall).
+    EndStall(usize),
     /// A daemon notices that its guard has ended.
     GuardLost {
         machine: usize,
@@ -229,6 +225,7 @@ impl World {
             invariants: Invariants::new(machines.len(), common.vips),
             backends: vec![true; common.backends],
             fence_time: core(0, nodes.len(), &nodes[0], 0, common, Time::ZERO).fence_time(),
+            has_lost_fence: false,
             common: common.clone(),
             gossip_random: Random::new(seed ^ GOSSIP_SEED),
             attacker: Attacker::new(seed),
@@ -316,7 +313,8 @@ impl World {
         self.trace.note(self.now, || format!("n{} starts, incarnation {incarnation}", index + 1));
         let daemon = Daemon::new(incarnation, core, self.machines.len(), self.now, local);
         self.machines[index].daemon = Some(daemon);
-        self.start_first_guard(index);
+        self.start_guard(index, &BTreeMap::new(), self.now);
+        self.run_guard(index);
         self.start_gossip(index);
         if self.common.witness != Some(index) {
             self.start_services(index, incarnation);
@@ -342,31 +340,31 @@ impl World {
         }
     }
 
-    /// Starts the first guard of a daemon. It removes the addresses that an earlier daemon has left.
-    fn start_first_guard(&mut self, index: usize) {
-        let (id, local) = (self.new_process(), self.local(index));
-        self.machines[index].kernel.remove_all(self.now);
-        self.add_guard(index, Guard::first(id, self.common.vips, local), true);
-    }
-
     /// Starts a guard in place of a lost one. It continues with the holds when it is ready.
-    pub(crate) fn start_next_guard(&mut self, index: usize, holds: &[Option<InheritedHold>]) {
+    pub(crate) fn start_next_guard(&mut self, index: usize, holds: &BTreeMap<VipId, InheritedHold>) {
         self.trace.note(self.now, || format!("n{} starts another guard for {holds:?}", index + 1));
-        let (id, local) = (self.new_process(), self.local(index));
         let at = self.now + self.random.between(Duration::from_millis(2), Duration::from_millis(8));
-        self.add_guard(index, Guard::next(id, holds, at, local), false);
-        self.schedule_at(at, Event::WakeGuard { machine: index, guard: id });
+        self.start_guard(index, holds, at);
+        self.schedule_at(at, Event::WakeGuard(index));
     }
 
-    fn add_guard(&mut self, index: usize, mut guard: Guard, is_first: bool) {
-        let (id, local) = (guard.id, self.local(index));
+    /// The launcher kills an earlier guard that still runs.
+    fn start_guard(&mut self, index: usize, holds: &BTreeMap<VipId, InheritedHold>, at: Time) {
+        let vip = |id: VipId| GuardVip {
+            id,
+            addresses: vec![address(index); self.common.addresses],
+            subnets: Vec::new(),
+            is_owner: false,
+            interface: String::new(),
+            inherited: holds.get(&id).copied(),
+        };
         // A witness does not need the VIPs' interfaces.
-        guard.link = (self.common.witness != Some(index)).then_some((self.machines[index].link, mac(index)));
-        self.machines[index].guards.push(guard);
-        if let Some(daemon) = &mut self.machines[index].daemon {
-            daemon.set_guard(id, is_first, local);
-        }
-        self.run_guard(index, id);
+        let count = if self.common.witness == Some(index) { 0 } else { self.common.vips };
+        let vips = (0..count).map(vip_id).map(vip).collect();
+        let (id, local) = (self.new_process(), self.machines[index].clock.local(at));
+        self.machines[index].guard = Some(Box::new(GuardProcess::new(id, vips, at, local)));
+        self.daemon_mut(index).guard = Some(id);
+        self.handle(index, Input::GuardIncarnation(incarnation(id)));
     }
 
     fn new_process(&mut self) -> u64 {
@@ -389,16 +387,16 @@ impl World {
             Event::Gossip { to, from, message } => self.receive_gossip(to, from, message),
             Event::GossipRound { machine, incarnation } => self.gossip(machine, incarnation),
             Event::PublishState { machine, incarnation } => self.publish(machine, incarnation),
-            Event::Order { machine, guard, order } => {
-                if let Some(guard) = self.guard_mut(machine, guard) {
-                    guard.orders.push_back(order);
+            Event::Channel { machine, guard, event } => {
+                if let Some(guard) = self.machines[machine].guard.as_mut().filter(|known| known.id == guard) {
+                    guard.channel.push_back(event);
+                    self.run_guard(machine);
                 }
-                self.run_guard(machine, guard);
             }
-            Event::Report { machine, guard, report, term } => {
+            Event::Reports { machine, guard, reports } => {
                 let daemon = self.machines[machine].daemon.as_mut();
                 if let Some(daemon) = daemon.filter(|daemon| daemon.guard == Some(guard)) {
-                    daemon.reports.push_back((*report, term));
+                    daemon.reports.push_back(reports);
                     self.run_daemon(machine);
                 }
             }
@@ -423,15 +421,9 @@ impl World {
                     self.run_daemon(machine);
                 }
             }
-            Event::WakeGuard { machine, guard } => self.run_guard(machine, guard),
-            Event::CheckLeases(machine) => self.check_leases(machine),
-            Event::CheckFences(machine) => self.check_fences(machine),
-            Event::DaemonLost { machine, guard } => {
-                if let Some(guard) = self.guard_mut(machine, guard) {
-                    guard.orphaned = true;
-                }
-                self.run_guard(machine, guard);
-            }
+            Event::WakeGuard(machine) => self.run_guard(machine),
+            Event::CheckKernel(machine) => self.check_kernel(machine),
+            Event::EndStall(machine) => self.continue_processes(machine),
             Event::GuardLost { machine, guard } => {
                 let daemon = self.machines[machine].daemon.as_mut();
                 if let Some(daemon) = daemon.filter(|daemon| daemon.guard == Some(guard)) {
@@ -449,10 +441,6 @@ impl World {
     /// Whether a machine's daemon is still the process with this incarnation.
     pub(crate) fn has_incarnation(&self, machine: usize, incarnation: u64) -> bool {
         self.machines[machine].daemon.as_ref().is_some_and(|daemon| daemon.incarnation == incarnation)
-    }
-
-    pub(crate) fn guard_mut(&mut self, machine: usize, id: u64) -> Option<&mut Guard> {
-        self.machines[machine].guards.iter_mut().find(|guard| guard.id == id)
     }
 
     /// Passes an input from another thread to a daemon.
@@ -500,17 +488,14 @@ impl World {
                 self.send_arp(to, from, vip, Arp::Reply);
             }
             // Clients don't probe: they give their own address.
-            if from < self.machines.len() {
-                let local = self.local(to);
-                let guards = self.machines[to].guards.iter_mut();
-                guards.for_each(|guard| guard.receive_probe(vip, mac(from), local));
+            if from >= self.machines.len() {
+                return;
             }
-            return;
         }
-        for guard in 0..self.machines[to].guards.len() {
-            self.machines[to].guards[guard].receive_arp(vip, mac(from));
-            let id = self.machines[to].guards[guard].id;
-            self.run_guard(to, id);
+        if let Some(guard) = &mut self.machines[to].guard {
+            let event = if packet == Arp::Request { guard::Event::Probed } else { guard::Event::Claimed };
+            guard.receive(vip, event(vip, mac(from)));
+            self.run_guard(to);
         }
     }
 
@@ -558,45 +543,35 @@ impl World {
         }
     }
 
-    pub(crate) fn schedule_lease_check(&mut self, machine: usize, at: Time) {
-        if self.machines[machine].lease_check_at.is_none_or(|known| known <= self.now || at < known) {
-            self.machines[machine].lease_check_at = Some(at);
-            self.schedule_at(at, Event::CheckLeases(machine));
+    pub(crate) fn schedule_kernel_check(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        let Some(timer) = machine.kernel.next_timer() else { return };
+        let at = machine.clock.global(timer).max(self.now);
+        if machine.kernel.check_at.is_none_or(|known| at < known) {
+            machine.kernel.check_at = Some(at);
+            self.schedule_at(at, Event::CheckKernel(index));
         }
     }
 
-    fn check_leases(&mut self, machine: usize) {
-        let local = self.local(machine);
-        if self.machines[machine].paused.is_some() {
+    pub(crate) fn check_kernel(&mut self, index: usize) {
+        let (now, local) = (self.now, self.local(index));
+        let machine = &mut self.machines[index];
+        machine.kernel.check_at.take_if(|at| now >= *at);
+        if machine.paused.is_some() {
             return;
         }
-        if let Some(until) = self.machines[machine].kernel.remove_expired(local, self.now) {
-            let at = self.machines[machine].clock.global(until);
-            self.schedule_lease_check(machine, at);
-        } else {
-            self.trace.note(self.now, || format!("n{} kernel: no address is leased", machine + 1));
+        if machine.kernel.remove_expired(local, now) {
+            self.trace.note(now, || format!("n{} kernel: a lease has ended", index + 1));
+            self.report_interface_change(index);
         }
+        self.schedule_kernel_check(index);
     }
 
-    pub(crate) fn schedule_fence_check(&mut self, machine: usize, local: Time) {
-        let at = self.machines[machine].clock.global(local).max(self.now);
-        let check_at = &mut self.machines[machine].kernel.fence_check_at;
-        if check_at.is_none_or(|known| known < self.now || at < known) {
-            *check_at = Some(at);
-            self.schedule_at(at, Event::CheckFences(machine));
-        }
-    }
-
-    fn check_fences(&mut self, machine: usize) {
-        let local = self.local(machine);
-        if self.machines[machine].paused.is_some() {
-            return;
-        }
-        if let Some(until) = self.machines[machine].kernel.close_expired_fences(local, self.now) {
-            self.machines[machine].kernel.fence_check_at = None;
-            self.schedule_fence_check(machine, until);
-        } else {
-            self.trace.note(self.now, || format!("n{} kernel: no fence is open", machine + 1));
+    /// The kernel reports to the guard that the interface or its addresses have changed.
+    pub(crate) fn report_interface_change(&mut self, index: usize) {
+        if let Some(guard) = &mut self.machines[index].guard {
+            guard.has_changes = true;
+            self.schedule_in(CHANNEL_DELAY, Event::WakeGuard(index));
         }
     }
 }

@@ -46,11 +46,12 @@ use crate::upgrade::{
     Reason, Replaced, Sockets, failure,
 };
 use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
+use chinthe_core::guard::{OldHolders, Report, VipOrder, VipReport};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{self as core, Core, Input, Output, ProbeMethod, Time, VipId};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
-use chinthe_privileged::guard::{OldHolders, Report, SpareOwner, VipReport, clock};
+use chinthe_privileged::guard::{SpareOwner, clock};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::Forwarded;
@@ -332,7 +333,7 @@ impl Driver {
             self.report.status.mark_changed();
         }
         for vip in ended {
-            self.guard.release(vip, false);
+            self.guard.order_vip(vip, VipOrder::Release { drain: false });
         }
         self.carry_out_outputs();
     }
@@ -502,7 +503,7 @@ impl Driver {
             Output::Hold { vip, until, term } => {
                 self.services.draining.end(vip);
                 let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));
-                self.guard.hold(vip, until, term, old_holders);
+                self.guard.order_vip(vip, VipOrder::Hold { until, term, old_holders });
             }
             Output::Release { vip, planned } => {
                 let now = clock::now();
@@ -511,10 +512,10 @@ impl Driver {
                 if planned {
                     self.services.draining.begin(vip, self.node.addresses_of(vip), now);
                 }
-                self.guard.release(vip, planned);
+                self.guard.order_vip(vip, VipOrder::Release { drain: planned });
             }
-            Output::Announce { vip, anew } => self.guard.announce(vip, anew),
-            Output::ProbeAddress { vip, mac } => self.guard.probe(vip, mac),
+            Output::Announce { vip, anew } => self.guard.order_vip(vip, VipOrder::Announce { anew }),
+            Output::ProbeAddress { vip, mac } => self.guard.order_vip(vip, VipOrder::Probe { mac }),
             Output::TryNeighbour { vip, address } => self.guard.try_neighbour(vip, address),
             Output::PoolsChanged => {
                 self.report.status.mark_changed();
@@ -579,7 +580,7 @@ impl Driver {
             .filter(|(vip, configured)| vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp);
         let held: Vec<VipId> = held.map(|(vip, _)| vip.id()).collect();
         if let Some(vip) = self.report.incidents.next_probe(&held, now) {
-            self.guard.probe(vip, None);
+            self.guard.order_vip(vip, VipOrder::Probe { mac: None });
         }
     }
 
@@ -915,7 +916,7 @@ impl Driver {
         {
             if self.core.vip(vip).is_some() {
                 self.services.draining.begin(vip, self.node.addresses_of(vip), since);
-                self.guard.release(vip, true);
+                self.guard.order_vip(vip, VipOrder::Release { drain: true });
             }
         }
     }

@@ -43,6 +43,9 @@ const PROTOCOL: u8 = 0xc7;
 /// An address that no real network has, so that packets to it go to the default gateway: RFC 5737.
 const OTHER_NETWORK: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
+/// The changes that the kernel has refused, by address.
+pub(super) type Refusals = BTreeMap<IpAddr, io::Error>;
+
 /// The connection to the kernel. Interfaces are given by their index.
 #[derive(Clone)]
 pub(super) struct Kernel {
@@ -177,7 +180,7 @@ impl Kernel {
 
     /// Makes changes, and returns the errors by address. The first request is sent when the future is polled for the first
     /// time.
-    pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = BTreeMap<IpAddr, io::Error>> + use<> {
+    pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
         changes.apply(self.requests.clone())
     }
 

@@ -34,7 +34,6 @@ use std::os::fd::OwnedFd;
 use rustix::net::netlink::NETFILTER;
 
 use super::address::LOOPBACK;
-use super::protocol::OldHolders;
 use super::requests::{PendingAnswer, Requests};
 use crate::netlink::nf_tables::{
     Batch, Family, Key, Operation, TYPE_INTEGER, TYPE_INTERFACE_NAME, TYPE_IPV4, TYPE_IPV6, TableName,
@@ -43,6 +42,7 @@ use crate::netlink::nf_tables::{
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Attributes, adopt_socket, octets};
 use chinthe_core::Mac;
+use chinthe_core::guard::OldHolders;
 use chinthe_core::timing::RULE_LIFETIME;
 
 const NFT_SET_TIMEOUT: u32 = 0x10;
@@ -70,9 +70,9 @@ const SYN: [u8; 1] = [0x02];
 
 /// The time to live with which a copy arrives if it is the only one. A node without the connection answers with a reset.
 const ONLY_COPY: u8 = 2;
-/// The same for one of several copies. A node without the connection drops it.
+/// The time to live of one of several copies. A node without the connection drops it.
 const ONE_OF_SEVERAL: u8 = 1;
-/// The same for a packet of a service with `forward = "kernel"`. A node without the connection drops it.
+/// The time to live of a copy of a service with `forward = "kernel"`. A node without the connection drops it.
 const TO_FORWARD: u8 = 3;
 /// The time to live with which that copy continues to the client or the backend.
 const USUAL_TTL: u8 = 64;
@@ -175,7 +175,7 @@ impl MoveRules {
         self.requests.port()
     }
 
-    /// Fails if the kernel lacks something that the rules need. Runs at the start, because loading modules would delay a takeover.
+    /// Checks whether the kernel has all that the rules need. Runs at the start, because loading modules would delay a takeover.
     /// The rules for `moves` are in force meanwhile and afterwards.
     pub(super) async fn try_out(&mut self, moves: Moves) -> io::Result<()> {
         let mut example = Moves::example();

@@ -1,7 +1,8 @@
 //! The guard: a small child process that puts VIPs on the network and takes them off again.
 //!
 //! The daemon decides which VIPs this node holds, and does everything else without privileges. The guard uses
-//! `CAP_NET_ADMIN` (addresses, fence) and `CAP_NET_RAW` (ARP, ND and ICMP probes, announcements).
+//! `CAP_NET_ADMIN` (addresses, fence) and `CAP_NET_RAW` (ARP, ND and ICMP probes, announcements). Its decisions are in
+//! [`chinthe_core::guard`].
 //!
 //! ```text
 //!   daemon ── orders: Hold, Release, Announce, Probe, … ──> guard ── netlink ──────> kernel: addresses, fence
@@ -31,9 +32,7 @@ mod process;
 mod protocol;
 mod requests;
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -43,15 +42,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::launcher::channel::{Channel, Received};
 use crate::launcher::{Launcher, Role, log};
-use chinthe_core::{Mac, Time, VipId};
-use chinthe_wire::seal::Sealer;
-
-use self::protocol::{Order, VipOrder};
+use chinthe_core::guard::Report;
 
 pub use crate::netlink::SpareOwner;
 
 pub use self::instance::Instance;
-pub use self::protocol::{GuardConfig, GuardVip, InheritedHold, OldHolders, Report, VipReport};
+pub use self::protocol::{GuardConfig, Order};
 
 /// How long the daemon waits for the guard's answer during its own start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,23 +94,9 @@ pub enum GuardError {
 }
 
 impl Guard {
-    /// Starts a guard, and waits until it has removed the addresses that an earlier process left behind.
-    pub fn start(
-        launcher: Arc<Launcher>,
-        config: GuardConfig,
-        owner: Option<&SpareOwner>,
-    ) -> Result<Self, GuardError> {
-        let mut guard = Self::start_in_background(launcher, config, owner)?;
-        let is_answer = |report: &Report| matches!(report, Report::Started | Report::Refused { .. });
-        match guard.wait_for(is_answer)? {
-            Report::Refused { error, hint } => Err(GuardError::Refused { error, hint }),
-            _started => Ok(guard),
-        }
-    }
-
     /// Starts a guard without waiting for it. Its first report is [`Report::Started`] or [`Report::Refused`]. It
     /// accepts orders immediately.
-    pub fn start_in_background(
+    pub fn start(
         launcher: Arc<Launcher>,
         config: GuardConfig,
         owner: Option<&SpareOwner>,
@@ -124,58 +106,6 @@ impl Guard {
         let guard = Self { launcher, channel, early: Vec::new() };
         guard.channel.send(&Order::Start(config), owner.map(|owner| owner.0.as_fd()))?;
         Ok(guard)
-    }
-
-    /// Sets the nodes that receive the guard's resignations when the daemon is dead, and this node's own address.
-    pub fn set_peers(&self, address: IpAddr, peers: Vec<SocketAddr>) -> Result<(), GuardError> {
-        self.add(&Order::SetPeers { address, peers })
-    }
-
-    /// Sets what seals the guard's resignations.
-    pub fn set_sealer(&self, sealer: Sealer) -> Result<(), GuardError> {
-        self.add(&Order::SetSealer(sealer))
-    }
-
-    /// Starts or renews a hold. The guard answers [`VipReport::Held`]. `old_holders` still have open connections through the VIP.
-    pub fn hold(
-        &self,
-        vip: VipId,
-        until: Time,
-        term: u32,
-        old_holders: OldHolders,
-    ) -> Result<(), GuardError> {
-        self.add(&Order::Vip(vip, VipOrder::Hold { until, term, old_holders }))
-    }
-
-    /// Ends a hold. The guard answers [`VipReport::Released`]. With `drain`, open connections continue until the next call.
-    pub fn release(&self, vip: VipId, drain: bool) -> Result<(), GuardError> {
-        self.add(&Order::Vip(vip, VipOrder::Release { drain }))
-    }
-
-    /// Announces a VIP again, if this node holds it. `anew` restarts a series of announcements that has just begun.
-    pub fn announce(&self, vip: VipId, anew: bool) -> Result<(), GuardError> {
-        self.add(&Order::Vip(vip, VipOrder::Announce { anew }))
-    }
-
-    /// Asks all machines on the network, and `mac` in particular, whether they use a VIP. The guard answers
-    /// [`VipReport::Probed`].
-    pub fn probe(&self, vip: VipId, mac: Option<Mac>) -> Result<(), GuardError> {
-        self.add(&Order::Vip(vip, VipOrder::Probe { mac: mac.map(|mac| mac.0) }))
-    }
-
-    /// Sets the link-layer addresses of the cluster's nodes.
-    pub fn set_nodes(&self, macs: &BTreeSet<Mac>) -> Result<(), GuardError> {
-        self.add(&Order::SetNodes(macs.iter().map(|mac| mac.0).collect()))
-    }
-
-    /// Sets whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
-    pub fn set_forwarding(&self, has_forwarder: bool) -> Result<(), GuardError> {
-        self.add(&Order::SetForwarding(has_forwarder))
-    }
-
-    /// Asks a machine on a VIP's network for its address. The guard sends [`VipReport::Neighbour`] if it answers.
-    pub fn try_neighbour(&self, vip: VipId, address: IpAddr) -> Result<(), GuardError> {
-        self.add(&Order::Vip(vip, VipOrder::TryNeighbour { address }))
     }
 
     /// The next reports, if some have arrived.
@@ -210,8 +140,9 @@ impl Guard {
         self.channel.finish();
     }
 
-    /// Waits for a report. [`receive`](Self::receive) returns the others that arrive meanwhile.
-    fn wait_for(&mut self, is_awaited: impl Fn(&Report) -> bool) -> Result<Report, GuardError> {
+    /// Waits until the guard has removed the addresses that an earlier process left behind. [`receive`](Self::receive) returns
+    /// the other reports that arrive meanwhile.
+    pub fn await_start(&mut self) -> Result<(), GuardError> {
         let deadline = clock::now() + START_TIMEOUT;
         loop {
             match self.channel.receive()? {
@@ -219,8 +150,11 @@ impl Guard {
                 Received::Closed => return Err(GuardError::Ended),
                 Received::Nothing => {}
             }
-            if let Some(at) = self.early.iter().position(&is_awaited) {
-                return Ok(self.early.remove(at));
+            let is_answer = |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
+            match self.early.extract_if(.., is_answer).next() {
+                Some(Report::Refused { error, hint }) => return Err(GuardError::Refused { error, hint }),
+                Some(_started) => return Ok(()),
+                None => {}
             }
             let left = deadline.since(clock::now());
             if left.is_zero() {
@@ -236,7 +170,7 @@ impl Guard {
     }
 
     /// Adds an order to those that [`send_orders`](Self::send_orders) sends.
-    fn add(&self, order: &Order) -> Result<(), GuardError> {
+    pub fn add(&self, order: &Order) -> Result<(), GuardError> {
         self.channel.add(order).map_err(lost)
     }
 }

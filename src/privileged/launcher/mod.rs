@@ -24,7 +24,6 @@ use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -74,8 +73,6 @@ enum Request {
     Kill(Role),
     /// Bind the attached socket to an address on which a service listens.
     Bind(SocketAddr),
-    /// From a daemon of an earlier version. It is refused.
-    Open(PathBuf),
     /// Answer with an error unless the installed program is the running one.
     CheckProgram,
     /// Start a new daemon, which gets the attached socket in a first [`Answer`]. With `upgrade` it is the installed program.

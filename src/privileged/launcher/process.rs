@@ -290,7 +290,6 @@ impl LauncherProcess {
             Request::OpenVrrp(vip) => self.open_vrrp(&vip).map(|socket| Some(socket.into())),
             Request::ReadFiles => to_memory_file(self.files.read(&self.config)).map(Some),
             Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
-            Request::Open(_) => Err(denied()),
         };
         let (answer, file) = match result {
             Ok(file) => (Answer(Ok(())), file),

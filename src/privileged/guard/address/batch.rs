@@ -1,6 +1,5 @@
 //! Changes of addresses and routes, many of them in one request.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -19,7 +18,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL};
+use super::{InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL, Refusals};
 use crate::guard::requests::Requests;
 use chinthe_core::Mac;
 
@@ -48,7 +47,7 @@ impl Batch {
         self.lease_with(address_message(interface, address, host_prefix(address)), address);
     }
 
-    /// The same on the loopback interface, where the kernel does not choose the address for new connections.
+    /// Leases an address on the loopback interface, where the kernel does not choose the address for new connections.
     pub(in crate::guard) fn lease_on_loopback(&mut self, address: IpAddr) {
         let mut message = address_message(LOOPBACK, address, host_prefix(address));
         message.header.scope = AddressScope::Host;
@@ -164,8 +163,8 @@ impl Batch {
     }
 
     /// Sends the changes, and returns the errors by address.
-    pub(super) async fn apply(self, requests: Requests) -> BTreeMap<IpAddr, io::Error> {
-        let mut refused = BTreeMap::new();
+    pub(super) async fn apply(self, requests: Requests) -> Refusals {
+        let mut refused = Refusals::new();
         for changes in self.0.chunks(MAX_CHANGES) {
             match requests.send(encode(changes)).wait().await {
                 Ok(answer) => {

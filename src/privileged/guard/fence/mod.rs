@@ -23,6 +23,7 @@ use rustix::net::netlink::NETFILTER;
 use crate::netlink::Answer;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
+use chinthe_core::guard::count_recent;
 
 use self::table::Table;
 use super::address::Link;
@@ -121,7 +122,7 @@ impl Fence {
         }
     }
 
-    /// The same after another program has removed the fence, but without waiting: the kernel is still busy with that program's
+    /// Replaces the fence after another program has removed it, without waiting: the kernel is still busy with that program's
     /// changes, and holds would end meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
     pub(super) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
         let table = self.prepare_table(vips, links);
@@ -151,9 +152,7 @@ impl Fence {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
         }
-        if !vips.is_empty() {
-            self.requests.send(self.table.release(&numbers(vips)).encode());
-        }
+        self.requests.send(self.table.release(&numbers(vips)).encode());
     }
 
     /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for the kernel.
@@ -191,13 +190,8 @@ impl Fence {
     /// Removes the fence for good.
     pub(super) async fn give_up(&mut self, reason: String) {
         // If this fails, the fence opens on its own some seconds later.
-        let _ = self.remove().await;
+        let _ = self.change(&self.table.remove()).await;
         (self.missing, self.install_at) = (Some(reason), None);
-    }
-
-    /// Removes the fence.
-    pub(super) async fn remove(&self) -> io::Result<()> {
-        self.change(&self.table.remove()).await
     }
 
     /// The port that the kernel names in its reports of the fence's own changes.
@@ -218,9 +212,7 @@ impl Fence {
         if !(is_gone || is_reported) || !self.is_installed() {
             return false;
         }
-        self.removals.retain(|at| now.since(*at) <= REMOVAL_PERIOD);
-        self.removals.push(now);
-        if self.removals.len() < MAX_REMOVALS {
+        if count_recent(&mut self.removals, REMOVAL_PERIOD, now) < MAX_REMOVALS {
             return true;
         }
         // The other program may have loaded a saved copy, which would block the VIPs of its time.

@@ -64,7 +64,7 @@ pub(in crate::guard) struct FencedVip {
     pub(in crate::guard) interface: [u8; 16],
     /// The link-layer address of that interface.
     pub(in crate::guard) mac: Mac,
-    /// How long the VIP is open without beacons; `None` if this node does not hold it.
+    /// How long the VIP is open without beacons; `None` if it needs no fence.
     pub(in crate::guard) open_for: Option<Duration>,
 }
 
@@ -205,7 +205,9 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
 
 fn add_open(batch: &mut Batch, vips: &[u32], open_for: Duration) {
     batch.change_elements(Operation::AddElements, "held", &timed(vips, RULE_LIFETIME));
-    batch.change_elements(Operation::AddElements, "open", &timed(vips, open_for));
+    if !open_for.is_zero() {
+        batch.change_elements(Operation::AddElements, "open", &timed(vips, open_for));
+    }
 }
 
 /// Removes VIPs from a set, whether they are in it or not.

@@ -3,19 +3,18 @@
 //! The kernel's reports only show that something may have changed. The guard then reads the interface's state and adapts to
 //! it, so a report that is late or lost does no harm.
 
-use std::collections::BTreeSet;
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::GuardProcess;
-use super::vip::Vip;
-use crate::guard::address::{Batch, Change, InterfaceAddress, Kernel, Link};
+use super::reporter::{KernelError, Reporter, and_more};
+use crate::guard::address::{Change, InterfaceAddress, Kernel, Link};
 use crate::guard::clock::now;
 use crate::guard::echo::Echo;
 use crate::guard::neighbours::Neighbours;
-use crate::guard::protocol::{Report, VipReport};
+use crate::guard::protocol::GuardConfig;
 use crate::netlink::rule::interface_name;
+use chinthe_core::guard::{GuardVip, Report, VipReport};
 use chinthe_core::{LinkState, Mac, Time};
 
 /// While a VIP's interface can't have it, the guard reads the interface's state this often: the kernel doesn't report that
@@ -24,7 +23,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long an interface may wait for its first IPv4 address: at boot it can come by DHCP. After this time the VIP may be the
 /// only one.
-pub(super) const ADDRESS_PATIENCE: Duration = Duration::from_secs(5);
+const ADDRESS_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A VIP stays on an interface that is without its own addresses for this long. Programs that configure the network remove
 /// an address and add it again at once.
@@ -55,48 +54,40 @@ pub(super) struct OpenInterface {
 }
 
 /// The state of an interface in the kernel.
-pub(super) struct State {
+struct State {
     link: Link,
     addresses: Vec<InterfaceAddress>,
 }
 
 /// How an interface differs from its last state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Difference {
-    /// Not at all, or it went down.
-    None,
-    /// It is up again.
-    ComesUp,
-    /// It is another interface, or has another link-layer address.
-    Replaced,
-}
-
-/// What failed on an interface.
-pub(super) struct InterfaceError {
-    pub(super) action: &'static str,
-    pub(super) error: io::Error,
-}
-
-impl InterfaceError {
-    fn during(action: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |error| Self { action, error }
-    }
+pub(super) struct Update {
+    /// The kernel's number of the interface that had this name.
+    pub(super) former_index: u32,
+    /// The interface is another one, or has another link-layer address.
+    pub(super) is_replaced: bool,
+    pub(super) comes_up: bool,
+    /// The addresses that can be those of held VIPs.
+    pub(super) present: Vec<IpAddr>,
 }
 
 impl State {
     /// Reads the state of the interface with this name. `None` if there is none.
-    pub(super) async fn read(kernel: &Kernel, name: &str) -> Result<Option<Self>, InterfaceError> {
-        let link = kernel.link(name).await.map_err(InterfaceError::during("read the interfaces"))?;
+    async fn read(kernel: &Kernel, name: &str) -> Result<Option<Self>, KernelError> {
+        let link = kernel.link(name).await.map_err(KernelError::during("read the interfaces"))?;
         let Some(link) = link else { return Ok(None) };
         let addresses = kernel.addresses(link.index).await;
-        let addresses = addresses.map_err(InterfaceError::during("read the addresses"))?;
+        let addresses = addresses.map_err(KernelError::during("read the addresses"))?;
         Ok(Some(Self { link, addresses }))
     }
 }
 
 impl Interface {
-    /// An interface that has not been looked for yet. `vips` are the addresses of its VIPs.
-    pub(super) fn new(name: &str, vips: Vec<IpAddr>, waits_until: Time) -> Self {
+    /// An interface that has not been looked for yet.
+    fn new(name: &str, all_vips: &[GuardVip]) -> Self {
+        let here = || all_vips.iter().filter(|vip| vip.interface == name);
+        let vips = here().flat_map(|vip| vip.addresses.iter().copied()).collect();
+        let is_held = here().any(|vip| vip.inherited.is_some());
+        let waits_until = if is_held { Time::ZERO } else { now() + ADDRESS_PATIENCE };
         Self { name: name.to_owned(), vips, open: None, waits_until, ipv4_lost_at: None, ipv6_lost_at: None }
     }
 
@@ -121,12 +112,12 @@ impl Interface {
 
     /// Adapts to the state in the kernel. A new interface gets new sockets. `node` is the node's own address, and `is_vip`
     /// recognizes the addresses of all VIPs.
-    pub(super) fn adapt(
+    fn adapt(
         &mut self,
         state: Option<State>,
         node: IpAddr,
         is_vip: impl Fn(&IpAddr) -> bool,
-    ) -> Result<(), InterfaceError> {
+    ) -> Result<(), KernelError> {
         let (link, mut own) = match state {
             Some(State { link, addresses }) => (Some(link), addresses),
             None => (None, Vec::new()),
@@ -175,6 +166,13 @@ impl Interface {
         self.open.iter().flat_map(|open| &open.own).any(|own| own.has_in_subnet(vip))
     }
 
+    /// The addresses of a VIP to whose subnets neither an own address nor the VIP's prefix length leads. None if the interface is missing.
+    fn unknown_subnets(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
+        let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
+        let addresses = vip.addresses.iter().copied().filter(|_| self.open.is_some());
+        addresses.filter(move |address| !self.reaches_subnet_of(*address) && !is_configured(*address))
+    }
+
     /// Whether the interface can have a VIP with these addresses.
     fn state_for(&self, vip: &[IpAddr]) -> LinkState {
         let Some(OpenInterface { link, .. }) = self.open.as_ref().filter(|open| open.link.up) else {
@@ -217,33 +215,102 @@ fn update_lost_at(
     }
 }
 
-/// Whether it is an IPv6 address with a route beyond the link-local addresses.
+/// Whether an address is an IPv6 address with a route beyond the link-local addresses.
 fn is_routable_ipv6(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if !address.is_unicast_link_local())
 }
 
 impl OpenInterface {
-    fn new(name: &str, link: Link, vips: &[IpAddr]) -> Result<Self, InterfaceError> {
+    fn new(name: &str, link: Link, vips: &[IpAddr]) -> Result<Self, KernelError> {
         let neighbours = Neighbours::open(link.index, vips);
-        let neighbours = neighbours.map_err(InterfaceError::during("open a packet socket"))?;
+        let neighbours = neighbours.map_err(KernelError::during("open a packet socket"))?;
         let echo = Echo::open(name, vips.iter().any(IpAddr::is_ipv6));
-        let echo = echo.map_err(InterfaceError::during("open a raw socket"))?;
+        let echo = echo.map_err(KernelError::during("open a raw socket"))?;
         Ok(Self { link, own: Vec::new(), neighbours, echo })
     }
 }
 
-impl GuardProcess {
-    /// Adapts to what the kernel has reported.
-    pub(super) async fn handle_kernel_changes(&mut self, changes: Vec<Change>) {
+/// The interfaces of all VIPs.
+pub(super) struct Interfaces {
+    pub(super) kernel: Kernel,
+    reporter: Reporter,
+    pub(super) all: Vec<Interface>,
+    /// In the order of the guard's VIPs.
+    pub(super) vips: Vec<AttachedVip>,
+    /// The node's own address.
+    pub(super) node: IpAddr,
+    /// The link-layer addresses of all interfaces of this machine, by their index.
+    own_macs: BTreeMap<u32, Mac>,
+    /// When the state of the interfaces is read again, although the kernel has reported no change.
+    pub(super) recheck_at: Option<Time>,
+}
+
+/// A VIP with its interface.
+pub(super) struct AttachedVip {
+    pub(super) config: GuardVip,
+    /// The index in [`Interfaces::all`].
+    pub(super) interface: usize,
+    /// The last [`VipReport::Link`].
+    reported: Option<VipReport>,
+}
+
+impl Interfaces {
+    /// Opens the interfaces that exist. The guard waits for the others.
+    pub(super) async fn open(
+        config: &GuardConfig,
+        kernel: Kernel,
+        reporter: Reporter,
+    ) -> Result<Self, KernelError> {
+        let (mut all, mut vips) = (Vec::<Interface>::new(), Vec::new());
+        for vip in &config.vips {
+            let interface = all.iter().position(|known| known.name == vip.interface).unwrap_or(all.len());
+            if interface == all.len() {
+                let mut new = Interface::new(&vip.interface, &config.vips);
+                let is_vip = |address: &IpAddr| config.vips.iter().any(|vip| vip.addresses.contains(address));
+                new.adapt(State::read(&kernel, &vip.interface).await?, config.address, is_vip)?;
+                all.push(new);
+            }
+            vips.push(AttachedVip { config: vip.clone(), interface, reported: None });
+        }
+        let own_macs =
+            kernel.links().await.into_iter().flatten().map(|link| (link.index, link.mac)).collect();
+        Ok(Self { kernel, reporter, all, vips, node: config.address, own_macs, recheck_at: None })
+    }
+
+    /// The interface of a VIP.
+    pub(super) fn of(&self, vip: usize) -> &Interface {
+        &self.all[self.vips[vip].interface]
+    }
+
+    pub(super) fn vips_on(&self, interface: usize) -> impl Iterator<Item = usize> {
+        (0..self.vips.len()).filter(move |vip| self.vips[*vip].interface == interface)
+    }
+
+    pub(super) fn vip_with(&self, address: IpAddr) -> Option<usize> {
+        self.vips.iter().position(|vip| vip.config.addresses.contains(&address))
+    }
+
+    /// Whether the interface of a VIP can have it, as far as the kernel shows.
+    pub(super) fn is_usable_for(&self, vip: usize) -> bool {
+        self.of(vip).state_for(&self.vips[vip].config.addresses) == LinkState::Up
+    }
+
+    /// Whether a packet is from this machine. Linux also answers ARP requests for the addresses of other interfaces, so a second
+    /// interface on the same network answers for a VIP.
+    pub(super) fn is_own(&self, mac: Mac) -> bool {
+        self.own_macs.values().any(|own| *own == mac)
+    }
+
+    /// Returns the interfaces that the kernel's reports may concern.
+    pub(super) fn record_changes(&mut self, changes: &[Change]) -> BTreeSet<usize> {
         let mut affected = BTreeSet::new();
-        let (mut network_changed, mut fence_outdated) = (false, false);
         for change in changes {
-            match &change {
+            match change {
                 Change::Link(link) => drop(self.own_macs.insert(link.index, link.mac)),
                 Change::LinkRemoved { interface } => drop(self.own_macs.remove(interface)),
                 Change::Address { .. } | Change::Unknown => {}
             }
-            let is_affected = |interface: &Interface| match &change {
+            let is_affected = |interface: &Interface| match change {
                 Change::Address { interface: index } | Change::LinkRemoved { interface: index } => {
                     interface.index() == *index
                 }
@@ -251,187 +318,71 @@ impl GuardProcess {
                 Change::Link(link) => interface.open.is_none() || interface.index() == link.index,
                 Change::Unknown => true,
             };
-            affected.extend((0..self.interfaces.len()).filter(|at| is_affected(&self.interfaces[*at])));
-            network_changed |= matches!(change, Change::Address { .. } | Change::Unknown);
-            fence_outdated |= matches!(change, Change::Unknown);
-            match (&change, &mut self.fence) {
-                (Change::Link(link), Some(fence)) => fence.update_interface(link, now()),
-                (Change::LinkRemoved { interface }, Some(fence)) => fence.forget_interface(*interface),
-                (_, _) => {}
-            }
+            affected.extend((0..self.all.len()).filter(|at| is_affected(&self.all[*at])));
         }
-        self.follow_interfaces(affected, network_changed, fence_outdated).await;
+        affected
     }
 
-    /// Reads the state of the interfaces again if one of them can't have its VIPs.
-    pub(super) async fn recheck_interfaces(&mut self) {
-        if self.recheck_at.is_some_and(|at| now() >= at) {
-            self.recheck_interfaces_now().await;
-        }
-    }
-
-    pub(super) async fn recheck_interfaces_now(&mut self) {
-        self.follow_interfaces(0..self.interfaces.len(), false, false).await;
-    }
-
-    /// Reads the state of some interfaces, adapts to it, and reports it.
-    async fn follow_interfaces(
-        &mut self,
-        interfaces: impl IntoIterator<Item = usize>,
-        mut network_changed: bool,
-        mut fence_outdated: bool,
-    ) {
-        let mut changed = Vec::new();
-        for interface in interfaces {
-            let difference = self.follow_interface(interface).await;
-            network_changed |= difference == Difference::Replaced;
-            fence_outdated |= difference == Difference::Replaced;
-            if difference != Difference::None {
-                changed.push(interface);
-            }
-        }
-        if fence_outdated {
-            self.install_fence(&[]).await;
-        }
-        for interface in changed {
-            self.forget_unresolved(interface).await;
-        }
-        // The daemon opens its own sockets before it takes a VIP.
-        if network_changed {
-            self.check_foreign_vips_at(now());
-            self.report(&Report::NetworkChanged);
-        }
-        self.report_links();
-    }
-
-    /// Reads the state of an interface and adapts to it.
-    async fn follow_interface(&mut self, at: usize) -> Difference {
-        let state = match self.wait_for(State::read(&self.kernel, &self.interfaces[at].name)).await {
-            Ok(state) => state,
-            Err(error) => {
-                self.report_interface_error(at, &error);
-                return Difference::None;
-            }
+    /// Reads the state of an interface and adapts to it. `None` if the kernel does not answer.
+    pub(super) async fn update(&mut self, at: usize) -> Option<Update> {
+        let Self { kernel, reporter, vips, node, .. } = self;
+        let interface = &mut self.all[at];
+        let report = |name: &str, KernelError { action, error }| {
+            reporter.trouble(format!("interface `{name}`: can't {action}: {error}"));
         };
+        let state = reporter.wait_for(State::read(kernel, &interface.name)).await;
+        let state = state.map_err(|error| report(&interface.name, error)).ok()?;
         let present = state.iter().flat_map(|state| &state.addresses);
-        let present: Vec<IpAddr> =
-            present.filter(|address| address.is_single()).map(|address| address.ip).collect();
-        let vips = &self.vips;
-        let is_vip = |address: &IpAddr| vips.iter().any(|vip| vip.addresses.contains(address));
-        let interface = &mut self.interfaces[at];
-        let (was_up, before) = (interface.is_up(), (interface.index(), interface.mac()));
-        let adapted = interface.adapt(state, self.address, is_vip);
-        let (index, is_up) = (interface.index(), interface.is_up());
-        let is_replaced = before != (index, interface.mac());
-        if let Err(error) = adapted {
-            self.report_interface_error(at, &error);
+        let present = present.filter(|address| address.is_single()).map(|address| address.ip).collect();
+        let is_vip = |address: &IpAddr| vips.iter().any(|vip| vip.config.addresses.contains(address));
+        let (was_up, former_index, former_mac) = (interface.is_up(), interface.index(), interface.mac());
+        if let Err(error) = interface.adapt(state, *node, is_vip) {
+            report(&interface.name, error);
         }
-        if before.0 != index {
-            self.remove_vips_from(before.0, at).await;
-        }
-        for vip in 0..self.vips.len() {
-            if self.vips[vip].interface == at {
-                self.keep_on_interface(vip, is_replaced, &present).await;
-            }
-        }
-        match (is_replaced, is_up && !was_up) {
-            (true, _) => Difference::Replaced,
-            (false, true) => Difference::ComesUp,
-            (false, false) => Difference::None,
-        }
+        let is_replaced = (former_index, former_mac) != (interface.index(), interface.mac());
+        Some(Update { former_index, is_replaced, comes_up: interface.is_up() && !was_up, present })
     }
 
     /// Has the kernel ask again for neighbours that did not answer: the link was down, or the fence has dropped the requests
     /// because of their new link-layer address.
-    async fn forget_unresolved(&self, at: usize) {
-        let interface = &self.interfaces[at];
-        if let Err(error) = self.wait_for(self.kernel.forget_unresolved(interface.index())).await {
-            let name = &interface.name;
-            self.report_trouble(&format!("can't clear the neighbour table of {name}: {error}"));
-        }
-    }
-
-    fn report_interface_error(&self, at: usize, InterfaceError { action, error }: &InterfaceError) {
-        self.report_trouble(&format!("interface `{}`: can't {action}: {error}", self.interfaces[at].name));
-    }
-
-    /// Removes the held VIPs of the interface `at` from the one that had its name until now.
-    async fn remove_vips_from(&self, former: u32, at: usize) {
-        let mut batch = Batch::default();
-        for vip in self.vips.iter().filter(|vip| vip.interface == at && vip.hold.is_some()) {
-            vip.addresses.iter().for_each(|address| batch.remove(former, *address));
-        }
-        // This succeeds if the interface is gone.
-        self.report_refused("remove", &self.wait_for(self.kernel.apply(batch)).await);
-    }
-
-    /// Keeps a held VIP on its interface, which has the addresses `present`.
-    async fn keep_on_interface(&mut self, vip: usize, is_replaced: bool, present: &[IpAddr]) {
-        let now = now();
-        // The daemon releases the VIP if the interface can't have it.
-        if !self.vips[vip].is_held(now) || !self.is_usable_for(vip) {
-            return;
-        }
-        let known = &mut self.vips[vip];
-        if let Some(hold) = known.hold.as_mut().filter(|_| is_replaced) {
-            // The neighbours still send to the old link-layer address.
-            hold.announcements.repeat(true, now);
-        }
-        if !known.leased.iter().all(|address| present.contains(address)) {
-            self.end_removed_hold(vip).await;
+    pub(super) async fn forget_unresolved(&self, at: usize) {
+        let interface = &self.all[at];
+        if let Err(error) = self.reporter.wait_for(self.kernel.forget_unresolved(interface.index())).await {
+            self.reporter.trouble(format!("can't clear the neighbour table of {}: {error}", interface.name));
         }
     }
 
     /// Reports which VIPs their interfaces can have, if that has changed.
     pub(super) fn report_links(&mut self) {
         let now = now();
-        let mut recheck_at = None;
-        for at in 0..self.vips.len() {
-            let vip = &self.vips[at];
-            let interface = &self.interfaces[vip.interface];
-            let (state, mac) = (interface.state_for(&vip.addresses), interface.mac());
+        self.recheck_at = None;
+        for vip in &mut self.vips {
+            let interface = &self.all[vip.interface];
+            let (state, mac) = (interface.state_for(&vip.config.addresses), interface.mac());
             let next = match state {
                 LinkState::Up => interface.loss_counts_at(now),
                 _ => Some(now + RECHECK_INTERVAL),
             };
-            recheck_at = recheck_at.into_iter().chain(next).min();
-            let knows_subnet = interface.open.is_none() || self.unknown_subnets(vip).next().is_none();
+            self.recheck_at = self.recheck_at.into_iter().chain(next).min();
+            let knows_subnet = interface.unknown_subnets(&vip.config).next().is_none();
             let report = VipReport::Link { state, mac, knows_subnet };
-            if vip.reported_link.as_ref() != Some(&report) {
-                self.vips[at].reported_link = Some(report.clone());
-                self.report_vip(at, report);
+            if vip.reported.replace(report.clone()).as_ref() != Some(&report) {
+                self.reporter.add(&Report::Vip(vip.config.id, report));
             }
         }
-        self.recheck_at = recheck_at;
     }
 
     /// Reports VIPs to whose subnets this node has no route, because neither an own address nor the configuration shows them.
     pub(super) fn report_unknown_subnets(&self) {
-        let open = self.vips.iter().filter(|vip| self.interfaces[vip.interface].open.is_some());
-        let unknown: Vec<_> =
-            open.flat_map(|vip| self.unknown_subnets(vip).map(|address| (address, vip.interface))).collect();
-        if let Some((address, interface)) = unknown.first() {
-            let more =
-                if unknown.len() > 1 { format!(" and {} more", unknown.len() - 1) } else { String::new() };
-            self.report_trouble(&format!(
-                "{} has no address in the subnet of the VIP {address}{more}: hosts of this subnet get no answer unless the VIP is \
+        let mut unknown = self.vips.iter().flat_map(|AttachedVip { config, interface, .. }| {
+            self.all[*interface].unknown_subnets(config).map(|address| (address, &config.interface))
+        });
+        if let Some((address, interface)) = unknown.next() {
+            self.reporter.trouble(format!(
+                "{interface} has no address in the subnet of the VIP {address}{}: hosts of this subnet get no answer unless the VIP is \
                  written with its prefix length",
-                self.interfaces[*interface].name
+                and_more(1 + unknown.count())
             ));
         }
-    }
-
-    /// The addresses of a VIP to whose subnets neither an own address of the interface nor the VIP's prefix length leads.
-    fn unknown_subnets<'g>(&'g self, vip: &'g Vip) -> impl Iterator<Item = IpAddr> + 'g {
-        let interface = &self.interfaces[vip.interface];
-        let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
-        let addresses = vip.addresses.iter().copied();
-        addresses.filter(move |address| !interface.reaches_subnet_of(*address) && !is_configured(*address))
-    }
-
-    /// Whether the interface of a VIP can have it, as far as the kernel shows.
-    pub(super) fn is_usable_for(&self, vip: usize) -> bool {
-        let vip = &self.vips[vip];
-        self.interfaces[vip.interface].state_for(&vip.addresses) == LinkState::Up
     }
 }

@@ -1,90 +1,54 @@
-//! The guard process.
+//! The guard process. It turns what arrives into events for the [`Guard`], and carries out its actions.
 //!
-//! One loop does everything, always in this order: carry out the daemon's orders, read what other machines say, end the
-//! holds that are past their deadline, and only then renew leases and send announcements. When the daemon closes the
-//! channel or dies, the process removes all addresses, resigns in the daemon's name, and ends.
+//! One loop does everything, always in this order: carry out the daemon's orders, read what other machines have sent, do what is
+//! due, and undo the changes of other programs.
 
-mod draining;
-mod fencing;
+mod firewall;
 mod foreign;
-mod holds;
 mod interfaces;
+mod leases;
 mod network;
 mod reachability;
+mod reporter;
 mod start;
-mod tables;
-mod vip;
 
-use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use tokio::io::unix::AsyncFd;
 
 use crate::launcher::channel::{Channel, Received};
-use crate::netlink::nf_tables::{Changes, TableName};
-use chinthe_core::{Mac, Time};
-use chinthe_wire::seal::Sealer;
+use chinthe_core::guard::{Action, Event, Guard, Report};
 
-use super::address::{Change, Kernel};
+use super::address::Change;
 use super::clock::now;
-use super::draining::MoveRules;
-use super::fence::Fence;
-use super::protocol::{OldHolders, Order, Report, VipOrder, VipReport};
+use super::protocol::Order;
 
-use self::holds::{LeaseRenewal, NewHold};
-use self::interfaces::Interface;
+use self::firewall::Firewall;
+use self::foreign::ForeignAddresses;
+use self::interfaces::Interfaces;
+use self::leases::Leases;
+use self::network::Peers;
 use self::reachability::ReachabilityWatch;
-use self::vip::Vip;
+use self::reporter::Reporter;
 
 pub(super) use self::start::main;
 
-/// The longest sleep.
-const MAX_SLEEP: Duration = Duration::from_secs(60);
 /// How many reports of the kernel are handled together.
 const MAX_CHANGES: usize = 256;
 
 struct GuardProcess {
-    channel: AsyncFd<Channel>,
-    kernel: Kernel,
-    interfaces: Vec<Interface>,
-    /// The link-layer addresses of all interfaces of this machine. Linux also answers ARP requests for the addresses of
-    /// other interfaces, so a second interface on the same network answers for a VIP.
-    own_macs: BTreeMap<u32, Mac>,
-    /// When the state of the interfaces is read again, although the kernel has reported no change.
-    recheck_at: Option<Time>,
-    /// When the guard looks for addresses of VIPs that other programs have added.
-    foreign_check_at: Option<Time>,
-    vips: Vec<Vip>,
+    guard: Guard,
+    orders: AsyncFd<Channel>,
+    reporter: Reporter,
+    interfaces: Interfaces,
+    leases: Leases,
+    firewall: Firewall,
+    foreign: ForeignAddresses,
     reachability: ReachabilityWatch,
-    /// The holds that begin when all orders are read.
-    new_holds: Vec<NewHold>,
-    /// The VIPs that the daemon has released, and whose holds have not ended yet; with whether they drain.
-    released: BTreeMap<usize, bool>,
-    /// When the next lease renewal starts.
-    renewal_due: Time,
-    /// The lease renewal that the kernel has not finished yet.
-    renewal: Option<LeaseRenewal>,
-    /// The name of this daemon's firewall tables.
-    table: TableName,
-    /// `None` if the kernel has no `nf_tables`.
-    rule_changes: Option<AsyncFd<Changes>>,
-    /// Whether a service has `forward = "kernel"`. `None` until the daemon has sent that.
-    has_forwarder: Option<bool>,
-    /// `None` if the kernel has no `nf_tables`.
-    fence: Option<Fence>,
-    last_fence_report: Option<Report>,
-    /// `None` if the kernel has no `nf_tables`.
-    move_rules: Option<MoveRules>,
-    /// The node's own address.
-    address: IpAddr,
-    /// Seals resignations.
-    sealer: Sealer,
-    /// Sends resignations.
-    socket: UdpSocket,
-    peers: Vec<SocketAddr>,
+    peers: Peers,
+    has_ended: bool,
 }
 
 impl GuardProcess {
@@ -93,140 +57,194 @@ impl GuardProcess {
         let mut changes = changes.ready_chunks(MAX_CHANGES);
         let (mut network_readable, mut rules_changed) = (true, true);
         loop {
-            if !self.read_orders().await? {
-                self.clean_up_after_daemon().await;
+            self.read_orders().await?;
+            if self.has_ended {
                 return Ok(());
             }
             let more = network_readable && self.read_answers();
-            self.end_overdue_holds().await;
-            self.recheck_interfaces().await;
-            self.watch_reachability();
-            self.remove_foreign_vips().await;
-            self.maintain_tables(rules_changed).await;
-            self.renew_leases();
-            self.send_due_announcements();
-            self.send_reports();
-            let sleep = if more { Duration::ZERO } else { self.deadline().since(now()) };
+            self.guard.handle(Event::Deadline, now());
+            self.carry_out_actions().await;
+            if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
+                self.follow_interfaces(None).await;
+            }
+            self.reachability.watch(&self.interfaces, &self.reporter);
+            self.foreign.remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket).await;
+            self.firewall.maintain(rules_changed, &mut self.guard, &self.interfaces).await;
+            self.carry_out_actions().await;
+            let due = [
+                self.guard.next_deadline(),
+                self.firewall.install_at(),
+                self.interfaces.recheck_at,
+                self.foreign.check_at,
+            ];
+            let deadline = due.into_iter().flatten().fold(self.reachability.deadline(), Ord::min);
+            let sleep = if more { Duration::ZERO } else { deadline.since(now()) };
             (network_readable, rules_changed) = (more, false);
             tokio::select! {
                 biased;
-                ready = self.channel.readable() => { ready?.clear_ready(); }
-                results = holds::renewal_results(&mut self.renewal) => self.leases_renewed(results),
+                ready = self.orders.readable() => { ready?.clear_ready(); }
+                () = self.leases.await_renewal(&mut self.guard) => {}
                 () = network::any_readable(&self.interfaces) => network_readable = true,
                 changes = changes.next() => match changes {
-                    Some(changes) => self.handle_kernel_changes(changes).await,
+                    Some(changes) => self.follow_interfaces(Some(&changes)).await,
                     None => return Err(io::Error::other("the kernel's stream of changes has ended")),
                 },
-                () = tables::rules_change(self.rule_changes.as_ref()) => rules_changed = true,
+                () = self.firewall.rules_change() => rules_changed = true,
                 () = tokio::time::sleep(sleep) => {}
             }
         }
     }
 
-    /// Carries out all orders that have arrived. False if the daemon is gone.
-    async fn read_orders(&mut self) -> io::Result<bool> {
+    /// Carries out all orders that have arrived.
+    async fn read_orders(&mut self) -> io::Result<()> {
         loop {
-            match self.channel.get_mut().receive()? {
-                Received::Messages(orders, _) => {
-                    for order in orders {
-                        self.carry_out(order);
+            self.carry_out_actions().await;
+            if self.has_ended {
+                return Ok(());
+            }
+            let event = match self.orders.get_mut().receive()? {
+                Received::Messages(orders, _) => self.sort_orders(orders),
+                Received::Nothing => return Ok(()),
+                Received::Closed => Event::DaemonEnded,
+            };
+            self.guard.handle(event, now());
+        }
+    }
+
+    /// Applies the orders that are settings of this process, and returns the others.
+    fn sort_orders(&mut self, orders: Vec<Order>) -> Event {
+        let mut for_vips = Vec::new();
+        for order in orders {
+            match order {
+                Order::Start(_) => self.reporter.trouble("the guard was started twice".into()),
+                Order::SetPeers(address, peers) => {
+                    self.interfaces.node = address;
+                    if let Err(error) = self.peers.set(address, peers) {
+                        self.reporter.trouble(format!("can't open a socket: {error}"));
                     }
-                    self.release_vips().await;
-                    self.start_holds().await;
                 }
-                Received::Nothing => return Ok(true),
-                Received::Closed => return Ok(false),
+                Order::SetSealer(sealer) => self.peers.sealer = sealer,
+                Order::SetNodes(macs) => self.reachability.set_nodes(macs),
+                Order::SetForwarding(has_forwarder) => self.firewall.set_forwarding(has_forwarder),
+                Order::TryNeighbour(id, address) => {
+                    if let Some(vip) = self.interfaces.vips.iter().find(|vip| vip.config.id == id) {
+                        self.reachability.try_neighbour(vip.interface, address);
+                    }
+                }
+                Order::Vip(id, order) => for_vips.push((id, order)),
             }
         }
+        Event::Orders(for_vips)
     }
 
-    fn carry_out(&mut self, order: Order) {
-        match order {
-            Order::Start(_) => self.report_trouble("the guard was started twice"),
-            Order::SetPeers { address, peers } => self.set_peers(address, peers),
-            Order::SetSealer(sealer) => self.sealer = sealer,
-            Order::SetNodes(macs) => self.reachability.set_nodes(macs.into_iter().map(Mac).collect()),
-            Order::SetForwarding(has_forwarder) => {
-                self.has_forwarder = Some(has_forwarder);
-                self.remove_unused_forwarding();
-            }
-            Order::Vip(id, order) => match self.vips.iter().position(|vip| vip.id == id) {
-                Some(vip) => self.carry_out_for_vip(vip, order),
-                None => self.report_trouble("the guard got an order for an unknown VIP"),
-            },
-        }
-    }
-
-    fn set_peers(&mut self, address: IpAddr, peers: Vec<SocketAddr>) {
-        self.peers = peers;
-        if address != self.address {
-            self.address = address;
-            match start::open_socket(address) {
-                Ok(socket) => self.socket = socket,
-                Err(error) => self.report_trouble(&format!("can't open a socket: {error}")),
-            }
-        }
-    }
-
-    fn carry_out_for_vip(&mut self, vip: usize, order: VipOrder) {
-        match order {
-            VipOrder::Hold { until, term, old_holders } => {
-                let before = std::mem::replace(&mut self.vips[vip].old_holders, old_holders);
-                if before != old_holders && self.vips[vip].hold.is_some() {
-                    // The renewal adapts rules and routes. An old holder drops the copies only for a moment after its draining.
-                    self.renewal_due = now();
-                }
-                self.hold(vip, until, term);
-            }
-            VipOrder::Release { drain } => {
-                if !drain {
-                    self.vips[vip].old_holders = OldHolders::default();
-                }
-                self.release(vip, drain);
-            }
-            VipOrder::Announce { anew } => {
-                if let Some(hold) = &mut self.vips[vip].hold {
-                    hold.announcements.repeat(anew, now());
-                }
-            }
-            VipOrder::Probe { mac } => self.probe(vip, mac.map(Mac)),
-            VipOrder::TryNeighbour { address } => {
-                self.reachability.try_neighbour(self.vips[vip].interface, address);
-            }
-        }
-    }
-
-    /// When there is something to do, even if nothing arrives.
-    fn deadline(&self) -> Time {
-        let mut deadline = self.reachability.deadline().min(now() + MAX_SLEEP);
-        for hold in self.vips.iter().filter_map(|vip| vip.hold.as_ref()) {
-            deadline = deadline.min(hold.until()).min(hold.announcements.next_at());
-        }
-        if self.renewal.is_none() && self.vips.iter().any(|vip| vip.has_addresses() || vip.left_at.is_some())
+    async fn carry_out_actions(&mut self) {
+        while !self.has_ended
+            && let Some(action) = self.guard.next_action(now())
         {
-            deadline = deadline.min(self.renewal_due);
+            self.carry_out(action).await;
         }
-        let install_at = self.fence.as_ref().and_then(Fence::install_at);
-        [install_at, self.recheck_at, self.foreign_check_at].into_iter().flatten().fold(deadline, Time::min)
+        self.reporter.send();
     }
 
-    fn report_vip(&self, vip: usize, report: VipReport) {
-        self.report(&Report::Vip(self.vips[vip].id, report));
+    async fn carry_out(&mut self, action: Action) {
+        let Self { guard, reporter, interfaces, leases, firewall, .. } = self;
+        match action {
+            Action::Report(report) => reporter.add(&report),
+            Action::SendReports => reporter.send(),
+            Action::ReportInterfaces => {
+                // Nothing has reported the changes since the last guard.
+                reporter.add(&Report::NetworkChanged);
+                interfaces.report_links();
+                interfaces.report_unknown_subnets();
+            }
+            Action::ReadInterfaces => {
+                self.follow_interfaces(None).await;
+                let unusable =
+                    (0..self.interfaces.vips.len()).filter(|vip| !self.interfaces.is_usable_for(*vip));
+                self.guard.handle(Event::Finished(unusable.collect()), now());
+            }
+
+            Action::RemoveLeftovers(vips) => {
+                if let Err(refusal) = leases.remove_leftovers(&vips, guard, interfaces).await {
+                    reporter.refuse(&refusal);
+                    self.has_ended = true;
+                }
+            }
+            Action::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
+            Action::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
+            Action::RemoveFromLoopback(vips) => leases.remove_from_loopback(&vips, guard).await,
+            Action::Renew(vips) => {
+                firewall.renew(&vips, guard.vips(), interfaces);
+                leases.renew(&vips, guard, interfaces);
+            }
+            Action::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
+            Action::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
+
+            Action::InstallFence => firewall.install_fence(&[], guard.vips(), interfaces).await,
+            Action::OpenFence(vips) => firewall.open_fence(&vips, guard.vips(), interfaces).await,
+            Action::CloseFence(vips) => firewall.close_fence(&vips).await,
+            Action::RemoveFence(vips) => firewall.remove_fence_around(&vips),
+            Action::UninstallFence(blocked) => {
+                firewall.uninstall_fence(blocked.map(|vip| interfaces.of(vip))).await
+            }
+
+            Action::Announce(vips) => {
+                for (vip, first) in vips {
+                    let report =
+                        network::announce(leases.addresses(vip), first, interfaces.of(vip), reporter);
+                    reporter.add(&Report::Vip(guard.vips()[vip].config.id, report));
+                }
+            }
+            Action::ReadAnswers => _ = self.read_answers(),
+            Action::Ping(vip, range) => {
+                network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip))
+            }
+            Action::Probe(vip, range, mac) => {
+                network::probe(&guard.vips()[vip].config.addresses[range], mac, interfaces.of(vip));
+            }
+            Action::Resign(resignations) => self.peers.resign(resignations),
+            Action::Pause(time) => tokio::time::sleep(time).await,
+            Action::Exit => {
+                firewall.finish().await;
+                self.has_ended = true;
+            }
+        }
     }
 
-    fn report_trouble(&self, text: &str) {
-        self.report(&Report::Trouble { text: text.to_owned() });
+    /// Reads what other machines have sent. True if there may be more.
+    fn read_answers(&mut self) -> bool {
+        let (events, more) = network::read_answers(&self.interfaces, &mut self.reachability);
+        events.into_iter().for_each(|event| self.guard.handle(event, now()));
+        more
     }
 
-    /// Adds a report to those for the daemon.
-    fn report(&self, report: &Report) {
-        // This fails if the daemon is dead, or hangs and has left too many reports unread. The deadlines of its holds
-        // cover both cases.
-        let _ = self.channel.get_ref().add(report);
-    }
-
-    /// Sends the reports to the daemon.
-    fn send_reports(&self) {
-        let _ = self.channel.get_ref().flush();
+    /// Reads the state of the interfaces that these changes concern, or of all. Adapts to it, and reports it.
+    async fn follow_interfaces(&mut self, changes: Option<&[Change]>) {
+        let affected = match changes {
+            Some(changes) => self.interfaces.record_changes(changes),
+            None => (0..self.interfaces.all.len()).collect(),
+        };
+        let changes = changes.unwrap_or_default();
+        self.firewall.record_changes(changes);
+        let mut is_replaced = changes.contains(&Change::Unknown);
+        let mut changed = Vec::new();
+        for at in affected {
+            let Some(update) = self.interfaces.update(at).await else { continue };
+            self.leases.follow_interface(at, &update, &mut self.guard, &self.interfaces).await;
+            is_replaced |= update.is_replaced;
+            changed.extend((update.is_replaced || update.comes_up).then_some(at));
+        }
+        if is_replaced {
+            self.firewall.install_fence(&[], self.guard.vips(), &self.interfaces).await;
+        }
+        for at in changed {
+            self.interfaces.forget_unresolved(at).await;
+        }
+        // The daemon opens its own sockets before it takes a VIP.
+        if is_replaced || changes.iter().any(|change| matches!(change, Change::Address { .. })) {
+            self.foreign.check_at = Some(now());
+            self.reporter.add(&Report::NetworkChanged);
+        }
+        self.interfaces.report_links();
     }
 }

@@ -14,15 +14,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::task::JoinHandle;
 
-use super::GuardProcess;
+use super::interfaces::Interfaces;
+use super::reporter::Reporter;
 use crate::guard::address;
 use crate::guard::clock::now;
-use crate::guard::protocol::VipReport;
+use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{Mac, Time};
 
 /// The time between two rounds. In each round the guard reads what has arrived since the last one, and asks again.
 const ROUND: Duration = Duration::from_millis(400);
-/// The same while it is not clear whether any machine answers.
+/// The time between two rounds while it is not clear whether any machine answers.
 const QUICK_ROUND: Duration = Duration::from_millis(50);
 /// After this many rounds without a packet, the interface reaches no machine. With 30 % packet loss, one machine's answers are
 /// missing in so many rounds once in 800 cases.
@@ -48,7 +49,7 @@ pub(super) struct ReachabilityWatch {
 }
 
 impl ReachabilityWatch {
-    /// When [`GuardProcess::watch_reachability`] is due.
+    /// When [`watch`](Self::watch) is due.
     pub(super) fn deadline(&self) -> Time {
         self.round_ends_at
     }
@@ -81,77 +82,56 @@ impl ReachabilityWatch {
         }
         &mut self.interfaces[interface]
     }
-}
 
-impl GuardProcess {
     /// Ends the current round if it is time, reports what has changed, and starts the next one.
-    pub(super) fn watch_reachability(&mut self) {
-        if now() < self.reachability.round_ends_at {
+    pub(super) fn watch(&mut self, interfaces: &Interfaces, reporter: &Reporter) {
+        if now() < self.round_ends_at {
             return;
         }
-        self.read_senders();
-        self.take_explored();
-        let mut changed = Vec::new();
-        let mut unexplored = Vec::new();
-        for at in self.connected_interfaces() {
-            let interface = self.reachability.interface(at);
-            changed.extend(interface.end_round().map(|Answering(neighbour)| (at, neighbour)));
-            if interface.silent == 1 {
-                unexplored.push(at);
+        self.take_explored(interfaces);
+        let (mut unexplored, mut is_any_unclear) = (Vec::new(), false);
+        for (at, interface) in interfaces.all.iter().enumerate() {
+            let Some(open) = &interface.open else { continue };
+            for (address, mac) in open.neighbours.read_senders() {
+                if interfaces.vip_with(address).is_none() {
+                    self.record_packet(at, address, mac);
+                }
             }
-        }
-        if !unexplored.is_empty() {
-            let interfaces = unexplored.into_iter().map(|at| self.interfaces[at].index()).collect();
-            let exploration = tokio::spawn(self.kernel.clone().neighbours(interfaces));
-            self.reachability.exploration = Some(exploration);
-        }
-        let mut is_any_unclear = false;
-        for at in self.connected_interfaces() {
-            let Some(open) = &self.interfaces[at].open else { continue };
-            let interface = self.reachability.interface(at);
-            is_any_unclear |= interface.is_unclear();
-            for (address, mac) in interface.to_ask() {
+            // The daemon knows that an interface without a carrier reaches nothing.
+            if !open.link.up {
+                continue;
+            }
+            let reachability = self.interface(at);
+            if let Some(Answering(address)) = reachability.end_round() {
+                for vip in interfaces.vips_on(at) {
+                    reporter
+                        .add(&Report::Vip(interfaces.vips[vip].config.id, VipReport::Neighbour { address }));
+                }
+            }
+            if reachability.silent == 1 {
+                unexplored.push(interface.index());
+            }
+            is_any_unclear |= reachability.is_unclear();
+            for (address, mac) in reachability.to_ask() {
                 // A packet that can't be sent has no answer either.
                 let _ = open.neighbours.ask(address, mac);
             }
         }
-        self.reachability.round_ends_at = now() + if is_any_unclear { QUICK_ROUND } else { ROUND };
-        for (at, address) in changed {
-            for vip in (0..self.vips.len()).filter(|vip| self.vips[*vip].interface == at) {
-                self.report_vip(vip, VipReport::Neighbour { address });
-            }
+        if !unexplored.is_empty() {
+            self.exploration = Some(tokio::spawn(interfaces.kernel.clone().neighbours(unexplored)));
         }
-    }
-
-    /// The interfaces that exist, are up and have a carrier. For the others the daemon knows that they reach nothing.
-    fn connected_interfaces(&self) -> Vec<usize> {
-        let is_connected = |at: &usize| self.interfaces[*at].open.as_ref().is_some_and(|open| open.link.up);
-        (0..self.interfaces.len()).filter(is_connected).collect()
-    }
-
-    /// Reads from which machines ARP packets have arrived.
-    fn read_senders(&mut self) {
-        for (at, interface) in self.interfaces.iter().enumerate() {
-            let Some(open) = &interface.open else { continue };
-            for (address, mac) in open.neighbours.read_senders() {
-                if !self.vips.iter().any(|vip| vip.addresses.contains(&address)) {
-                    self.reachability.record_packet(at, address, mac);
-                }
-            }
-        }
+        self.round_ends_at = now() + if is_any_unclear { QUICK_ROUND } else { ROUND };
     }
 
     /// Adds the machines that the kernel knows, if it has answered.
-    fn take_explored(&mut self) {
-        let exploration = self.reachability.exploration.as_mut();
-        let Some(found) = exploration.and_then(FutureExt::now_or_never) else { return };
-        self.reachability.exploration = None;
+    fn take_explored(&mut self, interfaces: &Interfaces) {
+        let Some(found) = self.exploration.as_mut().and_then(FutureExt::now_or_never) else { return };
+        self.exploration = None;
         for address::Neighbour { interface, address, mac } in found.unwrap_or_default() {
-            let is_vip = self.vips.iter().any(|vip| vip.addresses.contains(&address));
-            let is_node = mac.is_some_and(|mac| self.reachability.nodes.contains(&mac));
-            let at = self.interfaces.iter().position(|known| known.index() == interface);
-            if let Some(at) = at.filter(|_| !is_vip && !is_node) {
-                self.reachability.interface(at).suggest(address, mac);
+            let is_node = mac.is_some_and(|mac| self.nodes.contains(&mac));
+            let at = interfaces.all.iter().position(|known| known.index() == interface);
+            if let Some(at) = at.filter(|_| interfaces.vip_with(address).is_none() && !is_node) {
+                self.interface(at).suggest(address, mac);
             }
         }
     }
@@ -255,7 +235,7 @@ impl Reachability {
             .map(move |neighbour| (neighbour.address, neighbour.mac.filter(|_| !by_broadcast)))
     }
 
-    /// Whether it is not clear yet if any machine answers.
+    /// Whether the guard does not know yet if any machine answers.
     fn is_unclear(&self) -> bool {
         !self.known.is_empty() && (1..QUICK_ROUNDS).contains(&self.silent)
     }

@@ -1,21 +1,24 @@
-//! One VIP in the guard process: its hold with deadline and lease, and the schedule of its announcements.
+//! One VIP of the guard: its hold with deadline and lease, and the schedule of its announcements.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::guard::protocol::{OldHolders, VipReport};
-use chinthe_core::timing::SHORTEST_LEASE;
-use chinthe_core::{Mac, Time, VipId};
+use super::protocol::{GuardVip, OldHolders, VipReport};
+use crate::timing::{SHORTEST_LEASE, margin};
+use crate::{Mac, Time};
+
+/// How long packets for a VIP can arrive after it has left this node.
+const LATE_PACKETS: Duration = Duration::from_secs(2);
+
+/// The shortest time between two ICMP echo requests to a VIP.
+const PING_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an echo reply counts. It covers some lost requests.
+const PING_VALIDITY: Duration = Duration::from_millis(500);
 
 /// Other machines' probes count for this long.
 const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
 /// How many of these machines the guard remembers for each VIP. The ones with the lowest link-layer addresses matter.
 const MAX_COMPETITORS: usize = 16;
-
-/// If other programs add the addresses of a VIP this often within this time, the guard waits as long before it removes them again.
-const MAX_REMOVALS: usize = 3;
-pub(super) const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// The fence blocks a VIP if this many checks in a row find it closed. One check is made with each lease renewal. A single
 /// closed fence is normal shortly before the end of a hold whose grants run out.
@@ -40,74 +43,122 @@ const SERIES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A VIP of this node.
 #[derive(Debug)]
-pub(super) struct Vip {
-    pub(super) id: VipId,
-    pub(super) addresses: Vec<IpAddr>,
-    /// Those of the addresses whose subnet is configured, with the prefix length.
-    pub(super) subnets: Vec<(IpAddr, u8)>,
-    /// The addresses are this node's own. It has them whether it holds the VIP or not.
-    pub(super) is_owner: bool,
-    /// The index of its interface in the guard's list.
-    pub(super) interface: usize,
-    /// The last [`VipReport::Link`].
-    pub(super) reported_link: Option<VipReport>,
-    /// The addresses that the kernel has while this node holds the VIP: those that the interface can have.
-    pub(super) leased: Vec<IpAddr>,
+pub struct GuardedVip {
+    /// The settings.
+    pub config: GuardVip,
     /// `None` while this node does not hold the VIP.
     pub(super) hold: Option<Hold>,
-    /// This node has released the VIP, but not its open connections: the kernel has the addresses on the loopback interface.
-    pub(super) is_draining: bool,
-    /// When this node released the VIP or ended its draining, as long as packets for it can still arrive.
-    pub(super) left_at: Option<Time>,
-    pub(super) old_holders: OldHolders,
-    /// The old holders to which the kernel has a route.
-    pub(super) routed: OldHolders,
-    /// When the last ICMP echo request was sent to the VIP.
-    pub(super) pinged_at: Option<Time>,
-    /// When the last ICMP echo reply arrived.
-    pub(super) ping_answered_at: Option<Time>,
-    /// The machines that have probed the VIP, and when they last did.
-    competitors: BTreeMap<Mac, Time>,
     /// The term of the last hold that has ended.
     pub(super) ended_term: Option<u32>,
-    /// When other programs added an address.
-    additions: Vec<Time>,
+    /// This node has released the VIP, but not its open connections: the kernel has the addresses on the loopback interface.
+    pub is_draining: bool,
+    /// When this node released the VIP or ended its draining, as long as packets for it can still arrive.
+    pub(super) left_at: Option<Time>,
+    /// Until when the kernel can keep addresses that it has refused to remove.
+    pub(super) lingers_until: Option<Time>,
+    /// The nodes that get the packets of connections that this node does not have.
+    pub old_holders: OldHolders,
+    /// When the last ICMP echo request was sent to the VIP.
+    pinged_at: Option<Time>,
+    /// When the last ICMP echo reply arrived.
+    ping_answered_at: Option<Time>,
+    /// The machines that have probed the VIP, and when they last did.
+    competitors: BTreeMap<Mac, Time>,
     /// When the fence blocked the VIP.
     blocks: Vec<Time>,
 }
 
-impl Vip {
-    pub(super) fn new(id: VipId, addresses: Vec<IpAddr>, interface: usize) -> Self {
+impl GuardedVip {
+    pub(super) fn new(config: GuardVip, now: Time) -> Self {
+        let continued = config.inherited.filter(|inherited| now < inherited.until);
         Self {
-            id,
-            addresses,
-            subnets: Vec::new(),
-            is_owner: false,
-            interface,
-            reported_link: None,
-            leased: Vec::new(),
-            hold: None,
+            hold: config.inherited.map(|inherited| Hold::new(inherited.until, inherited.term, now)),
+            ended_term: None,
             is_draining: false,
             left_at: None,
-            old_holders: OldHolders::default(),
-            routed: OldHolders::default(),
+            lingers_until: None,
+            old_holders: continued.map(|inherited| inherited.old_holders).unwrap_or_default(),
             pinged_at: None,
             ping_answered_at: None,
             competitors: BTreeMap::new(),
-            ended_term: None,
-            additions: Vec::new(),
             blocks: Vec::new(),
+            config,
         }
     }
 
+    /// Whether the VIP has a hold, whose deadline may have passed.
+    pub fn has_hold(&self) -> bool {
+        self.hold.is_some()
+    }
+
     /// Whether this node holds the VIP, and the deadline has not passed.
-    pub(super) fn is_held(&self, now: Time) -> bool {
+    pub fn is_held(&self, now: Time) -> bool {
         self.hold.as_ref().is_some_and(|hold| now < hold.until)
     }
 
-    /// Whether the kernel has its addresses, whose leases have to be renewed.
-    pub(super) fn has_addresses(&self) -> bool {
-        self.hold.is_some() || self.is_draining
+    /// Whether the kernel has the addresses, but must not answer ARP requests for them.
+    pub fn is_hidden(&self) -> bool {
+        self.is_draining || self.lingers_until.is_some() && self.hold.is_none() && !self.config.is_owner
+    }
+
+    /// Whether the VIP drains, here or on other nodes, or has just left this node.
+    pub fn is_moving(&self) -> bool {
+        self.is_draining || self.left_at.is_some() || self.old_holders.macs().next().is_some()
+    }
+
+    /// How long a new fence is open for the VIP; `None` if the VIP needs no fence. `timeout` is the time that a beacon gives, and
+    /// that a hold gets if it `is_new`.
+    pub fn fence_open_for(&self, is_new: bool, timeout: Duration, now: Time) -> Option<Duration> {
+        Some(match self.hold.as_ref()?.until.since(now) {
+            // The kernel still has the addresses, and another node may have them too.
+            Duration::ZERO => Duration::ZERO,
+            _ if is_new => timeout,
+            // The fence closes a little after the end of the hold, as it does with beacons.
+            left => (left + margin(left)).min(timeout),
+        })
+    }
+
+    /// Whether the kernel has leases or rules for the VIP.
+    pub(super) fn needs_renewal(&self) -> bool {
+        self.hold.is_some() || self.is_draining || self.left_at.is_some() || self.lingers_until.is_some()
+    }
+
+    pub(super) fn forget_past_moves(&mut self, now: Time) {
+        self.left_at.take_if(|left_at| now.since(*left_at) >= LATE_PACKETS);
+        self.lingers_until.take_if(|until| now >= *until);
+    }
+
+    /// See [`Announcements::repeat`].
+    pub(super) fn announce_again(&mut self, anew: bool, now: Time) {
+        self.hold.iter_mut().for_each(|hold| hold.announcements.repeat(anew, now));
+    }
+
+    /// `Some` if an announcement is due: true for the first one of the hold.
+    pub(super) fn take_announcement(&mut self, now: Time) -> Option<bool> {
+        let hold = self.hold.as_mut().filter(|hold| now < hold.until && now >= hold.announcements.next_at)?;
+        Some(hold.announcements.sent(now))
+    }
+
+    /// Whether ICMP echo requests are due. They count as sent.
+    pub(super) fn take_ping(&mut self, now: Time) -> bool {
+        let is_due = !is_within(self.pinged_at, PING_INTERVAL, now);
+        if is_due {
+            self.pinged_at = Some(now);
+        }
+        is_due
+    }
+
+    pub(super) fn record_echo_reply(&mut self, now: Time) {
+        // A reply to an earlier request can have waited in the socket for long.
+        if is_within(self.pinged_at, PING_VALIDITY, now) {
+            self.ping_answered_at = Some(now);
+        }
+    }
+
+    /// See [`VipReport::Answered`].
+    pub(super) fn is_answered_by_ip(&self, now: Time) -> bool {
+        // While the VIP drains here, the kernel drops ICMP replies from it: their sender seems to be this machine.
+        self.is_draining || is_within(self.ping_answered_at, PING_VALIDITY, now)
     }
 
     /// Records that another machine has probed the VIP.
@@ -119,30 +170,30 @@ impl Vip {
     }
 
     /// Returns the machines that have just probed the VIP, and forgets them.
-    pub(super) fn take_competitors(&mut self, now: Time) -> Vec<[u8; 6]> {
+    pub(super) fn take_competitors(&mut self, now: Time) -> Vec<Mac> {
         let all = std::mem::take(&mut self.competitors).into_iter();
-        all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY).map(|(Mac(mac), _)| mac).collect()
-    }
-
-    /// Counts that another program has added an address. True if that happens too often.
-    pub(super) fn is_added_too_often(&mut self, now: Time) -> bool {
-        count_recent(&mut self.additions, REMOVAL_PERIOD, now) > MAX_REMOVALS
+        all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY).map(|(mac, _)| mac).collect()
     }
 
     /// Counts that the fence blocks the VIP although its hold is renewed. True if that happens too often.
-    pub(super) fn blocked_too_often(&mut self, now: Time) -> bool {
+    pub(super) fn is_blocked_too_often(&mut self, now: Time) -> bool {
         count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
     }
 }
 
+/// Whether `time` is less than `period` ago.
+fn is_within(time: Option<Time>, period: Duration, now: Time) -> bool {
+    time.is_some_and(|time| now.since(time) < period)
+}
+
 /// Adds `now` to the times, removes those older than `period`, and counts the rest.
-fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize {
+pub fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize {
     times.retain(|time| now.since(*time) <= period);
     times.push(now);
     times.len()
 }
 
-/// A hold. The kernel has the VIP's addresses.
+/// A hold, from the order to the removal of the addresses.
 #[derive(Debug)]
 pub(super) struct Hold {
     /// The deadline: the guard removes the addresses then, unless the daemon renews the hold.
@@ -157,11 +208,17 @@ pub(super) struct Hold {
 }
 
 impl Hold {
-    /// A new hold. The kernel has added the addresses; the request was made at `leased_at`.
-    pub(super) fn new(until: Time, term: u32, leased_at: Time, now: Time) -> Self {
-        let leased_until = leased_at + SHORTEST_LEASE;
+    /// A new hold. The kernel adds the addresses after `now`.
+    pub(super) fn new(until: Time, term: u32, now: Time) -> Self {
+        let leased_until = now + SHORTEST_LEASE;
         let until = until.min(leased_until);
         Self { until, term, announcements: Announcements::start(now), leased_until, closed_checks: 0 }
+    }
+
+    /// The kernel has added the addresses.
+    pub(super) fn confirm(&mut self, now: Time) -> VipReport {
+        self.announcements = Announcements::start(now);
+        self.report()
     }
 
     pub(super) fn until(&self) -> Time {
@@ -237,13 +294,20 @@ mod tests {
 
     const START: Time = Time::from_nanos(1_000_000_000);
 
+    fn vip() -> GuardedVip {
+        let (addresses, subnets, interface) = Default::default();
+        let config =
+            GuardVip { id: crate::VipId(1), addresses, subnets, is_owner: false, interface, inherited: None };
+        GuardedVip::new(config, START)
+    }
+
     fn after(milliseconds: u64) -> Time {
         START + Duration::from_millis(milliseconds)
     }
 
     #[test]
     fn a_renewal_moves_the_deadline_forward_up_to_the_end_of_the_lease() {
-        let mut hold = Hold::new(after(300), 1, START, START);
+        let mut hold = Hold::new(after(300), 1, START);
         hold.renew(after(400), 2);
         assert_eq!(hold.report(), VipReport::Held { until: after(400), term: 2 });
         hold.renew(after(350), 2);
@@ -257,24 +321,24 @@ mod tests {
 
     #[test]
     fn a_vip_is_not_held_from_its_deadline_on() {
-        let mut vip = Vip::new(VipId(1), vec![], 0);
+        let mut vip = vip();
         assert!(!vip.is_held(START));
-        vip.hold = Some(Hold::new(after(300), 1, START, START));
+        vip.hold = Some(Hold::new(after(300), 1, START));
         assert!(vip.is_held(after(299)));
         assert!(!vip.is_held(after(300)));
     }
 
     #[test]
     fn the_latest_competitors_are_reported_once_and_only_the_lowest_of_too_many() {
-        let mut vip = Vip::new(VipId(1), vec![], 0);
+        let mut vip = vip();
         vip.record_competitor(Mac([1; 6]), after(0));
         vip.record_competitor(Mac([2; 6]), after(50));
-        assert_eq!(vip.take_competitors(after(100)), [[2; 6]]);
+        assert_eq!(vip.take_competitors(after(100)), [Mac([2; 6])]);
         assert!(vip.take_competitors(after(100)).is_empty());
         (0..=255).rev().for_each(|number| vip.record_competitor(Mac([number; 6]), after(200)));
         assert_eq!(
             vip.take_competitors(after(200)),
-            [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15].map(|n| [n; 6])
+            [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15].map(|n| Mac([n; 6]))
         );
     }
 

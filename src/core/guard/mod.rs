@@ -1,0 +1,625 @@
+//! The decisions of the guard: when the kernel has the addresses of a VIP, and when it may answer for them.
+//!
+//! The guard process passes events to [`Guard::handle`], and carries out the actions of [`Guard::next_action`] one after the
+//! other. Any action can take long, because other programs lock the kernel, or because the process gets no CPU time. So the guard
+//! plans its work as steps, and each step decides with the time at which the step before it has finished.
+
+mod protocol;
+mod vip;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, LONGEST_LEASE, SLOW_KERNEL};
+use crate::{Mac, Resignation, Time, VipId};
+
+use self::vip::Hold;
+
+pub use self::protocol::{GuardVip, InheritedHold, OldHolders, Report, VipOrder, VipReport};
+pub use self::vip::{GuardedVip, count_recent};
+
+/// The resignations of a dead daemon are repeated after these pauses, in case a datagram is lost.
+const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(8)];
+/// How long a guard that ends keeps the rules after a VIP has left. The holder stops its copies with the next renewal of its hold.
+const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
+/// Packets for hundreds of addresses take long. In between, the guard reports that it still works.
+const ADDRESSES_PER_ACTION: usize = 100;
+
+/// Something that has happened to the guard. VIPs are given by their index in [`Guard::vips`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// The orders of one packet have arrived.
+    Orders(Vec<(VipId, VipOrder)>),
+    /// The daemon has closed the channel, or has died.
+    DaemonEnded,
+    /// All orders and packets are read, so the guard can do what is due.
+    Deadline,
+    /// The kernel has finished the last action, and has refused it for these VIPs.
+    Finished(Vec<usize>),
+    /// The kernel has finished [`Action::Renew`], and has refused it for these VIPs.
+    Renewed(Vec<usize>),
+    /// The kernel refuses the rules for draining VIPs.
+    MoveRulesRefused,
+    /// A check has found the fence of a VIP open (true) or closed.
+    FenceChecked(usize, bool),
+    /// The guard before this one has left a VIP on the loopback interface.
+    WasDraining(usize),
+    /// The interface of a VIP lacks one of its addresses.
+    AddressMissing(usize),
+    /// The neighbours have to learn of a VIP again: its interface has another link-layer address, or has more of its addresses.
+    InterfaceChanged(usize),
+    /// Another machine has announced a VIP, or has answered a probe.
+    Claimed(usize, Mac),
+    /// Another machine has probed a VIP.
+    Probed(usize, Mac),
+    /// An address of a VIP has answered an ICMP echo request.
+    EchoReply(usize),
+}
+
+/// What the guard process does. It finishes an action before it asks for the next one, except for `Renew`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Adds a report to those for the daemon. The process sends them before it waits, and when no action is left.
+    Report(Report),
+    /// Sends the reports at once.
+    SendReports,
+    /// Reports the state of all interfaces to the daemon.
+    ReportInterfaces,
+    /// Reads the state of the interfaces. [`Event::Finished`] has the VIPs whose interfaces can't have them.
+    ReadInterfaces,
+
+    /// Removes what an earlier guard has left: these VIPs, and all draining ones. The process ends if the kernel refuses that.
+    RemoveLeftovers(Vec<usize>),
+    /// Adds the addresses of VIPs; those of draining VIPs to the loopback interface. [`Event::Finished`] follows.
+    AddAddresses(Vec<usize>),
+    /// Removes VIPs from their interfaces. [`Event::Finished`] follows.
+    RemoveAddresses(Vec<usize>),
+    /// Removes VIPs from the loopback interface. [`Event::Finished`] follows.
+    RemoveFromLoopback(Vec<usize>),
+    /// Starts to renew the rules for draining VIPs, and the fence and leases of these VIPs. [`Event::Renewed`] follows if there
+    /// are any, and [`Event::FenceChecked`] for each held one.
+    Renew(Vec<usize>),
+    /// Waits for [`Event::Renewed`].
+    AwaitRenewal,
+    /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and [`GuardedVip::is_moving`].
+    UpdateMoveRules,
+
+    /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`].
+    InstallFence,
+    /// Puts the fence around VIPs, and opens it as a beacon would.
+    OpenFence(Vec<usize>),
+    /// Lets the kernel drop all packets from and to VIPs.
+    CloseFence(Vec<usize>),
+    /// Removes the fence around VIPs whose addresses are gone.
+    RemoveFence(Vec<usize>),
+    /// Removes the whole fence for good; with a VIP if the reason is that no beacons leave its interface.
+    UninstallFence(Option<usize>),
+
+    /// Announces VIPs, and reports [`VipReport::Announced`] for each. True marks the first announcement of a hold.
+    Announce(Vec<(usize, bool)>),
+    /// Reads the packets of other machines, which become events.
+    ReadAnswers,
+    /// Sends ICMP echo requests to a range of a VIP's addresses.
+    Ping(usize, Range<usize>),
+    /// Sends ARP or ND probes for a range of a VIP's addresses to all machines, and to this one.
+    Probe(usize, Range<usize>, Option<Mac>),
+    /// Sends resignations to the other nodes, in the daemon's name.
+    Resign(Vec<Resignation>),
+    /// Waits for this time.
+    Pause(Duration),
+    /// Ends the process.
+    Exit,
+}
+
+/// A planned piece of work.
+#[derive(Debug)]
+enum Step {
+    Act(Action),
+    Probe(usize, Option<Mac>),
+    ReportProbed(usize),
+    Announce,
+    Renew,
+    /// The kernel has added the addresses of inherited holds.
+    Inherited(Vec<usize>),
+    Start(Vec<NewHold>),
+    OpenFence(Vec<usize>),
+    FenceOpened(Vec<usize>),
+    AddAddresses(Vec<usize>),
+    AddressesAdded {
+        vips: Vec<usize>,
+        drained: Vec<usize>,
+        opened_at: Time,
+    },
+    Confirm(Vec<usize>),
+    ReportRefused(Vec<usize>),
+    /// With each VIP: whether its open connections continue.
+    Release(BTreeMap<usize, bool>),
+    AddToLoopback(Vec<usize>),
+    EndDraining(Vec<usize>),
+    RemovedFromLoopback,
+    EndOverdueHolds,
+    Remove(Vec<usize>, Reason),
+    /// With each VIP: the term of its hold.
+    Removed(Vec<(usize, Option<u32>)>, Reason),
+    Exit,
+}
+
+/// A hold that the daemon has ordered, and that has not begun.
+#[derive(Debug, Clone, Copy)]
+struct NewHold {
+    vip: usize,
+    until: Time,
+    term: u32,
+}
+
+/// Why the guard removes addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    Released,
+    /// Another program has removed an address. The daemon decides which node acquires the VIP.
+    Removed,
+    /// The kernel has refused an address of a new hold.
+    Refused,
+    /// A hold of the guard before this one can't continue.
+    NotInherited,
+    /// The daemon hangs, or the fence blocks the VIP. The guard resigns, so that a peer takes over.
+    Abandoned,
+    DaemonEnded,
+}
+
+/// The state of one guard process.
+#[derive(Debug)]
+pub struct Guard {
+    vips: Vec<GuardedVip>,
+    /// What is decided. It comes before all steps.
+    actions: VecDeque<Action>,
+    steps: VecDeque<Step>,
+    /// The result of the last action, for the next step.
+    refused: Vec<usize>,
+    /// Since when the guard works without a heartbeat; `None` while it is idle.
+    busy_since: Option<Time>,
+    renewal_due: Time,
+    /// The renewal that the kernel has not finished: when it began, and its VIPs.
+    renewal: Option<(Time, Vec<usize>)>,
+}
+
+impl Guard {
+    /// A guard that starts. It continues the inherited holds, and removes the addresses of all other VIPs.
+    pub fn new(vips: Vec<GuardVip>, now: Time) -> Self {
+        let mut guard = Self {
+            vips: vips.into_iter().map(|vip| GuardedVip::new(vip, now)).collect(),
+            actions: VecDeque::new(),
+            steps: VecDeque::new(),
+            refused: Vec::new(),
+            busy_since: None,
+            renewal_due: now + LEASE_RENEWAL,
+            renewal: None,
+        };
+        let inherited = guard.all(|vip| vip.hold.is_some());
+        guard.then([
+            Step::Act(Action::RemoveLeftovers(guard.all(|vip| !vip.is_held(now)))),
+            Step::AddAddresses(inherited.clone()),
+            Step::Inherited(inherited),
+        ]);
+        guard
+    }
+
+    /// The VIPs, in the order of the configuration.
+    pub fn vips(&self) -> &[GuardedVip] {
+        &self.vips
+    }
+
+    /// Handles an event. Orders and deadlines have to wait until no action is left.
+    pub fn handle(&mut self, event: Event, now: Time) {
+        match event {
+            Event::Orders(orders) => self.handle_orders(orders, now),
+            Event::DaemonEnded => {
+                self.vips.iter_mut().for_each(|vip| vip.old_holders = OldHolders::default());
+                let held = Step::Remove(self.all(|vip| vip.hold.is_some()), Reason::DaemonEnded);
+                self.steps.extend([held, Step::EndDraining(self.all(|_| true)), Step::Exit]);
+            }
+            // A hold that has ended is neither renewed nor announced.
+            Event::Deadline => self.steps.extend([Step::EndOverdueHolds, Step::Renew, Step::Announce]),
+            Event::Finished(refused) => self.refused = refused,
+            Event::Renewed(refused) => {
+                // A hold whose lease is not renewed ends on its own.
+                let (leased_at, vips) = self.renewal.take().unwrap_or_default();
+                for vip in without(&vips, &refused) {
+                    self.vips[vip].hold.iter_mut().for_each(|hold| hold.lease_renewed(leased_at));
+                }
+            }
+            Event::MoveRulesRefused => {
+                // Without the rules this node would answer ARP requests for a draining VIP.
+                let draining = self.all(|vip| vip.is_draining);
+                draining.iter().for_each(|vip| self.report(*vip, VipReport::NotDraining));
+                self.then([Step::EndDraining(draining)]);
+            }
+            Event::FenceChecked(vip, is_open) => {
+                if self.vips[vip].hold.as_mut().is_some_and(|hold| hold.is_blocked(is_open)) {
+                    // If it happens again, no beacons leave this node. That would be the same on each node.
+                    self.steps.push_back(if self.vips[vip].is_blocked_too_often(now) {
+                        Step::Act(Action::UninstallFence(Some(vip)))
+                    } else {
+                        Step::Remove(vec![vip], Reason::Abandoned)
+                    });
+                }
+            }
+            Event::WasDraining(vip) => self.vips[vip].left_at = Some(now),
+            Event::AddressMissing(vip) => {
+                if self.vips[vip].is_held(now) {
+                    self.steps.push_back(Step::Remove(vec![vip], Reason::Removed));
+                }
+            }
+            Event::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
+            Event::Claimed(vip, mac) => {
+                self.report(vip, VipReport::Answered { mac, by_ip: self.vips[vip].is_answered_by_ip(now) });
+            }
+            Event::Probed(vip, mac) => self.vips[vip].record_competitor(mac, now),
+            Event::EchoReply(vip) => self.vips[vip].record_echo_reply(now),
+        }
+    }
+
+    /// The next action, now that the last one has finished.
+    pub fn next_action(&mut self, now: Time) -> Option<Action> {
+        while self.actions.is_empty() {
+            if now.since(*self.busy_since.get_or_insert(now)) >= GUARD_HEARTBEAT {
+                self.busy_since = Some(now);
+                self.actions.extend([Action::Report(Report::Waiting), Action::SendReports]);
+            } else if let Some(step) = self.steps.pop_front() {
+                self.take_step(step, now);
+            } else {
+                self.busy_since = None;
+                break;
+            }
+        }
+        self.actions.pop_front()
+    }
+
+    /// When [`Event::Deadline`] is due, if ever.
+    pub fn next_deadline(&self) -> Option<Time> {
+        let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
+        let needs_renewal = self.renewal.is_none() && self.vips.iter().any(GuardedVip::needs_renewal);
+        let deadlines = holds.map(|hold| hold.until().min(hold.announcements.next_at()));
+        deadlines.chain(needs_renewal.then_some(self.renewal_due)).min()
+    }
+
+    /// Renews holds at once. All releases are carried out together, and so are all new holds: otherwise one of them could end
+    /// while the guard is busy with the others.
+    fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
+        let (mut released, mut new) = (BTreeMap::new(), Vec::<NewHold>::new());
+        for (id, order) in orders {
+            // After a reload the daemon can have VIPs that only the next guard gets.
+            let Some(at) = self.vips.iter().position(|vip| vip.config.id == id) else { continue };
+            let vip = &mut self.vips[at];
+            match order {
+                VipOrder::Hold { until, term, old_holders } => {
+                    if std::mem::replace(&mut vip.old_holders, old_holders) != old_holders
+                        && vip.hold.is_some()
+                    {
+                        // The renewal adapts rules and routes. An old holder drops the copies only for a moment after its draining.
+                        self.renewal_due = now;
+                    }
+                    match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
+                        Some(hold) if now < hold.until() => {
+                            hold.renew(until, term);
+                            self.actions.push_back(Action::Report(Report::Vip(id, hold.report())));
+                        }
+                        // A renewal after the deadline has no effect. The guard is about to remove the addresses.
+                        Some(_) => {}
+                        None => new.push(NewHold { vip: at, until, term }),
+                    }
+                }
+                VipOrder::Release { drain } => {
+                    if !drain {
+                        vip.old_holders = OldHolders::default();
+                    }
+                    new.retain(|new| new.vip != at);
+                    released.insert(at, drain);
+                }
+                VipOrder::Announce { anew } => vip.announce_again(anew, now),
+                // `Probed` tells the daemon that it has got all replies so far.
+                VipOrder::Probe { mac } => {
+                    self.steps.extend([Step::Act(Action::ReadAnswers), Step::Probe(at, mac)])
+                }
+            }
+        }
+        self.steps.extend((!released.is_empty()).then_some(Step::Release(released)));
+        self.steps.extend((!new.is_empty()).then_some(Step::Start(new)));
+    }
+
+    fn take_step(&mut self, step: Step, now: Time) {
+        match step {
+            Step::Act(action) => self.actions.push_back(action),
+            Step::Probe(vip, mac) => self.probe(vip, mac, now),
+            Step::ReportProbed(vip) => {
+                let competitors = self.vips[vip].take_competitors(now);
+                self.report(vip, VipReport::Probed { competitors });
+            }
+            Step::Announce => {
+                let vips = self.vips.iter_mut().enumerate();
+                let due = vips.filter_map(|(at, vip)| Some((at, vip.take_announcement(now)?))).collect();
+                self.act_for(due, Action::Announce);
+            }
+            Step::Renew => self.renew(now),
+
+            Step::Inherited(vips) => self.continue_inherited(&vips, now),
+            Step::Start(new) => self.start(new, now),
+            // If a hold has ended meanwhile, another node may have the VIP.
+            Step::OpenFence(vips) => self.act_for(self.held(&vips, now), Action::OpenFence),
+            Step::FenceOpened(vips) => self.add_addresses(self.held(&vips, now), now),
+            Step::AddAddresses(vips) => {
+                self.refused.clear();
+                self.act_for(self.held(&vips, now), Action::AddAddresses);
+            }
+            Step::AddressesAdded { vips, drained, opened_at } => {
+                self.finish_start(&vips, drained, opened_at, now)
+            }
+            Step::Confirm(vips) => {
+                for vip in self.held(&vips, now) {
+                    if let Some(report) = self.vips[vip].hold.as_mut().map(|hold| hold.confirm(now)) {
+                        self.report(vip, report);
+                    }
+                }
+            }
+            Step::ReportRefused(vips) => {
+                let unusable = std::mem::take(&mut self.refused);
+                for vip in vips {
+                    self.report(
+                        vip,
+                        if unusable.contains(&vip) { VipReport::Expired } else { VipReport::Refused },
+                    );
+                }
+            }
+
+            Step::Release(released) => self.release(&released, now),
+            Step::AddToLoopback(mut vips) => {
+                vips.retain(|vip| self.vips[*vip].is_draining);
+                self.act_for(vips, Action::AddAddresses);
+            }
+            Step::EndDraining(vips) => {
+                let drained = self.stop_draining(&vips);
+                for vip in &drained {
+                    (self.vips[*vip].left_at, self.vips[*vip].old_holders) =
+                        (Some(now), OldHolders::default());
+                }
+                self.remove_from_loopback(drained);
+            }
+            Step::RemovedFromLoopback => _ = self.take_lingering(now),
+            Step::EndOverdueHolds => {
+                self.remove(self.all(|vip| vip.hold.is_some() && !vip.is_held(now)), Reason::Abandoned, now);
+            }
+            Step::Remove(vips, reason) => self.remove(vips, reason, now),
+            Step::Removed(ended, reason) => self.finish_removal(ended, reason, now),
+            Step::Exit => self.exit(now),
+        }
+    }
+
+    fn probe(&mut self, vip: usize, mac: Option<Mac>, now: Time) {
+        let count = self.vips[vip].config.addresses.len();
+        let ranges =
+            (0..count).step_by(ADDRESSES_PER_ACTION).map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
+        let probes = ranges.clone().map(|range| Step::Act(Action::Probe(vip, range, mac)));
+        self.then(probes.chain([Step::ReportProbed(vip)]));
+        if self.vips[vip].take_ping(now) {
+            self.then(ranges.map(|range| Step::Act(Action::Ping(vip, range))));
+        }
+    }
+
+    /// All leases are renewed together, so that they end at the same time. The kernel removes expired addresses in rounds about a
+    /// second apart, and an address that misses a round stays that much longer.
+    fn renew(&mut self, now: Time) {
+        if now < self.renewal_due || self.renewal.is_some() {
+            return;
+        }
+        self.renewal_due = now + LEASE_RENEWAL;
+        self.vips.iter_mut().for_each(|vip| vip.forget_past_moves(now));
+        let vips = self.all(|vip| vip.is_held(now) || vip.is_draining);
+        self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
+        self.actions.push_back(Action::Renew(vips));
+    }
+
+    fn continue_inherited(&mut self, vips: &[usize], now: Time) {
+        let refused = std::mem::take(&mut self.refused);
+        let continued = without(&self.held(vips, now), &refused);
+        let lost = without(vips, &continued);
+        let start = [
+            Action::UpdateMoveRules,
+            Action::Report(Report::Started),
+            Action::ReportInterfaces,
+            Action::InstallFence,
+        ];
+        let holds = [Step::Confirm(continued), Step::Remove(lost, Reason::NotInherited)];
+        self.then(holds.into_iter().chain(start.map(Step::Act)));
+    }
+
+    fn start(&mut self, new: Vec<NewHold>, now: Time) {
+        let mut vips = Vec::new();
+        for NewHold { vip, until, term } in new {
+            if self.vips[vip].ended_term == Some(term) {
+                // The daemon has sent this renewal before it read that the hold has ended. Another node may hold the VIP by now.
+                self.report(vip, VipReport::Released);
+            } else if now >= until {
+                self.report(vip, VipReport::Expired);
+            } else if self.vips[vip].hold.replace(Hold::new(until, term, now)).is_none() {
+                vips.push(vip);
+            }
+        }
+        if !vips.is_empty() {
+            // The fence comes first. It silences the VIP if the guard stalls in one of the next steps.
+            self.then([Step::OpenFence(vips.clone()), Step::FenceOpened(vips)]);
+        }
+    }
+
+    fn add_addresses(&mut self, vips: Vec<usize>, now: Time) {
+        let drained = self.stop_draining(&vips);
+        // The first packets of the old holder's connections come with those of new clients.
+        self.actions.push_back(Action::UpdateMoveRules);
+        self.then([Step::AddAddresses(vips.clone()), Step::AddressesAdded { vips, drained, opened_at: now }]);
+    }
+
+    fn finish_start(&mut self, vips: &[usize], drained: Vec<usize>, opened_at: Time, now: Time) {
+        let refused = std::mem::take(&mut self.refused);
+        let added = without(vips, &refused);
+        // Steps are planned from the last to the first.
+        self.then([Step::Remove(refused, Reason::Refused), Step::EndOverdueHolds]);
+        self.remove_from_loopback(drained);
+        self.then([Step::Confirm(added.clone()), Step::Act(Action::SendReports), Step::Announce]);
+        if now.since(opened_at) > SLOW_KERNEL {
+            self.then([Step::OpenFence(added)]);
+        }
+    }
+
+    fn release(&mut self, released: &BTreeMap<usize, bool>, now: Time) {
+        for (at, drain) in released {
+            let vip = &mut self.vips[*at];
+            if vip.hold.is_some() || vip.is_draining {
+                vip.left_at = Some(now);
+            }
+            // An address owner can't hide its own address.
+            if *drain && vip.config.is_owner {
+                vip.old_holders = OldHolders::default();
+                self.report(*at, VipReport::NotDraining);
+            } else {
+                vip.is_draining |= drain;
+            }
+        }
+        let vips: Vec<usize> = released.keys().copied().collect();
+        let (draining, others) = vips.iter().partition(|vip| released[*vip]);
+        self.then([
+            // The rules hide a draining VIP before the loopback interface has it.
+            Step::Act(Action::UpdateMoveRules),
+            Step::AddToLoopback(draining),
+            Step::Remove(vips, Reason::Released),
+            Step::Act(Action::SendReports),
+            Step::EndDraining(others),
+            Step::Act(Action::UpdateMoveRules),
+        ]);
+    }
+
+    /// Makes VIPs ordinary ones, and returns those that were draining. Their addresses are still on the loopback interface.
+    fn stop_draining(&mut self, vips: &[usize]) -> Vec<usize> {
+        vips.iter().copied().filter(|vip| std::mem::take(&mut self.vips[*vip].is_draining)).collect()
+    }
+
+    fn remove_from_loopback(&mut self, vips: Vec<usize>) {
+        if !vips.is_empty() {
+            self.then([Step::Act(Action::RemoveFromLoopback(vips)), Step::RemovedFromLoopback]);
+            self.await_renewal();
+        }
+    }
+
+    /// Ends the holds of VIPs, and removes their addresses.
+    fn remove(&mut self, vips: Vec<usize>, reason: Reason, now: Time) {
+        if vips.is_empty() {
+            return;
+        }
+        let mut ended = Vec::new();
+        for at in &vips {
+            let vip = &mut self.vips[*at];
+            ended.push((*at, vip.hold.take().map(|hold| hold.term)));
+            if reason == Reason::Abandoned {
+                vip.old_holders = OldHolders::default();
+            }
+            // The route to the subnet goes with the address. A draining VIP still needs it, and IPv6 VIPs share it.
+            if vip.config.subnets.iter().any(|(address, _)| vip.is_draining || address.is_ipv6()) {
+                self.renewal_due = now;
+            }
+        }
+        // The fence closes at once, even if other programs lock the kernel's network configuration. Draining VIPs need no fence:
+        // no other machine learns that this one has them.
+        self.act_for(without(&vips, &self.all(|vip| vip.is_draining)), Action::CloseFence);
+        self.then([Step::Act(Action::RemoveAddresses(vips)), Step::Removed(ended, reason)]);
+        self.await_renewal();
+    }
+
+    /// A renewal that the kernel has not finished would add removed addresses again.
+    fn await_renewal(&mut self) {
+        if self.renewal.is_some() {
+            self.then([Step::Act(Action::AwaitRenewal)]);
+        }
+    }
+
+    /// Returns the VIPs that the kernel has refused to remove. It can keep them until their leases end.
+    fn take_lingering(&mut self, now: Time) -> Vec<usize> {
+        self.refused.iter().for_each(|vip| self.vips[*vip].lingers_until = Some(now + LONGEST_LEASE));
+        std::mem::take(&mut self.refused)
+    }
+
+    /// Reports the VIPs that are gone. For the others there is no report and no resignation: no peer may take them over yet.
+    fn finish_removal(&mut self, mut ended: Vec<(usize, Option<u32>)>, reason: Reason, now: Time) {
+        let kept = self.take_lingering(now);
+        if ended.iter().any(|(vip, _)| self.vips[*vip].lingers_until.is_some()) {
+            self.actions.push_back(Action::UpdateMoveRules);
+        }
+        let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
+        self.act_for(without(&all, &kept), Action::RemoveFence);
+        let report = match reason {
+            // The state of the interface usually shows why, and when to try again.
+            Reason::Refused => {
+                return self.then([Step::Act(Action::ReadInterfaces), Step::ReportRefused(all)]);
+            }
+            Reason::Released => VipReport::Released,
+            Reason::Removed => VipReport::Removed,
+            Reason::NotInherited | Reason::Abandoned | Reason::DaemonEnded => VipReport::Expired,
+        };
+        ended.retain(|(vip, _)| !kept.contains(vip));
+        let mut resignations = Vec::new();
+        for (at, term) in ended {
+            let vip = &mut self.vips[at];
+            vip.ended_term = term.or(vip.ended_term);
+            resignations.extend(term.map(|term| Resignation {
+                id: 0,
+                vip: vip.config.id,
+                term,
+                successor: None,
+            }));
+            self.report(at, report.clone());
+        }
+        if matches!(reason, Reason::Abandoned | Reason::DaemonEnded) {
+            self.actions.push_back(Action::Resign(resignations.clone()));
+        }
+        for pause in RESIGNATION_PAUSES.into_iter().filter(|_| reason == Reason::DaemonEnded) {
+            self.actions.extend([Action::Pause(pause), Action::Resign(resignations.clone())]);
+        }
+    }
+
+    /// Removes the fence unless it still silences an address, and the rules for draining when no more copies arrive.
+    fn exit(&mut self, now: Time) {
+        if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
+            self.actions.push_back(Action::UninstallFence(None));
+        }
+        let left_at = self.vips.iter_mut().filter_map(|vip| vip.left_at.take()).max();
+        self.actions.extend(left_at.map(|left_at| Action::Pause((left_at + LAST_COPIES).since(now))));
+        self.actions.extend([Action::UpdateMoveRules, Action::Exit]);
+    }
+
+    /// Plans steps before all that are planned already.
+    fn then(&mut self, steps: impl IntoIterator<Item = Step, IntoIter: DoubleEndedIterator>) {
+        steps.into_iter().rev().for_each(|step| self.steps.push_front(step));
+    }
+
+    /// Decides on an action for some VIPs, if there are any.
+    fn act_for<T>(&mut self, vips: Vec<T>, action: fn(Vec<T>) -> Action) {
+        if !vips.is_empty() {
+            self.actions.push_back(action(vips));
+        }
+    }
+
+    fn report(&mut self, vip: usize, report: VipReport) {
+        self.actions.push_back(Action::Report(Report::Vip(self.vips[vip].config.id, report)));
+    }
+
+    fn all(&self, is_wanted: impl Fn(&GuardedVip) -> bool) -> Vec<usize> {
+        (0..self.vips.len()).filter(|vip| is_wanted(&self.vips[*vip])).collect()
+    }
+
+    /// Those of the VIPs whose holds have not ended.
+    fn held(&self, vips: &[usize], now: Time) -> Vec<usize> {
+        vips.iter().copied().filter(|vip| self.vips[*vip].is_held(now)).collect()
+    }
+}
+
+fn without(vips: &[usize], others: &[usize]) -> Vec<usize> {
+    vips.iter().copied().filter(|vip| !others.contains(vip)).collect()
+}

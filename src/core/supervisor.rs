@@ -1,0 +1,216 @@
+//! The supervision of the guard: what its reports mean for the core, and when another guard replaces it.
+//!
+//! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new guard inherits the holds. It
+//! removes all other VIPs. The VIPs of a guard never change, so a reload with other VIPs and a new daemon need a new guard, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::guard::{InheritedHold, OldHolders, Report, VipOrder, VipReport};
+use crate::timing::HOLD_WITHOUT_GUARD;
+use crate::{Cause, Core, Input, Time, VipId, VipInstance};
+
+/// A new guard sends its first report within this time.
+const START_TIMEOUT: Duration = Duration::from_millis(900);
+/// The time between two attempts to start a guard.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the daemon has to do with its guard process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Kill the guard, because it does not answer.
+    KillHung,
+    /// Kill the guard, because it has an old configuration.
+    KillOutdated,
+    /// Start a guard that continues these holds. If that fails, the guard counts as [lost](Supervisor::lose).
+    Start(BTreeMap<VipId, InheritedHold>),
+}
+
+/// The state of the guard, and of the VIPs according to its reports.
+#[derive(Debug, Default)]
+pub struct Supervisor {
+    state: State,
+    /// How long the guard may take for an answer. It needs microseconds, or reports that it is busy.
+    answer_timeout: Duration,
+    /// When the guard counts as hung, unless it sends a report before.
+    answer_due: Option<Time>,
+    /// When the guard was started; `None` unless it follows one that was lost.
+    restarted_at: Option<Time>,
+    /// The configuration has changed since the latest guard was started.
+    is_outdated: bool,
+    /// The VIPs whose addresses the kernel has.
+    present: BTreeSet<VipId>,
+}
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Running,
+    /// `holds_end_at`: when the core has to give up the holds, if it may continue them without a guard.
+    Missing { restart_at: Time, holds_end_at: Option<Time> },
+    /// The guard has not reported its start yet.
+    Starting { inherited: BTreeSet<VipId> },
+}
+
+impl Supervisor {
+    /// The supervisor of a daemon whose first guard has started.
+    pub fn new(core: &Core) -> Self {
+        Self { answer_timeout: core.guard_timeout(), ..Self::default() }
+    }
+
+    /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats what matters.
+    pub fn record_order(&mut self, order: &VipOrder, now: Time) {
+        match (&mut self.state, order) {
+            // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard removes its addresses.
+            (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
+            (State::Missing { .. }, _) | (_, VipOrder::Announce { .. }) => {}
+            _ => _ = self.answer_due.get_or_insert(now + self.answer_timeout),
+        }
+    }
+
+    /// Gives the guard more time for its answer: the daemon has stalled, and so the guard may have stalled, too.
+    pub fn extend_answer_time(&mut self, now: Time) {
+        self.answer_due = self.answer_due.map(|due| due.max(now + self.answer_timeout));
+    }
+
+    /// Stores what a report says, and returns what the core has to handle.
+    pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
+        self.answer_due = None;
+        match report {
+            Report::Vip(vip, report) => {
+                self.handle_vip_report(*vip, report.clone(), core).into_iter().collect()
+            }
+            Report::Started => self.handle_start(core),
+            Report::FenceInstalled => vec![Input::FenceInstalled],
+            _ => Vec::new(),
+        }
+    }
+
+    fn handle_vip_report(&mut self, vip: VipId, report: VipReport, core: &Core) -> Option<Input> {
+        let current_term = core.vip(vip)?.term();
+        let input = match report {
+            // The answer to an order of an earlier term. The answer to the latest order follows.
+            VipReport::Held { term, .. } if term != current_term => return None,
+            VipReport::Held { until, .. } => Input::Held { vip, until },
+            VipReport::Released => Input::Released { vip },
+            VipReport::Expired => Input::HoldLost { vip, cause: Cause::HoldExpired },
+            VipReport::Refused => Input::HoldLost { vip, cause: Cause::AddressRefused },
+            VipReport::Removed => Input::HoldLost { vip, cause: Cause::AddressRemoved },
+            VipReport::Probed { competitors } => Input::AddressProbed { vip, competitors },
+            VipReport::Answered { mac, by_ip } => Input::AddressAnswered { vip, mac, by_ip },
+            VipReport::Link { state, mac, .. } => Input::Link { vip, state, mac },
+            VipReport::Neighbour { address } => Input::Neighbour { vip, address },
+            VipReport::NotDraining | VipReport::Announced { .. } => return None,
+        };
+        match input {
+            Input::Held { .. } => self.present.insert(vip),
+            Input::Released { .. } | Input::HoldLost { .. } => self.present.remove(&vip),
+            _ => false,
+        };
+        Some(input)
+    }
+
+    /// A new guard has removed the addresses that it did not inherit.
+    fn handle_start(&mut self, core: &Core) -> Vec<Input> {
+        let State::Starting { inherited } = &self.state else { return Vec::new() };
+        self.present.retain(|vip| inherited.contains(vip));
+        let lost = core.vips().iter().map(VipInstance::id).filter(|vip| !inherited.contains(vip));
+        let inputs = lost.map(|vip| Input::HoldLost { vip, cause: Cause::GuardLost }).collect();
+        self.state = State::Running;
+        inputs
+    }
+
+    /// The orders for a guard that has reported its start: it has removed the draining VIPs, too.
+    pub fn first_orders(core: &Core) -> impl Iterator<Item = (VipId, VipOrder)> {
+        core.vips()
+            .iter()
+            .filter(|vip| vip.is_draining)
+            .map(|vip| (vip.id(), VipOrder::Release { drain: true }))
+    }
+
+    /// The guard has ended. The next one starts at once, except after one that was lost right after its start.
+    pub fn lose(&mut self, now: Time) {
+        let at_once = self.restarted_at.is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
+        self.answer_due = None;
+        self.state = State::Missing {
+            restart_at: if at_once { now } else { now + RESTART_INTERVAL },
+            holds_end_at: at_once.then(|| now + HOLD_WITHOUT_GUARD),
+        };
+    }
+
+    /// The daemon has another configuration. `needs_new_guard`: the VIPs or the time of the fence have changed.
+    pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
+        self.answer_timeout = core.guard_timeout();
+        self.is_outdated |= needs_new_guard;
+    }
+
+    /// The first guard of a new daemon follows that of the old one.
+    pub fn take_over(&mut self, core: &Core, now: Time) {
+        self.present =
+            core.vips().iter().filter(|vip| vip.hold_until().is_some()).map(VipInstance::id).collect();
+        self.is_outdated = true;
+        self.lose(now);
+    }
+
+    /// What has to be done now. All reports that had arrived at `read_at` are handled.
+    pub fn next_action(&mut self, core: &mut Core, read_at: Time, now: Time) -> Option<Action> {
+        match self.state {
+            State::Missing { restart_at, holds_end_at } if now >= restart_at => {
+                let holds = inherited_holds(core, holds_end_at, now);
+                self.state = State::Starting { inherited: holds.keys().copied().collect() };
+                self.answer_due = Some(now + START_TIMEOUT);
+                self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
+                Some(Action::Start(holds))
+            }
+            _ if self.answer_due.is_some_and(|due| read_at >= due) => {
+                self.lose(now);
+                Some(Action::KillHung)
+            }
+            // A guard that is starting first has to renew the leases. Otherwise they would end during a fast series of reloads.
+            State::Running if self.is_outdated => {
+                self.restarted_at = None;
+                self.lose(now);
+                Some(Action::KillOutdated)
+            }
+            State::Running | State::Missing { .. } | State::Starting { .. } => None,
+        }
+    }
+
+    /// When [`next_action`](Self::next_action) has something to do.
+    pub fn next_deadline(&self) -> Option<Time> {
+        match self.state {
+            State::Missing { restart_at, .. } => Some(restart_at),
+            State::Running | State::Starting { .. } => self.answer_due,
+        }
+    }
+
+    /// Whether a guard runs with the current configuration.
+    pub fn is_at_rest(&self) -> bool {
+        matches!(self.state, State::Running) && !self.is_outdated
+    }
+
+    /// Whether the latest guard follows one that was lost.
+    pub fn has_restarted(&self) -> bool {
+        self.restarted_at.is_some()
+    }
+
+    /// Whether the kernel has the addresses of a VIP.
+    pub fn is_present(&self, vip: VipId) -> bool {
+        self.present.contains(&vip)
+    }
+}
+
+/// The core's holds. Right after the loss of a guard the core continues them without one, until `holds_end_at`.
+fn inherited_holds(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTreeMap<VipId, InheritedHold> {
+    if let Some(until) = holds_end_at {
+        let held = core.vips().iter().filter(|vip| vip.hold_until().is_some());
+        let renewals: Vec<Input> = held.map(|vip| Input::Held { vip: vip.id(), until }).collect();
+        core.handle_all(renewals, now);
+    }
+    let holds = core.vips().iter().filter_map(|vip| {
+        let until = vip.hold_until().filter(|until| now < *until)?;
+        let old_holders = OldHolders::new(&core.members().draining(vip.id(), now));
+        Some((vip.id(), InheritedHold { until, term: vip.term(), old_holders }))
+    });
+    holds.collect()
+}

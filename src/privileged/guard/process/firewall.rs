@@ -1,0 +1,292 @@
+//! The guard's firewall tables: the [`fence`](crate::guard::fence), and the rules for [`draining`] VIPs.
+//!
+//! The guard undoes what other programs do to them: a reload of the host's firewall removes them, or loads a saved copy.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use tokio::io::unix::AsyncFd;
+
+use super::interfaces::{Interface, Interfaces};
+use super::reporter::Reporter;
+use crate::guard::address::Change;
+use crate::guard::clock::now;
+use crate::guard::draining::{self, MoveRules, MovedAddress, Moves};
+use crate::guard::fence::{Fence, FencedVip};
+use crate::guard::protocol::GuardConfig;
+use crate::launcher::channel::async_socket;
+use crate::netlink::nf_tables::{Changes, Family, TableName};
+use chinthe_core::Time;
+use chinthe_core::guard::{Event, Guard, GuardedVip, Report};
+use chinthe_wire::beacon;
+
+/// How often the guard tries to install the fence before it waits: an interface can disappear meanwhile.
+const INSTALL_ATTEMPTS: usize = 3;
+
+/// The tables of this daemon. Its parts are missing if the kernel has no `nf_tables`.
+pub(super) struct Firewall {
+    reporter: Reporter,
+    table: TableName,
+    fence: io::Result<Fence>,
+    last_fence_report: Option<Report>,
+    move_rules: Option<MoveRules>,
+    changes: Option<AsyncFd<Changes>>,
+    /// The daemon has reported that no service has `forward = "kernel"`.
+    is_forwarding_unused: bool,
+}
+
+impl Firewall {
+    /// Opens the connections to the kernel. Nothing is changed yet.
+    pub(super) fn open(config: &GuardConfig, spare_owner: Option<OwnedFd>, reporter: Reporter) -> Self {
+        let table = TableName::of_instance(config.instance);
+        Self {
+            reporter,
+            fence: Fence::open(config.fence_timeout, table.clone(), now()),
+            last_fence_report: None,
+            move_rules: MoveRules::open(table.clone(), spare_owner).ok(),
+            table,
+            changes: Changes::open().and_then(async_socket).ok(),
+            is_forwarding_unused: false,
+        }
+    }
+
+    /// Installs the whole fence: around the VIPs that this node holds, and open as after a beacon for those in `new`.
+    pub(super) async fn install_fence(
+        &mut self,
+        new: &[usize],
+        vips: &[GuardedVip],
+        interfaces: &Interfaces,
+    ) {
+        for _ in 0..INSTALL_ATTEMPTS {
+            let Some(fence) = self.fence.as_mut().ok().filter(|fence| !fence.is_given_up()) else { break };
+            let links = match self.reporter.wait_for(interfaces.kernel.links()).await {
+                Ok(links) => links,
+                Err(error) => return self.reporter.trouble(format!("can't list the interfaces: {error}")),
+            };
+            let fenced = fenced_vips(vips, |vip| new.contains(&vip), fence.timeout(), interfaces);
+            self.reporter.wait_for(fence.install(&fenced, &links, now())).await;
+            if fence.is_installed() {
+                self.reporter.add(&Report::FenceInstalled);
+                break;
+            }
+        }
+        self.report_fence();
+    }
+
+    pub(super) async fn open_fence(&mut self, new: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
+        let Some(fence) = self.installed_fence() else { return };
+        if self.reporter.wait_for(fence.open_around(new)).await.is_err() {
+            // Another program has removed the table, and the guard has not read that message yet.
+            self.install_fence(new, vips, interfaces).await;
+        }
+    }
+
+    pub(super) async fn close_fence(&self, vips: &[usize]) {
+        if let Some(fence) = self.installed_fence() {
+            // This fails only if another program has removed the table. The next one is closed for these VIPs.
+            let _ = self.reporter.wait_for(fence.close_around(vips)).await;
+        }
+    }
+
+    pub(super) fn remove_fence_around(&mut self, vips: &[usize]) {
+        self.fence.iter_mut().for_each(|fence| fence.remove_around(vips));
+    }
+
+    /// Removes the fence for good: because the guard ends, or because no beacons leave the interface `blocked`.
+    pub(super) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
+        let Ok(fence) = &mut self.fence else { return };
+        let (group, port) = (beacon::GROUP, beacon::PORT);
+        let reason = blocked.map_or("the guard has ended".into(), |Interface { name, .. }| {
+            format!(
+                "beacons (UDP to {group} port {port}) do not leave through {name}: check the firewall rules"
+            )
+        });
+        self.reporter.wait_for(fence.give_up(reason)).await;
+        self.report_fence();
+    }
+
+    fn installed_fence(&self) -> Option<&Fence> {
+        self.fence.as_ref().ok().filter(|fence| fence.is_installed())
+    }
+
+    /// Reports the state of the fence, if it has changed.
+    fn report_fence(&mut self) {
+        let missing = match &self.fence {
+            Ok(fence) => fence.missing().map(str::to_owned),
+            Err(error) => Some(format!("no connection to nf_tables: {error}")),
+        };
+        let report = Report::Fence { missing };
+        if self.last_fence_report.as_ref() != Some(&report) {
+            self.reporter.add(self.last_fence_report.insert(report));
+        }
+    }
+
+    /// When [`maintain`](Self::maintain) installs the fence.
+    pub(super) fn install_at(&self) -> Option<Time> {
+        self.fence.as_ref().ok()?.install_at()
+    }
+
+    /// Lets the fence follow the interfaces of this machine.
+    pub(super) fn record_changes(&mut self, changes: &[Change]) {
+        let Ok(fence) = &mut self.fence else { return };
+        for change in changes {
+            match change {
+                Change::Link(link) => fence.update_interface(link, now()),
+                Change::LinkRemoved { interface } => fence.forget_interface(*interface),
+                Change::Address { .. } | Change::Unknown => {}
+            }
+        }
+    }
+
+    /// Keeps all rules in force, and starts to check whether the fence is open for those of `leased` that are held. Does not wait.
+    pub(super) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
+        if let Some(fence) = self.fence.as_mut().ok().filter(|fence| fence.is_installed()) {
+            fence.renew_around(leased.iter().copied().filter(|vip| vips[*vip].has_hold()).collect());
+        }
+        if let Some(rules) = self.move_rules.as_mut().filter(|rules| rules.is_supported()) {
+            rules.renew(moves(vips, interfaces));
+        }
+    }
+
+    pub(super) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
+        if let Some(rules) = self.move_rules.as_mut().filter(|rules| rules.is_supported()) {
+            match self.reporter.wait_for(rules.replace(moves(guard.vips(), interfaces))).await {
+                Ok(()) => return,
+                Err(error) => self.report_refused_move_rules(&error),
+            }
+        }
+        guard.handle(Event::MoveRulesRefused, now());
+    }
+
+    /// Finds out whether the kernel accepts the rules for draining VIPs.
+    pub(super) async fn try_move_rules(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
+        if let Some(rules) = &mut self.move_rules
+            && let Err(error) = self.reporter.wait_for(rules.try_out(moves(vips, interfaces))).await
+        {
+            self.report_refused_move_rules(&error);
+        }
+    }
+
+    fn report_refused_move_rules(&self, error: &io::Error) {
+        self.reporter.trouble(format!(
+            "open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"
+        ));
+    }
+
+    /// Waits until the kernel has carried out all requests.
+    pub(super) async fn finish(&self) {
+        if let Some(rules) = &self.move_rules {
+            rules.finish().await;
+        }
+    }
+
+    pub(super) fn set_forwarding(&mut self, has_forwarder: bool) {
+        self.is_forwarding_unused = !has_forwarder;
+        self.remove_unused_forwarding();
+    }
+
+    /// Removes the forwarder's rules if no service needs them. They are those of a killed process or a saved copy, and would take the
+    /// clients of a service.
+    fn remove_unused_forwarding(&self) {
+        if let Some(rules) = self.move_rules.as_ref().filter(|_| self.is_forwarding_unused) {
+            rules.remove_forwarding();
+        }
+    }
+
+    /// Waits until the kernel reports a change of its firewall rules; forever if it has no `nf_tables`.
+    pub(super) async fn rules_change(&self) {
+        match &self.changes {
+            Some(changes) => drop(changes.readable().await.map(|mut ready| ready.clear_ready())),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Installs the tables again that another program has changed, or that the kernel has refused. `rules_changed`: the kernel has
+    /// reported changes of its firewall rules, which are read now.
+    ///
+    /// After such a change the guard does not wait for the kernel: it is still busy with that program, and holds would end meanwhile.
+    pub(super) async fn maintain(&mut self, rules_changed: bool, guard: &mut Guard, interfaces: &Interfaces) {
+        let own_ports = self.fence.iter().map(Fence::port).chain(self.move_rules.iter().map(MoveRules::port));
+        let changes = self.changes.as_ref().filter(|_| rules_changed);
+        let changed = changes.map(|changes| changes.get_ref().read(&self.table, &Vec::from_iter(own_ports)));
+        let changed = changed.unwrap_or_default();
+        if changed.contains(&Family::Inet) {
+            self.remove_unused_forwarding();
+        }
+        if let Some(rules) = &mut self.move_rules {
+            if rules.has_refused_renewal() {
+                rules.mark_as_unknown();
+                self.update_move_rules(guard, interfaces).await;
+            } else if draining::FAMILIES.iter().any(|family| changed.contains(family)) {
+                rules.mark_as_unknown();
+                rules.renew(if rules.is_supported() {
+                    moves(guard.vips(), interfaces)
+                } else {
+                    Moves::default()
+                });
+            }
+        }
+        let Ok(fence) = &mut self.fence else { return };
+        if fence.is_installed() {
+            for (vip, is_open) in fence.finished_check() {
+                guard.handle(Event::FenceChecked(vip, is_open), now());
+            }
+        }
+        let was_removed = fence.was_removed(changed.contains(&Family::Netdev), now());
+        let is_due = fence.install_at().is_some_and(|install_at| now() >= install_at);
+        if was_removed
+            && !is_due
+            && let Ok(links) = self.reporter.wait_for(interfaces.kernel.links()).await
+        {
+            // The fence is open as for new holds. The renewal of a hold may be unread, and the rest of its time may end before the
+            // next beacon.
+            fence.restore(&fenced_vips(guard.vips(), |_| true, fence.timeout(), interfaces), &links);
+        } else if was_removed || is_due {
+            self.install_fence(&[], guard.vips(), interfaces).await;
+        }
+        if was_removed {
+            self.reporter.trouble("another program removed the fence; it is installed again".into());
+        }
+        self.report_fence();
+    }
+}
+
+fn fenced_vips(
+    vips: &[GuardedVip],
+    is_new: impl Fn(usize) -> bool,
+    timeout: Duration,
+    interfaces: &Interfaces,
+) -> Vec<FencedVip> {
+    let fenced = vips.iter().enumerate().map(|(at, vip)| FencedVip {
+        addresses: vip.config.addresses.clone(),
+        interface: interfaces.of(at).name_in_rules(),
+        mac: interfaces.of(at).mac(),
+        open_for: vip.fence_open_for(is_new(at), timeout, now()),
+    });
+    fenced.collect()
+}
+
+/// The content of the rules for draining VIPs.
+fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
+    let mut moves = Moves::default();
+    for (at, vip) in vips.iter().enumerate() {
+        let (addresses, interface) = (vip.config.addresses.iter(), interfaces.of(at));
+        if vip.is_hidden() {
+            moves.draining.extend(addresses.clone().filter_map(|address| match address {
+                IpAddr::V4(address) => Some((*address, interface.arp_sender_for(*address))),
+                IpAddr::V6(_) => None,
+            }));
+        }
+        if vip.is_moving() {
+            moves.addresses.extend(addresses.map(|address| MovedAddress {
+                vip: *address,
+                old_holders: vip.old_holders,
+                interface: interface.index(),
+                interface_name: interface.name_in_rules(),
+            }));
+        }
+    }
+    moves
+}

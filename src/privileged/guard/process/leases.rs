@@ -1,0 +1,218 @@
+//! The addresses of the VIPs in the kernel, with their routes.
+
+use std::net::IpAddr;
+
+use tokio::task::JoinHandle;
+
+use super::interfaces::{Interfaces, Update};
+use super::reporter::{KernelError, Reporter};
+use crate::guard::address::{Batch, Kernel, LOOPBACK, Refusals};
+use crate::guard::clock::now;
+use crate::guard::draining::next_hop;
+use chinthe_core::guard::{Event, Guard, OldHolders};
+
+/// Adds, renews and removes addresses, and passes the results to the guard.
+pub(super) struct Leases {
+    kernel: Kernel,
+    reporter: Reporter,
+    /// In the order of the guard's VIPs.
+    vips: Vec<Lease>,
+    /// Addresses that the guard before had on another interface, or for a VIP that is gone.
+    former_addresses: Vec<IpAddr>,
+    /// The renewal that the kernel has not finished yet.
+    renewal: Option<JoinHandle<Refusals>>,
+}
+
+/// What the kernel has while this node holds or drains a VIP.
+#[derive(Clone, Default)]
+struct Lease {
+    /// The addresses that the interface can have.
+    addresses: Vec<IpAddr>,
+    /// The old holders to which the kernel has a route.
+    routed: OldHolders,
+}
+
+impl Leases {
+    pub(super) fn new(
+        kernel: Kernel,
+        reporter: Reporter,
+        vips: usize,
+        former_addresses: Vec<IpAddr>,
+    ) -> Self {
+        Self { kernel, reporter, vips: vec![Lease::default(); vips], former_addresses, renewal: None }
+    }
+
+    pub(super) fn addresses(&self, vip: usize) -> &[IpAddr] {
+        &self.vips[vip].addresses
+    }
+
+    pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+        let batch = self.lease(vips, guard, interfaces);
+        self.apply("add", batch, guard).await;
+    }
+
+    /// Starts a renewal. The loop goes on while the kernel works.
+    pub(super) fn renew(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+        if !vips.is_empty() {
+            let batch = self.lease(vips, guard, interfaces);
+            self.renewal = Some(tokio::spawn(self.kernel.apply(batch)));
+        }
+    }
+
+    /// Waits for the end of the renewal; forever if there is none.
+    pub(super) async fn await_renewal(&mut self, guard: &mut Guard) {
+        let Some(renewal) = &mut self.renewal else { return std::future::pending().await };
+        let refused = renewal.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        self.renewal = None;
+        self.reporter.refused_addresses("renew the lease of", &refused);
+        guard.handle(Event::Renewed(vips_with(&refused, guard)), now());
+    }
+
+    /// The changes that add the addresses of VIPs, or renew their leases.
+    fn lease(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
+        let mut batch = Batch::default();
+        for at in vips.iter().copied() {
+            let (vip, lease, interface) = (&guard.vips()[at], &mut self.vips[at], interfaces.of(at));
+            let mut addresses = vip.config.addresses.clone();
+            // An interface that can have none is about to lose the VIP, or to get its own addresses back.
+            if !vip.is_draining && addresses.iter().any(|address| interface.can_have(*address)) {
+                addresses.retain(|address| interface.can_have(*address));
+            }
+            for address in &addresses {
+                if vip.is_draining {
+                    batch.lease_on_loopback(*address);
+                } else {
+                    batch.lease(interface.index(), *address);
+                }
+            }
+            for (address, prefix) in
+                vip.config.subnets.iter().filter(|(address, _)| addresses.contains(address))
+            {
+                if !interface.reaches_subnet_of(*address) {
+                    batch.connect(interface.index(), *address, *prefix);
+                }
+            }
+            let has_grown = addresses.len() > lease.addresses.len();
+            lease.addresses = addresses;
+            lease.route_to(vip.old_holders, interface.index(), &mut batch);
+            if has_grown {
+                guard.handle(Event::InterfaceChanged(at), now());
+            }
+        }
+        batch
+    }
+
+    pub(super) async fn remove(&self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+        let mut batch = Batch::default();
+        for (vip, interface) in
+            vips.iter().map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index()))
+        {
+            vip.addresses.iter().for_each(|address| batch.remove(interface, *address));
+            for (address, prefix) in vip.subnets.iter().filter(|(address, _)| address.is_ipv6()) {
+                batch.disconnect(interface, *address, *prefix);
+            }
+        }
+        self.apply("remove", batch, guard).await;
+    }
+
+    pub(super) async fn remove_from_loopback(&self, vips: &[usize], guard: &mut Guard) {
+        let mut batch = Batch::default();
+        for address in vips.iter().flat_map(|vip| &guard.vips()[*vip].config.addresses) {
+            batch.remove(LOOPBACK, *address);
+        }
+        self.apply("remove", batch, guard).await;
+    }
+
+    async fn apply(&self, action: &str, batch: Batch, guard: &mut Guard) {
+        let refused = self.reporter.wait_for(self.kernel.apply(batch)).await;
+        self.reporter.refused_addresses(action, &refused);
+        guard.handle(Event::Finished(vips_with(&refused, guard)), now());
+    }
+
+    /// Removes what an earlier guard has added: these VIPs, all VIPs on the loopback interface, and former addresses.
+    pub(super) async fn remove_leftovers(
+        &self,
+        vips: &[usize],
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) -> Result<(), KernelError> {
+        let all = self.kernel.all_addresses().await.map_err(KernelError::during("read the addresses"))?;
+        let mut batch = Batch::default();
+        for vip in vips {
+            let is_foreign = |address: &IpAddr| {
+                all.iter().any(|found| found.ip == *address && found.is_single() && !found.is_lease)
+            };
+            // Also addresses that are missing: that shows whether the guard may change addresses.
+            let ours = guard.vips()[*vip].config.addresses.iter().filter(|address| !is_foreign(address));
+            ours.for_each(|address| batch.remove(interfaces.of(*vip).index(), *address));
+        }
+        for found in all.iter().filter(|found| found.is_lease) {
+            let vip = interfaces.vip_with(found.ip);
+            if vip.is_some_and(|vip| interfaces.of(vip).index() == found.interface) {
+                continue;
+            }
+            if let Some(vip) = vip.filter(|_| found.interface == LOOPBACK) {
+                // The holder still passes packets on.
+                guard.handle(Event::WasDraining(vip), now());
+                batch.remove(LOOPBACK, found.ip);
+            } else if self.former_addresses.contains(&found.ip) {
+                batch.remove(found.interface, found.ip);
+            }
+        }
+        let refused = self.kernel.apply(batch).await.into_values().next();
+        refused.map_or(Ok(()), |error| Err(KernelError { action: "change addresses", error }))
+    }
+
+    /// Compares the held VIPs of the interface `at` with its new state.
+    pub(super) async fn follow_interface(
+        &self,
+        at: usize,
+        update: &Update,
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
+        if update.former_index != interfaces.all[at].index() {
+            // Another interface has got the name. The removal also succeeds if the former one is gone.
+            let mut batch = Batch::default();
+            for vip in interfaces.vips_on(at).map(|vip| &guard.vips()[vip]).filter(|vip| vip.has_hold()) {
+                vip.config.addresses.iter().for_each(|address| batch.remove(update.former_index, *address));
+            }
+            self.reporter
+                .refused_addresses("remove", &self.reporter.wait_for(self.kernel.apply(batch)).await);
+        }
+        // The daemon releases a VIP if the interface can't have it.
+        for vip in interfaces.vips_on(at).filter(|vip| interfaces.is_usable_for(*vip)) {
+            if update.is_replaced {
+                guard.handle(Event::InterfaceChanged(vip), now());
+            }
+            if !self.addresses(vip).iter().all(|address| update.present.contains(address)) {
+                guard.handle(Event::AddressMissing(vip), now());
+            }
+        }
+    }
+}
+
+impl Lease {
+    /// Adds the changes with which the kernel finds these old holders, and no earlier ones.
+    fn route_to(&mut self, old_holders: OldHolders, interface: u32, batch: &mut Batch) {
+        let before = std::mem::replace(&mut self.routed, old_holders);
+        let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
+        for address in
+            versions.into_iter().filter_map(|is_version| self.addresses.iter().copied().find(is_version))
+        {
+            for mac in before.macs().filter(|mac| old_holders.macs().all(|current| current != *mac)) {
+                batch.remove_next_hop(interface, address, next_hop(address, mac));
+            }
+            for mac in old_holders.macs() {
+                batch.add_next_hop(interface, address, next_hop(address, mac), mac);
+            }
+        }
+    }
+}
+
+/// The VIPs that have one of the refused addresses.
+fn vips_with(refused: &Refusals, guard: &Guard) -> Vec<usize> {
+    let has_one =
+        |vip: &usize| guard.vips()[*vip].config.addresses.iter().any(|own| refused.contains_key(own));
+    (0..guard.vips().len()).filter(has_one).collect()
+}

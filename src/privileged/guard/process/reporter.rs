@@ -1,0 +1,78 @@
+//! The guard's reports to the daemon.
+
+use std::io;
+use std::rc::Rc;
+
+use crate::guard::address::Refusals;
+use crate::launcher::channel::Channel;
+use chinthe_core::guard::Report;
+use chinthe_core::timing::GUARD_HEARTBEAT;
+
+/// A request that the kernel has refused.
+pub(super) struct KernelError {
+    pub(super) action: &'static str,
+    pub(super) error: io::Error,
+}
+
+impl KernelError {
+    pub(super) fn during(action: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |error| Self { action, error }
+    }
+}
+
+/// The sending side of the channel. All clones keep one order of reports.
+#[derive(Clone)]
+pub(super) struct Reporter(pub(super) Rc<Channel>);
+
+impl Reporter {
+    /// Adds a report to those that [`send`](Self::send) sends.
+    pub(super) fn add(&self, report: &Report) {
+        // This fails if the daemon is dead, or hangs and has left too many reports unread. The deadlines of its holds
+        // cover both cases.
+        let _ = self.0.add(report);
+    }
+
+    pub(super) fn send(&self) {
+        let _ = self.0.flush();
+    }
+
+    pub(super) fn trouble(&self, text: String) {
+        self.add(&Report::Trouble { text });
+    }
+
+    /// Reports the first address that the kernel has refused, if there is one.
+    pub(super) fn refused_addresses(&self, action: &str, refused: &Refusals) {
+        if let Some((address, error)) = refused.first_key_value() {
+            self.trouble(format!("can't {action} {address}{}: {error}", and_more(refused.len())));
+        }
+    }
+
+    /// Reports that the guard can't work on this machine.
+    pub(super) fn refuse(&self, KernelError { action, error }: &KernelError) {
+        let hint = if error.kind() == io::ErrorKind::PermissionDenied {
+            "run it as root, or with the capabilities CAP_NET_ADMIN and CAP_NET_RAW (systemd: AmbientCapabilities=)"
+        } else {
+            "`ip addr` and `dmesg` may show the cause"
+        };
+        self.add(&Report::Refused { error: format!("the guard can't {action}: {error}"), hint: hint.into() });
+        self.send();
+    }
+
+    /// Waits for the kernel. Meanwhile the daemon gets reports that the guard works.
+    pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            self.send();
+            tokio::select! {
+                biased;
+                result = &mut work => return result,
+                () = tokio::time::sleep(GUARD_HEARTBEAT) => self.add(&Report::Waiting),
+            }
+        }
+    }
+}
+
+/// What follows the first of this many addresses in a text.
+pub(super) fn and_more(count: usize) -> String {
+    if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
+}
