@@ -4,7 +4,6 @@
 //! and looks for the answer in the kernel's table.
 
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
-use std::thread;
 use std::time::Duration;
 
 use super::{Case, Finding, in_parallel};

@@ -408,6 +408,7 @@ mod tests {
         assert_eq!(message(Problem::CheckFails { check }), "check `disk` fails on `ha1`: exit status 1");
         let (mut config, ..) = example::node();
         let failed = CheckResult { verdict: Verdict::Down, number: None };
+        config.vips[0].track.truncate(1);
         config.vips[0].track[0].what = Tracked::Check(config.checks[0].id);
         assert!(!is_harmless(&config, 0, failed));
         config.vips[0].track[0].reverse = true;
