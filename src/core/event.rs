@@ -160,7 +160,7 @@ pub enum Output {
     Announce {
         vip: VipId,
         /// Restart a series of announcements that has just begun, because another holder has just released the VIP.
-        anew: bool,
+        restart: bool,
     },
     /// The guard should send an ARP or ND probe for a VIP.
     ProbeAddress {

@@ -108,7 +108,7 @@ impl Core {
             if vip.is_holding() && advertises_hold {
                 self.effects.push(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
                 if vip.outranks(from, &ElectionContext::new(&self.node, now)) {
-                    self.effects.push(Output::Announce { vip: vip.id(), anew: false });
+                    self.effects.push(Output::Announce { vip: vip.id(), restart: false });
                 }
             }
         }
@@ -121,7 +121,7 @@ impl Core {
         for vip in &self.vips {
             let sees_conflict = member.advertised(vip.id()).is_some_and(|vip| vip.conflict);
             if vip.is_holding() && (is_returning || sees_conflict) {
-                self.effects.push(Output::Announce { vip: vip.id(), anew: false });
+                self.effects.push(Output::Announce { vip: vip.id(), restart: false });
             }
         }
     }

@@ -1,6 +1,6 @@
 //! A rehearsal of an election: the cores of all nodes run on a virtual clock and exchange their messages.
 //!
-//! It shows which node would hold a VIP after a change, by the same decisions as in the real cluster.
+//! A rehearsal shows which node would hold a VIP after a change, by the same decisions as in the real cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;

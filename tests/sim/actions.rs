@@ -71,9 +71,9 @@ impl World {
                 }
                 daemon.order(vip, VipOrder::Release { drain: drain_time.is_some() }, local);
             }
-            Output::Announce { vip, anew } => {
+            Output::Announce { vip, restart } => {
                 let local = self.local(index);
-                self.daemon_mut(index).order(vip, VipOrder::Announce { anew }, local);
+                self.daemon_mut(index).order(vip, VipOrder::Announce { restart }, local);
             }
             Output::ProbeAddress { vip, mac } => {
                 let local = self.local(index);

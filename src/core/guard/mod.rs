@@ -317,7 +317,7 @@ impl Guard {
                     new.retain(|new| new.vip != at);
                     released.insert(at, drain);
                 }
-                VipOrder::Announce { anew } => vip.announce_again(anew, now),
+                VipOrder::Announce { restart } => vip.announce_again(restart, now),
                 // `Probed` tells the daemon that it has got all replies so far.
                 VipOrder::Probe { mac } => {
                     self.steps.extend([Step::Act(Action::ReadAnswers), Step::Probe(at, mac)])

@@ -47,8 +47,8 @@ pub enum VipOrder {
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
     Release { drain: bool },
-    /// Announce the VIP again, if this node holds it. `anew` restarts a series of announcements that has just begun.
-    Announce { anew: bool },
+    /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just begun starts again.
+    Announce { restart: bool },
     /// Send an ARP or ND probe for each address to all machines on the network, and to the machine `mac`. The guard
     /// answers `Probed`, after it has reported all replies so far.
     Probe { mac: Option<Mac> },

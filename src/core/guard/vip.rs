@@ -129,8 +129,8 @@ impl GuardedVip {
     }
 
     /// See [`Announcements::repeat`].
-    pub(super) fn announce_again(&mut self, anew: bool, now: Time) {
-        self.hold.iter_mut().for_each(|hold| hold.announcements.repeat(anew, now));
+    pub(super) fn announce_again(&mut self, restart: bool, now: Time) {
+        self.hold.iter_mut().for_each(|hold| hold.announcements.repeat(restart, now));
     }
 
     /// `Some` if an announcement is due: true for the first one of the hold.
@@ -265,10 +265,10 @@ impl Announcements {
 
     /// Starts the series again, because neighbours may have lost or changed their entries.
     ///
-    /// A series that has just started continues, unless `anew` is set. Otherwise two holders that react to each other's
+    /// A series that has just started continues, unless `restart` is set. Otherwise two holders that react to each other's
     /// announcements would announce without end.
-    pub(super) fn repeat(&mut self, anew: bool, now: Time) {
-        if anew || now.since(self.series_started) >= SERIES_INTERVAL {
+    pub(super) fn repeat(&mut self, restart: bool, now: Time) {
+        if restart || now.since(self.series_started) >= SERIES_INTERVAL {
             *self = Self { is_first: self.is_first, ..Self::start(now) };
         }
     }

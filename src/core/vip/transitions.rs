@@ -116,7 +116,7 @@ impl VipInstance {
             Holding { .. } if self.is_offered => self.state = self.release(None, Cause::Moved, context.now),
             Holding { .. } => {
                 self.outputs.push(conflict);
-                self.outputs.push(Output::Announce { vip: self.id(), anew: false });
+                self.outputs.push(Output::Announce { vip: self.id(), restart: false });
             }
             Initialize
             | Following { .. }
@@ -150,7 +150,7 @@ impl VipInstance {
                 }
             }
             // Both nodes held the VIP. Clients may still send to the other one.
-            Holding { .. } => self.outputs.push(Output::Announce { vip: self.id(), anew: true }),
+            Holding { .. } => self.outputs.push(Output::Announce { vip: self.id(), restart: true }),
             Initialize
             | Following { .. }
             | Suspecting(_)

@@ -514,7 +514,7 @@ impl Driver {
                 }
                 self.guard.order_vip(vip, VipOrder::Release { drain: planned });
             }
-            Output::Announce { vip, anew } => self.guard.order_vip(vip, VipOrder::Announce { anew }),
+            Output::Announce { vip, restart } => self.guard.order_vip(vip, VipOrder::Announce { restart }),
             Output::ProbeAddress { vip, mac } => self.guard.order_vip(vip, VipOrder::Probe { mac }),
             Output::TryNeighbour { vip, address } => self.guard.try_neighbour(vip, address),
             Output::PoolsChanged => {

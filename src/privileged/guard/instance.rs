@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// A number that no other running daemon in this network namespace has.
 pub struct Instance {
     number: u8,
-    /// Its name contains the number. The kernel allows each name once per network namespace, and frees it when the daemon
+    /// The socket's name contains the number. The kernel allows each name once per network namespace, and frees it when the daemon
     /// ends.
     socket: Option<UnixDatagram>,
 }

@@ -6,7 +6,7 @@
 //!              └── forwarder   for services with `forward = "kernel"`; CAP_NET_ADMIN only
 //! ```
 //!
-//! It reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
+//! The launcher reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
 //! privileges: start a guard, listen on a port below 1024, and read the configuration. After a crash the next daemon
 //! gets the [`files`] with which the last one ran. When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!

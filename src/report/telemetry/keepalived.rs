@@ -1,6 +1,6 @@
 //! `keepalived_*`: metrics for dashboards and alerts that were made for keepalived's usual exporter.
 //!
-//! Its labels are `iname` (the VIP's name), `intf`, `vrid` and, for the state, `ip_address`. A VIP has no virtual router
+//! The exporter's labels are `iname` (the VIP's name), `intf`, `vrid` and, for the state, `ip_address`. A VIP has no virtual router
 //! id here, so `vrid` is 0. Metrics of VRRP packets (TTL, address lists, priority 0, interval) are left out.
 
 use super::families::Families;
