@@ -21,7 +21,7 @@ const FOREIGN_ADDRESS_VALID: Duration = Duration::from_secs(3600);
 
 /// The guard process, and what it has reported.
 pub(super) struct GuardSupervisor {
-    supervisor: Supervisor,
+    pub(super) supervisor: Supervisor,
     launcher: Arc<Launcher>,
     /// `None` from the loss of a guard to the start of the next one.
     guard: Option<Guard>,
@@ -33,7 +33,7 @@ pub(super) struct GuardSupervisor {
     /// The VIPs to whose subnets this node has no route.
     unknown_subnets: BTreeSet<VipId>,
     /// Why there is no fence. `None` while there is one.
-    fence_missing: Option<String>,
+    pub(super) fence_missing: Option<String>,
     /// The link-layer addresses of the other nodes, as last sent to the guard.
     nodes: BTreeSet<Mac>,
     /// The revision of the members from which `nodes` are.
@@ -41,8 +41,8 @@ pub(super) struct GuardSupervisor {
     /// Whether a service has `forward = "kernel"`, as last sent to the guard.
     has_forwarder: Option<bool>,
     node: Identity,
-    keyring: Keyring,
-    instance: Instance,
+    pub(super) keyring: Keyring,
+    pub(super) instance: Instance,
     /// For the tables of planned moves.
     pub(super) spare_owner: Option<SpareOwner>,
     fence_timeout: Duration,
@@ -134,18 +134,9 @@ impl GuardSupervisor {
         }
     }
 
-    /// The ids of the accepted secrets. The first one is that of the secret that seals.
-    pub(super) fn secret_ids(&self) -> Vec<u32> {
-        self.keyring.ids()
-    }
-
     /// Sets this node's own address. [`set_peers`](Self::set_peers) passes it on.
     pub(super) fn set_address(&mut self, address: IpAddr) {
         self.node.address = address;
-    }
-
-    pub(super) fn try_neighbour(&mut self, vip: VipId, address: IpAddr) {
-        self.order(&Order::TryNeighbour(vip, address));
     }
 
     /// Sets the link-layer addresses of the cluster's nodes, if they have changed since the last call.
@@ -173,7 +164,8 @@ impl GuardSupervisor {
         self.order(&Order::SetPeers(self.node.address, peers));
     }
 
-    fn order(&mut self, order: &Order) {
+    /// Adds an order to those that [`send_orders`](Self::send_orders) sends.
+    pub(super) fn order(&mut self, order: &Order) {
         self.with_guard(|guard| guard.add(order));
     }
 
@@ -204,11 +196,6 @@ impl GuardSupervisor {
         if let Some(guard) = self.guard.take() {
             guard.kill();
         }
-    }
-
-    /// Gives the guard more time for its answer: the driver was late, and so the guard may have been late, too.
-    pub(super) fn extend_answer_time(&mut self, now: Time) {
-        self.supervisor.extend_answer_time(now);
     }
 
     /// Stores and logs what a report says, and returns what the core has to handle.
@@ -307,33 +294,9 @@ impl GuardSupervisor {
         vips.flat_map(|vip| vip.addresses.iter().map(|address| (*address, vip.interface.clone()))).collect()
     }
 
-    /// When [`supervise`](Self::supervise) has something to do.
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.supervisor.next_deadline()
-    }
-
-    /// Whether a guard runs with the current configuration.
-    pub(super) fn is_at_rest(&self) -> bool {
-        self.supervisor.is_at_rest()
-    }
-
-    /// The number of this daemon in its network namespace.
-    pub(super) fn instance(&self) -> u8 {
-        self.instance.number()
-    }
-
-    pub(super) fn instance_socket(&self) -> Option<BorrowedFd<'_>> {
-        self.instance.socket()
-    }
-
     /// Readable when a report has arrived or the guard has ended.
     pub(super) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.guard.as_ref().map(AsFd::as_fd)
-    }
-
-    /// Whether the kernel has the VIP's addresses.
-    pub(super) fn is_present(&self, vip: VipId) -> bool {
-        self.supervisor.is_present(vip)
     }
 
     /// Whether this node has a route to the VIP's subnet, as far as the guard has reported.
@@ -344,11 +307,6 @@ impl GuardSupervisor {
     /// The address of a VIP, with its interface, that another program adds to this machine although it was removed.
     pub(super) fn foreign_address(&self, vip: VipId) -> Option<&str> {
         self.foreign_addresses.get(&vip)?.problem()
-    }
-
-    /// Why the kernel does not fence the VIPs; `None` if it does.
-    pub(super) fn fence_missing(&self) -> Option<&str> {
-        self.fence_missing.as_deref()
     }
 
     /// Ends the supervision, but not the guard.

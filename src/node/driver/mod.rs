@@ -51,7 +51,7 @@ use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{self as core, Core, Input, Output, ProbeMethod, Time, VipId};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
-use chinthe_privileged::guard::{SpareOwner, clock};
+use chinthe_privileged::guard::{self, SpareOwner, clock};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::Forwarded;
@@ -170,7 +170,7 @@ impl Driver {
     fn next_deadline(&self) -> Time {
         let now = clock::now();
         let deadlines = [self.core.next_deadline(now), now + STATUS_INTERVAL];
-        deadlines.into_iter().chain(self.guard.deadline()).min().unwrap_or(now)
+        deadlines.into_iter().chain(self.guard.supervisor.next_deadline()).min().unwrap_or(now)
     }
 
     fn wait(&self, deadline: Time) {
@@ -207,7 +207,7 @@ impl Driver {
             }
             self.report.metrics.counters.driver_stalls.with([]).inc();
             self.services.workers.extend_time(woke_at);
-            self.guard.extend_answer_time(woke_at);
+            self.guard.supervisor.extend_answer_time(woke_at);
             self.handle(Input::Stalled);
         }
     }
@@ -516,7 +516,9 @@ impl Driver {
             }
             Output::Announce { vip, restart } => self.guard.order_vip(vip, VipOrder::Announce { restart }),
             Output::ProbeAddress { vip, mac } => self.guard.order_vip(vip, VipOrder::Probe { mac }),
-            Output::TryNeighbour { vip, address } => self.guard.try_neighbour(vip, address),
+            Output::TryNeighbour { vip, address } => {
+                self.guard.order(&guard::Order::TryNeighbour(vip, address))
+            }
             Output::PoolsChanged => {
                 self.report.status.mark_changed();
                 self.services.update_pools(&self.core, &self.node);
@@ -707,7 +709,7 @@ impl Driver {
     ) -> io::Result<std::thread::JoinHandle<Result<NewDaemon, ErrorReport>>> {
         let mut sockets = self.admin.copy_sockets()?;
         sockets.add_copy(Purpose::Peers(self.node.identity.address), self.network.peers.own_socket())?;
-        if let Some(socket) = self.guard.instance_socket() {
+        if let Some(socket) = self.guard.instance.socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
         }
         for (role, owner) in
@@ -765,7 +767,7 @@ impl Driver {
         self.check_can_change()?;
         let obstacle = if self.health.is_notifying() {
             Failure::new("a command of `notify` still runs", "try again when it has ended")
-        } else if !self.core.can_save(now) || !self.guard.is_at_rest() {
+        } else if !self.core.can_save(now) || !self.guard.supervisor.is_at_rest() {
             failure(&io::Error::other("a VIP is moving, or the guard does not work"))
         } else if is_trial {
             return Ok(true);
@@ -797,7 +799,7 @@ impl Driver {
             core,
             envelopes: self.network.peers.save(),
             locations: self.guard.places(),
-            fence_missing: self.guard.fence_missing().map(str::to_owned),
+            fence_missing: self.guard.fence_missing.clone(),
             changed_at: vips().map(|vip| (vip.0, self.report.failovers.state_since(vip))).collect(),
             draining_since: vips()
                 .filter_map(|vip| Some((vip.0, self.services.draining.since(vip)?.as_nanos())))

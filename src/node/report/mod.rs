@@ -105,7 +105,7 @@ impl Reporter {
         let takeovers = failovers.own_takeovers().map(|(vip, failover)| gossip_keys::failover(vip, failover));
         takeovers
             .chain(gossip_keys::problem_values(&problems))
-            .chain([gossip_keys::secret_value(&guard.secret_ids())])
+            .chain([gossip_keys::secret_value(&guard.keyring.ids())])
             .collect()
     }
 

@@ -157,7 +157,7 @@ impl StatusSource<'_> {
             own: true,
             witness: self.explainer().is_witness(&identity.name),
             admin: Some(core.overrides().node(&identity.name, now)),
-            secret_ids: self.guard.secret_ids(),
+            secret_ids: self.guard.keyring.ids(),
             last_seen: None,
         }];
         let wall_clock = Timestamp::now();
@@ -223,14 +223,14 @@ impl StatusSource<'_> {
             effective_priority: election.candidacy().effective_priority,
             term: election.term(),
             since: self.failovers.state_since(election.id()),
-            fence: if self.guard.fence_missing().is_none() { Fence::On } else { Fence::Off },
-            fence_missing: self.guard.fence_missing().map(str::to_owned),
+            fence: if self.guard.fence_missing.is_none() { Fence::On } else { Fence::Off },
+            fence_missing: self.guard.fence_missing.clone(),
             grants,
             damped: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
             candidates: self.explainer().candidates(index),
             draining_connections: self.services.draining.connections(election.id()),
-            address_present: self.guard.is_present(election.id()),
+            address_present: self.guard.supervisor.is_present(election.id()),
             tracks: self.tracks(vip, election.id()),
         }
     }
