@@ -137,11 +137,7 @@ impl LinkState {
 pub enum Output {
     /// Send the advertisement to every known member, and as a beacon over the VIPs' interfaces while this node holds any.
     Advertise(Advertisement),
-    /// Answer a member's query.
-    Reply { to: MemberId, advertisement: Advertisement },
-    /// Send a peer query: the member answers at once if it is alive.
-    QueryPeer { to: MemberId },
-    /// Send any other message.
+    /// Send a message to one member.
     Send { to: MemberId, message: Message },
     /// The guard should hold a VIP until `until`. Repeated as long as this node holds the VIP.
     Hold {

@@ -341,7 +341,8 @@ impl Core {
         }
         for output in vip.outputs.drain(..) {
             // One reply has the state of all VIPs.
-            if !matches!(output, Output::QueryPeer { .. }) || !self.effects.outputs.contains(&output) {
+            let is_query = matches!(output, Output::Send { message: Message::Query, .. });
+            if !is_query || !self.effects.outputs.contains(&output) {
                 self.effects.push(output);
             }
         }

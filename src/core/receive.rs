@@ -91,12 +91,12 @@ impl Core {
 
     /// Replies to a member's queries. Those that have arrived together need only one reply.
     fn reply(&mut self, to: MemberId, now: Time) {
-        let is_reply = |output: &Output| matches!(output, Output::Reply { to: known, .. } if *known == to);
+        let is_reply = |output: &Output| matches!(output, Output::Send { to: known, message: Message::Advertisement(_) } if *known == to);
         if self.effects.outputs.iter().any(is_reply) {
             return;
         }
         let advertisement = self.advertiser.unicast(&mut self.node, &self.vips, now);
-        self.effects.push(Output::Reply { to, advertisement });
+        self.effects.push(Output::Send { to, message: Message::Advertisement(advertisement) });
     }
 
     /// Reports the VIPs that both this node and `from` hold, and announces those that this node keeps.

@@ -104,8 +104,6 @@ impl Rehearsal {
                         send(*to, Message::Advertisement(advertisement.clone()));
                     }
                 }
-                Output::Reply { to, advertisement } => send(to, Message::Advertisement(advertisement)),
-                Output::QueryPeer { to } => send(to, Message::Query),
                 Output::Send { to, message } => send(to, message),
                 Output::Hold { vip, until, .. } => core.handle(Input::Held { vip, until }, now),
                 Output::Release { vip, .. } => core.handle(Input::Released { vip }, now),

@@ -52,10 +52,6 @@ impl World {
         let now = self.now;
         match output {
             Output::Advertise(advertisement) => self.advertise(index, advertisement),
-            Output::Reply { to, advertisement } => {
-                self.send_message(index, to, Message::Advertisement(advertisement));
-            }
-            Output::QueryPeer { to } => self.send_message(index, to, Message::Query),
             Output::Send { to, message } => self.send_message(index, to, message),
             Output::Hold { vip, until, term, .. } => {
                 let (local, daemon) = (self.local(index), self.daemon_mut(index));

@@ -20,6 +20,7 @@ use super::vacancy::{VacancyCheck, probe_interval};
 use crate::event::Output;
 use crate::ids::{MemberId, VipId};
 use crate::members::{Member, probes_needed};
+use crate::message::Message;
 use crate::quorum::Grants;
 use crate::time::Time;
 use crate::timing::hold_time;
@@ -192,7 +193,7 @@ impl Claim {
         if is_query_due {
             self.queries += 1;
             self.query_at = now + probe_interval(node.interval);
-            outputs.extend(unaware.into_iter().map(|to| Output::QueryPeer { to }));
+            outputs.extend(unaware.into_iter().map(|to| Output::Send { to, message: Message::Query }));
         }
         Consent::Pending
     }

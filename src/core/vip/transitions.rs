@@ -13,7 +13,7 @@ use super::{ElectionContext, Takeover, VipInstance};
 use crate::event::{Claimant, Output};
 use crate::ids::MemberId;
 use crate::members::Member;
-use crate::message::{Mac, Resignation};
+use crate::message::{Mac, Message, Resignation};
 use crate::quorum::Intent;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
@@ -401,13 +401,13 @@ impl VipInstance {
             let mac = advertised.map(|advertised| advertised.mac).filter(|mac| *mac != Mac::default());
             self.outputs.push(Output::ProbeAddress { vip: self.id(), mac });
         }
-        self.outputs.extend(holder.map(|to| Output::QueryPeer { to }));
+        self.outputs.extend(holder.map(|to| Output::Send { to, message: Message::Query }));
         // The other candidates act later, and by then the regular advertisements have arrived.
         if check.probes % 4 == 1 && self.ranking(context).better_candidates() < QUERYING_CANDIDATES {
             let silent = context.members.alive_or_suspect(context.now).filter(|(id, member)| {
                 Some(*id) != holder && !member.has_advertised_since(check.silent_since)
             });
-            self.outputs.extend(silent.map(|(to, _)| Output::QueryPeer { to }));
+            self.outputs.extend(silent.map(|(to, _)| Output::Send { to, message: Message::Query }));
         }
     }
 

@@ -492,14 +492,7 @@ impl Driver {
             Output::Advertise(advertisement) => {
                 self.network.advertise(advertisement, &self.core, &self.report)
             }
-            Output::Reply { to, mut advertisement } => {
-                advertisement.wall_clock = wall_clock();
-                self.network.send(to, &core::Message::Advertisement(advertisement), &self.core, &self.report);
-            }
-            Output::QueryPeer { to } => {
-                self.network.send(to, &core::Message::Query, &self.core, &self.report)
-            }
-            Output::Send { to, message } => self.network.send(to, &message, &self.core, &self.report),
+            Output::Send { to, message } => self.network.send(to, message, &self.core, &self.report),
             Output::Hold { vip, until, term } => {
                 self.services.draining.end(vip);
                 let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));

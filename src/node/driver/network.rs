@@ -97,9 +97,12 @@ impl Network {
         report.count_messages(Channel::Beacon, "out", beacons);
     }
 
-    pub(super) fn send(&mut self, to: MemberId, message: &Message, core: &Core, report: &Reporter) {
+    pub(super) fn send(&mut self, to: MemberId, mut message: Message, core: &Core, report: &Reporter) {
+        if let Message::Advertisement(advertisement) = &mut message {
+            advertisement.wall_clock = wall_clock();
+        }
         let Some(address) = core.members().get(to).map(Member::address) else { return };
-        self.peers.send(address, message);
+        self.peers.send(address, &message);
         report.count_messages(Channel::Advertisement, "out", 1);
     }
 
