@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use crate::background::ReloadRequests;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::report::snapshot::Snapshot;
+use crate::upgrade::{Reason, Requester};
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{Counters, Proxy};
@@ -82,15 +83,13 @@ impl Daemon for AdminDaemon {
         request: OverrideRequest,
         operator: Operator,
     ) -> oneshot::Receiver<OverrideResult> {
-        let (answer, result) = oneshot::channel();
         let span = tracing::Span::current();
-        self.driver.send(Notification::SetOverride { request, operator, answer, span });
-        result
+        self.driver.ask(|answer| Notification::SetOverride { request, operator, answer, span })
     }
 
     fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
-        self.reload_requests.send(operator.to_string(), cluster, Some(answer));
+        self.reload_requests.send(Requester { by: operator.to_string(), answer: Some(answer) }, cluster);
         result
     }
 
@@ -99,10 +98,11 @@ impl Daemon for AdminDaemon {
         let (launcher, driver, reload_requests) =
             (Arc::clone(&self.launcher), self.driver.clone(), self.reload_requests.clone());
         tokio::task::spawn_blocking(move || {
+            let requester = Requester { by: operator.to_string(), answer: Some(answer) };
             if if_new && !launcher.has_new_program() {
-                reload_requests.send(operator.to_string(), false, Some(answer));
+                reload_requests.send(requester, false);
             } else {
-                driver.send(Notification::Upgrade { by: operator.to_string(), answer: Some(answer) });
+                driver.send(Notification::StartNewDaemon(Reason::Replace { changed: None, requester }));
             }
         });
         result
@@ -115,8 +115,7 @@ impl Daemon for AdminDaemon {
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult> {
         let (answer, result) = oneshot::channel();
         let Ok(permit) = Arc::clone(&self.forecasts).try_acquire_owned() else { return result };
-        let (sender, situation) = oneshot::channel();
-        self.driver.send(Notification::CopyState(sender));
+        let situation = self.driver.ask(Notification::CopyState);
         tokio::spawn(async move {
             if let Ok(situation) = situation.await {
                 tokio::task::spawn_blocking(move || {
@@ -129,10 +128,8 @@ impl Daemon for AdminDaemon {
     }
 
     fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult> {
-        let (answer, result) = oneshot::channel();
         Event::OperatorAdopt { vip: &request.vip, undo: request.undo, by: &operator.to_string() }.emit();
-        self.driver.send(Notification::Adopt(request, answer));
-        result
+        self.driver.ask(|answer| Notification::Adopt(request, answer))
     }
 
     fn dropped_events(&self) -> u64 {

@@ -18,10 +18,11 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::background::inbox::{InboxSender, Notification};
+use crate::background::inbox::Notification;
 use crate::background::reload::{Reloads, no_answer};
 use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{Answer, Member, Outcome, Request, Requests, Step, View};
+use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
 use chinthe_report::admin::{ReloadResult, Reloaded};
@@ -31,14 +32,6 @@ use chinthe_wire::random;
 /// How long the other nodes may need for a step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// What a reload of the cluster needs from the driver.
-#[derive(Debug)]
-pub(crate) enum Order {
-    /// Publish a key and its value by gossip.
-    Publish((String, String)),
-    View(oneshot::Sender<View>),
-}
 
 /// Files that this node can apply.
 struct Checked {
@@ -51,14 +44,13 @@ struct Checked {
 /// Both sides of a reload of the cluster.
 pub(crate) struct ClusterReload<'a> {
     reloads: &'a Reloads,
-    inbox: InboxSender,
     /// When the files of the latest reload were read. Older ones must not replace them.
     latest_read: Cell<Instant>,
 }
 
 impl<'a> ClusterReload<'a> {
-    pub(crate) fn new(reloads: &'a Reloads, inbox: InboxSender) -> Self {
-        Self { reloads, inbox, latest_read: Cell::new(Instant::now()) }
+    pub(crate) fn new(reloads: &'a Reloads) -> Self {
+        Self { reloads, latest_read: Cell::new(Instant::now()) }
     }
 
     /// This node alone reloads now.
@@ -89,7 +81,7 @@ impl<'a> ClusterReload<'a> {
     /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is allowed, but can be a mistake.
     async fn nodes_with_other_admin_listeners(&self, config: &Config) -> Result<Vec<String>, ErrorReport> {
         let own = admin_listeners_digest(config);
-        let members = self.order(Order::View).await?.members.into_iter();
+        let members = self.view().await?.members.into_iter();
         Ok(members
             .filter_map(|(name, member)| (member.answer?.admin_listeners? != own).then_some(name))
             .collect())
@@ -98,7 +90,7 @@ impl<'a> ClusterReload<'a> {
     /// Returns this node's files, and the digests of the other nodes' files.
     async fn check_all(&self, id: u64) -> Result<(Checked, BTreeMap<String, String>), ErrorReport> {
         let own = self.check().await?;
-        let members = self.order(Order::View).await?.members;
+        let members = self.view().await?.members;
         let mut checked = self.collect(Request { id, step: Step::Check }, members.keys()).await?;
         for (outcome, member) in checked.values_mut().zip(members.values()) {
             // Configurations that differ already may do so on purpose.
@@ -122,7 +114,7 @@ impl<'a> ClusterReload<'a> {
         let mut outcomes = BTreeMap::new();
         for name in nodes {
             let outcome = loop {
-                match self.order(Order::View).await?.members.remove(name) {
+                match self.view().await?.members.remove(name) {
                     Some(Member { answer: Some(answer), .. }) if answer.request == request => {
                         break answer.outcome;
                     }
@@ -161,7 +153,7 @@ impl<'a> ClusterReload<'a> {
                         .await
                         .map(|reloaded| reloaded.config),
                     // This daemon has started after the check, and has read its files then.
-                    (Step::Apply, None) => self.order(Order::View).await.map(|view| view.digest),
+                    (Step::Apply, None) => self.view().await.map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners =
@@ -188,18 +180,16 @@ impl<'a> ClusterReload<'a> {
         }
         self.latest_read.set(checked.read_at);
         let (answer, result) = oneshot::channel();
-        self.reloads.apply(Ok(checked.files), by, Some(answer)).await;
+        self.reloads.apply(Ok(checked.files), Requester { by, answer: Some(answer) }).await;
         result.await.map_err(|_| no_answer())?
     }
 
     fn publish(&self, value: (String, String)) {
-        self.inbox.send(Notification::ClusterReload(Order::Publish(value)));
+        self.reloads.inbox.send(Notification::Publish(value));
     }
 
-    async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> Result<T, ErrorReport> {
-        let (answer, result) = oneshot::channel();
-        self.inbox.send(Notification::ClusterReload(order(answer)));
-        result.await.map_err(|_| no_answer())
+    async fn view(&self) -> Result<View, ErrorReport> {
+        self.reloads.inbox.ask(Notification::ViewCluster).await.map_err(|_| no_answer())
     }
 }
 

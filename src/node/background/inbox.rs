@@ -9,16 +9,15 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::background::cluster_reload;
 use crate::background::reload::{Checked, Current};
+use crate::cluster::reload_messages::View;
 use crate::report::forecast::ForecastInput;
+use crate::upgrade::{Reason, Requester};
 use chinthe_config::ErrorReport;
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
-use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult, ReloadResult,
-};
+use chinthe_report::admin::{AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult};
 
 /// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
 const CAPACITY: usize = 4096;
@@ -50,21 +49,13 @@ pub(crate) enum Notification {
         is_signal: bool,
         answer: oneshot::Sender<Current>,
     },
-    /// Start a new daemon only to check that it can. The answer is the digest of its configuration.
-    TryNewDaemon(oneshot::Sender<Result<String, ErrorReport>>),
+    StartNewDaemon(Reason),
     /// The files were read again and checked.
-    Reload {
-        checked: Result<Box<Checked>, ErrorReport>,
-        /// Who requested the reload.
-        by: String,
-        answer: Option<oneshot::Sender<ReloadResult>>,
-    },
-    ClusterReload(cluster_reload::Order),
-    /// An operator requests a daemon of the installed program.
-    Upgrade {
-        by: String,
-        answer: Option<oneshot::Sender<ReloadResult>>,
-    },
+    Reload(Result<Box<Checked>, ErrorReport>, Requester),
+    /// A reload of the cluster publishes a key and its value by gossip.
+    Publish((String, String)),
+    /// A reload of the cluster needs the members and their answers.
+    ViewCluster(oneshot::Sender<View>),
     /// An operator moves a VIP from keepalived, or back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
     /// A forecast needs a copy of the node's state.
@@ -98,6 +89,16 @@ impl InboxSender {
         if self.queue.try_send(notification).is_ok() {
             let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
         }
+    }
+
+    /// Sends a notification that has an answer. The receiver gets an error if the notification is dropped.
+    pub(crate) fn ask<T>(
+        &self,
+        question: impl FnOnce(oneshot::Sender<T>) -> Notification,
+    ) -> oneshot::Receiver<T> {
+        let (answer, result) = oneshot::channel();
+        self.send(question(answer));
+        result
     }
 }
 

@@ -23,10 +23,11 @@ use crate::background::cluster_reload::ClusterReload;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::Reloads;
 use crate::cluster::reload_messages::Requests;
+use crate::upgrade::{Reason, Requester};
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::FilesDigest;
-use chinthe_report::admin::{self, ReloadResult};
+use chinthe_report::admin;
 
 /// The addresses of a name can change, and a name may not have an address yet.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,9 +46,8 @@ pub(super) struct Background {
 pub(super) struct ReloadRequests(Sender<ReloadRequest>);
 
 pub(super) struct ReloadRequest {
-    by: String,
+    requester: Requester,
     cluster: bool,
-    answer: Option<oneshot::Sender<ReloadResult>>,
 }
 
 pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
@@ -57,8 +57,8 @@ pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
 
 impl ReloadRequests {
     /// Never blocks. The answer is dropped if too many requests are waiting.
-    pub(super) fn send(&self, by: String, cluster: bool, answer: Option<oneshot::Sender<ReloadResult>>) {
-        let _ = self.0.try_send(ReloadRequest { by, cluster, answer });
+    pub(super) fn send(&self, requester: Requester, cluster: bool) {
+        let _ = self.0.try_send(ReloadRequest { requester, cluster });
     }
 }
 
@@ -93,7 +93,7 @@ impl Background {
             runtime.block_on(async move {
                 let (inbox, (request_reload, reload_requests)) = (&tasks.inbox, tasks.reload_requests);
                 let reloads = Reloads::new(tasks.launcher, inbox.clone());
-                let cluster_reload = ClusterReload::new(&reloads, inbox.clone());
+                let cluster_reload = ClusterReload::new(&reloads);
                 let all = async {
                     tokio::join!(
                         serve_admin(tasks.admin, tasks.sources),
@@ -140,16 +140,16 @@ async fn read_configuration(
     if let Some(restored) = restored {
         reloads.report_other_files(restored).await;
     }
-    while let Some(ReloadRequest { by, cluster, answer }) = requests.recv().await {
+    while let Some(ReloadRequest { requester, cluster }) = requests.recv().await {
         if cluster {
             // A client that has given up would not get the result.
-            if let Some(answer) = answer.filter(|answer| !answer.is_closed()) {
-                let _ = answer.send(cluster_reload.run(by).await);
+            if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
+                let _ = answer.send(cluster_reload.run(requester.by).await);
             }
             continue;
         }
         cluster_reload.discard_checked_files();
-        reloads.apply(reloads.read().await, by, answer).await;
+        reloads.apply(reloads.read().await, requester).await;
     }
 }
 
@@ -197,17 +197,18 @@ struct Signals {
 async fn handle_signals(mut signals: Signals, reload_requests: &ReloadRequests, inbox: &InboxSender) {
     loop {
         tokio::select! {
-            _ = signals.terminate.recv() => {}
-            _ = signals.interrupt.recv() => {}
-            _ = signals.hangup.recv() => {
-                reload_requests.send("SIGHUP".into(), false, None);
-                continue;
-            }
-            _ = signals.user2.recv() => {
-                inbox.send(Notification::Upgrade { by: "SIGUSR2".into(), answer: None });
-                continue;
-            }
-        }
+                    _ = signals.terminate.recv() => {}
+                    _ = signals.interrupt.recv() => {}
+                    _ = signals.hangup.recv() => {
+                        reload_requests.send(Requester { by: "SIGHUP".into(), answer: None }, false);
+                        continue;
+                    }
+                    _ = signals.user2.recv() => {
+                        let requester = Requester { by: "SIGUSR2".into(), answer: None };
+        inbox.send(Notification::StartNewDaemon(Reason::Replace { changed: None, requester }));
+                        continue;
+                    }
+                }
         inbox.send(Notification::Terminate);
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use crate::background::inbox::{InboxSender, Notification};
@@ -13,11 +13,10 @@ use crate::setup::Node;
 use crate::setup::errors::launcher_error;
 use crate::setup::listeners::{self, Listener, Opened};
 use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::upgrade::check_node_port_is_free;
+use crate::upgrade::{Reason, Requester, check_node_port_is_free};
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
-use chinthe_report::admin::ReloadResult;
 
 /// A configuration that the running node can apply.
 #[derive(Debug)]
@@ -42,7 +41,7 @@ pub(crate) type Current = Result<(Node, BTreeSet<Listener>), ErrorReport>;
 /// Checks files, and passes the result to the driver.
 pub(crate) struct Reloads {
     launcher: Arc<Launcher>,
-    inbox: InboxSender,
+    pub(super) inbox: InboxSender,
     /// Locked during a check, whose result is valid only for the configuration that runs meanwhile.
     turn: Mutex<()>,
 }
@@ -58,20 +57,15 @@ impl Reloads {
         read.map_err(|error| launcher_error(&error).into())
     }
 
-    /// Lets the driver apply the files, or report why they are refused. A signal has no `answer`.
-    pub(crate) async fn apply(
-        &self,
-        files: Result<Files, ErrorReport>,
-        by: String,
-        answer: Option<oneshot::Sender<ReloadResult>>,
-    ) {
+    /// Lets the driver apply the files, or report why they are refused.
+    pub(crate) async fn apply(&self, files: Result<Files, ErrorReport>, requester: Requester) {
         let _turn = self.turn.lock().await;
-        let Some(current) = self.current(answer.is_none()).await else { return };
+        let Some(current) = self.current(requester.answer.is_none()).await else { return };
         let checked = match files {
             Ok(files) => self.check(files, current, false).await,
             Err(refused) => Err(refused),
         };
-        self.inbox.send(Notification::Reload { checked, by, answer });
+        self.inbox.send(Notification::Reload(checked, requester));
     }
 
     /// Makes all checks of a reload, and changes nothing. Returns the configuration and its digest.
@@ -82,8 +76,7 @@ impl Reloads {
         let digest = match method {
             Method::InPlace(_) => valid.node.digest,
             Method::NewDaemon => {
-                let (answer, result) = oneshot::channel();
-                self.inbox.send(Notification::TryNewDaemon(answer));
+                let result = self.inbox.ask(|answer| Notification::StartNewDaemon(Reason::Trial(answer)));
                 result.await.map_err(|_| no_answer())??
             }
         };
@@ -99,14 +92,12 @@ impl Reloads {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
             Failure::new(message, "`chinthe reload` applies them").into()
         });
-        self.inbox.send(Notification::Reload { checked: Err(refused), by: "restart".into(), answer: None });
+        self.inbox.send(Notification::Reload(Err(refused), Requester { by: "restart".into(), answer: None }));
     }
 
     /// `None` if the driver is overloaded, or repeats the signal later.
     async fn current(&self, is_signal: bool) -> Option<Current> {
-        let (answer, current) = oneshot::channel();
-        self.inbox.send(Notification::BeginReload { is_signal, answer });
-        current.await.ok()
+        self.inbox.ask(|answer| Notification::BeginReload { is_signal, answer }).await.ok()
     }
 
     async fn check(

@@ -27,11 +27,9 @@ use tokio::sync::oneshot;
 use self::health::Health;
 use self::network::Network;
 use self::saved::State;
-use crate::background::cluster_reload::Order;
 use crate::background::inbox::{DriverInbox, Notification};
 use crate::background::reload::{Checked, Method};
 use crate::cluster::adoption::Adoption;
-use crate::cluster::gossip_keys::wall_clock;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::forecast::ForecastInput;
 use crate::report::{Reporter, snapshot};
@@ -43,7 +41,7 @@ use crate::setup::validation::{Running, Valid};
 use crate::setup::{Node, vip_addresses};
 use crate::upgrade::{
     AdminListeners, Attempt, Link, Message, NewDaemon, OldDaemons, PREPARE_TIMEOUT, Predecessor, Purpose,
-    Reason, Replaced, Sockets, failure,
+    Reason, Replaced, Requester, Sockets, failure,
 };
 use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
 use chinthe_core::guard::{OldHolders, Report, VipOrder, VipReport};
@@ -51,7 +49,7 @@ use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{self as core, Core, Input, Output, ProbeMethod, Time, VipId};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
-use chinthe_privileged::guard::{self, SpareOwner, clock};
+use chinthe_privileged::guard::{Order, SpareOwner, clock};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::Forwarded;
@@ -385,15 +383,10 @@ impl Driver {
                     // Fails if the background thread has ended.
                     let _ = answer.send(self.check_can_change().map(|()| current()));
                 }
-                Notification::TryNewDaemon(answer) => self.start_new_daemon(Reason::Trial(answer)),
-                Notification::Reload { checked, by, answer } => self.reload(checked, by, answer),
-                Notification::Upgrade { by, answer } => {
-                    self.start_new_daemon(Reason::Replace { changed: None, by, answer });
-                }
-                Notification::ClusterReload(Order::Publish((key, value))) => {
-                    self.network.gossip.publish(key, value)
-                }
-                Notification::ClusterReload(Order::View(answer)) => {
+                Notification::StartNewDaemon(reason) => self.start_new_daemon(reason),
+                Notification::Reload(checked, requester) => self.reload(checked, requester),
+                Notification::Publish((key, value)) => self.network.gossip.publish(key, value),
+                Notification::ViewCluster(answer) => {
                     // Fails if the background thread has ended.
                     let _ =
                         answer.send(self.network.cluster.reload_view(&self.core, &self.node, clock::now()));
@@ -509,9 +502,7 @@ impl Driver {
             }
             Output::Announce { vip, restart } => self.guard.order_vip(vip, VipOrder::Announce { restart }),
             Output::ProbeAddress { vip, mac } => self.guard.order_vip(vip, VipOrder::Probe { mac }),
-            Output::TryNeighbour { vip, address } => {
-                self.guard.order(&guard::Order::TryNeighbour(vip, address))
-            }
+            Output::TryNeighbour { vip, address } => self.guard.order(&Order::TryNeighbour(vip, address)),
             Output::PoolsChanged => {
                 self.report.status.mark_changed();
                 self.services.update_pools(&self.core, &self.node);
@@ -598,38 +589,28 @@ impl Driver {
     }
 
     /// Applies a configuration that was read again.
-    fn reload(
-        &mut self,
-        checked: Result<Box<Checked>, ErrorReport>,
-        by: String,
-        answer: Option<oneshot::Sender<ReloadResult>>,
-    ) {
-        if answer.is_none() && self.postpone_reload() {
+    fn reload(&mut self, checked: Result<Box<Checked>, ErrorReport>, requester: Requester) {
+        if requester.answer.is_none() && self.postpone_reload() {
             return;
         }
         let outcome = match checked.and_then(|checked| self.check_can_change().map(|()| *checked)) {
             Ok(Checked { changed, method: Method::NewDaemon, .. }) => {
-                return self.start_new_daemon(Reason::Replace { changed: Some(changed), by, answer });
+                return self.start_new_daemon(Reason::Replace { changed: Some(changed), requester });
             }
             Ok(Checked { valid, changed, method: Method::InPlace(listeners) }) => {
                 Ok(self.apply_config(valid, changed, listeners))
             }
             Err(refused) => Err(refused),
         };
-        self.report_reload(outcome, &by, answer);
+        self.report_reload(outcome, requester);
     }
 
-    fn report_reload(
-        &mut self,
-        outcome: ReloadResult,
-        by: &str,
-        answer: Option<oneshot::Sender<ReloadResult>>,
-    ) {
+    fn report_reload(&mut self, outcome: ReloadResult, requester: Requester) {
         if outcome.is_ok() {
             self.health.repeat_failed_notify(&self.node, &mut self.report);
         }
-        self.report.report_reload(&outcome, by);
-        self.answer(answer, outcome);
+        self.report.report_reload(&outcome, &requester.by);
+        self.answer(requester.answer, outcome);
     }
 
     fn apply_config(&mut self, valid: Valid, changed: Vec<String>, listeners: Opened) -> Reloaded {
@@ -679,7 +660,8 @@ impl Driver {
 
     /// Starts a new daemon. This one works as usual meanwhile.
     fn start_new_daemon(&mut self, reason: Reason) {
-        if self.upgrade.is_some() && matches!(reason, Reason::Replace { answer: None, .. }) {
+        let is_signal = matches!(reason, Reason::Replace { requester: Requester { answer: None, .. }, .. });
+        if is_signal && self.upgrade.is_some() {
             // A signal to all processes arrives twice.
             return tracing::warn!("SIGUSR2 has no effect: a new daemon is starting");
         }
@@ -776,7 +758,7 @@ impl Driver {
 
     fn report_refusal(&mut self, reason: Reason, refused: ErrorReport) {
         match reason {
-            Reason::Replace { by, answer, .. } => self.report_reload(Err(refused), &by, answer),
+            Reason::Replace { requester, .. } => self.report_reload(Err(refused), requester),
             Reason::Trial(answer) => drop(answer.send(Err(refused))),
         }
     }
@@ -816,7 +798,7 @@ impl Driver {
         if let Ok((Message::Running { has_forwarder: false }, _)) = running {
             self.services.forwarding.stop();
         }
-        if let Reason::Replace { changed, by, answer } = reason {
+        if let Reason::Replace { changed, requester: Requester { by, answer } } = reason {
             let changed = changed.unwrap_or_else(|| vec![format!("version {VERSION} to {version}")]);
             let outcome = match running {
                 Ok(_) => {

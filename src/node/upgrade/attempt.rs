@@ -22,10 +22,19 @@ use chinthe_report::admin::ReloadResult;
 const FIRST_OFFER: Duration = Duration::from_millis(10);
 const LONGEST_OFFER: Duration = Duration::from_millis(500);
 
+/// Who has asked for a reload or an upgrade.
+#[derive(Debug)]
+pub(crate) struct Requester {
+    pub(crate) by: String,
+    /// `None` for a signal.
+    pub(crate) answer: Option<oneshot::Sender<ReloadResult>>,
+}
+
 /// Why a new daemon starts.
+#[derive(Debug)]
 pub(crate) enum Reason {
     /// `changed` has the changes of a reload; `None` for an upgrade.
-    Replace { changed: Option<Vec<String>>, by: String, answer: Option<oneshot::Sender<ReloadResult>> },
+    Replace { changed: Option<Vec<String>>, requester: Requester },
     /// Only to check that it can. The answer is the digest of its configuration.
     Trial(oneshot::Sender<Result<String, ErrorReport>>),
 }
