@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use rustix::process::Signal;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -25,8 +25,8 @@ use crate::background::reload::Reloads;
 use crate::cluster::reload_messages::Requests;
 use crate::upgrade::{Reason, Requester};
 use chinthe_config::{Config, Endpoint};
-use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::FilesDigest;
+use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
 
 /// The addresses of a name can change, and a name may not have an address yet.
@@ -82,12 +82,7 @@ impl Background {
         // The handlers have to exist before the node runs, or a signal would kill it.
         let signals = {
             let _context = runtime.enter();
-            Signals {
-                terminate: signal(SignalKind::terminate())?,
-                interrupt: signal(SignalKind::interrupt())?,
-                hangup: signal(SignalKind::hangup())?,
-                user2: signal(SignalKind::user_defined2())?,
-            }
+            Signals::new()?
         };
         let thread = std::thread::Builder::new().name("background".into()).spawn(move || {
             runtime.block_on(async move {
@@ -186,29 +181,16 @@ async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &I
     }
 }
 
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    hangup: Signal,
-    user2: Signal,
-}
-
 /// The launcher passes its signals on. One that is meant for all processes, as from systemd, arrives twice.
 async fn handle_signals(mut signals: Signals, reload_requests: &ReloadRequests, inbox: &InboxSender) {
     loop {
-        tokio::select! {
-                    _ = signals.terminate.recv() => {}
-                    _ = signals.interrupt.recv() => {}
-                    _ = signals.hangup.recv() => {
-                        reload_requests.send(Requester { by: "SIGHUP".into(), answer: None }, false);
-                        continue;
-                    }
-                    _ = signals.user2.recv() => {
-                        let requester = Requester { by: "SIGUSR2".into(), answer: None };
-        inbox.send(Notification::StartNewDaemon(Reason::Replace { changed: None, requester }));
-                        continue;
-                    }
-                }
-        inbox.send(Notification::Terminate);
+        match signals.next().await {
+            Signal::HUP => reload_requests.send(Requester { by: "SIGHUP".into(), answer: None }, false),
+            Signal::USR2 => {
+                let requester = Requester { by: "SIGUSR2".into(), answer: None };
+                inbox.send(Notification::StartNewDaemon(Reason::Replace { changed: None, requester }));
+            }
+            _ => inbox.send(Notification::Terminate),
+        }
     }
 }

@@ -19,6 +19,7 @@ pub mod log;
 pub mod privileges;
 mod process;
 mod program;
+mod signals;
 
 use std::fs;
 use std::io;
@@ -36,6 +37,7 @@ use self::files::{Files, FilesDigest, from_memory_file};
 use self::privileges::User;
 
 pub use self::process::main;
+pub use self::signals::Signals;
 
 /// The launcher answers at once, unless it waits for a disk or the machine is overloaded.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -21,7 +21,7 @@ use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
 use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
-use super::{Answer, Request, Role, ignore, log};
+use super::{Answer, Request, Role, Signals, ignore, log};
 use chinthe_wire::vrrp;
 
 /// A daemon that ends this soon after its start is not replaced at once.
@@ -59,24 +59,6 @@ struct LauncherProcess {
     is_stopping: bool,
     /// A daemon has crashed, and no other one has completed its start since then.
     is_recovering: bool,
-}
-
-struct Signals {
-    terminate: SignalStream,
-    interrupt: SignalStream,
-    hangup: SignalStream,
-    user2: SignalStream,
-}
-
-impl Signals {
-    async fn next(&mut self) -> Signal {
-        tokio::select! {
-            _ = self.terminate.recv() => Signal::TERM,
-            _ = self.interrupt.recv() => Signal::TERM,
-            _ = self.hangup.recv() => Signal::HUP,
-            _ = self.user2.recv() => Signal::USR2,
-        }
-    }
 }
 
 /// A running daemon and its connection.
@@ -117,12 +99,7 @@ impl Daemon {
 
 impl LauncherProcess {
     fn new(config: PathBuf) -> io::Result<Self> {
-        let signals = Signals {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            hangup: signal(SignalKind::hangup())?,
-            user2: signal(SignalKind::user_defined2())?,
-        };
+        let signals = Signals::new()?;
         block_signals(false);
         Ok(Self {
             config,
