@@ -26,7 +26,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use crate::launcher::channel::{Channel, Received, decode};
-use crate::launcher::{Launcher, Role, log};
+use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
 use self::protocol::Order;
@@ -42,13 +42,7 @@ pub use self::replica::{KernelChange, Replica};
 
 /// Runs the forwarder process: `chinthe forwarder`, whose standard input is the channel to the daemon.
 pub fn main() -> ExitCode {
-    match io::stdin().as_fd().try_clone_to_owned() {
-        Ok(socket) => process::main(socket),
-        Err(error) => {
-            log::error(format!("the forwarder has no connection to a daemon: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    run_as(Role::Forwarder, process::main)
 }
 
 /// The fuzzing target: handles the bytes as messages of a peer, and as a report of the kernel.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -15,8 +14,8 @@ use rustix::net::{RecvFlags, recv};
 use rustix::thread::CapabilitySet;
 
 use crate::launcher::channel::{Channel, Received, decode, encode};
+use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
-use crate::launcher::{ignore_signals, log};
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
 use crate::netlink::{MAX_PACKET, adopt_socket, discard_packets, messages, open_socket, port, request};
 use chinthe_config::Transport;
@@ -49,18 +48,11 @@ const MAX_LEASE: Duration = Duration::from_secs(4);
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the process until the daemon closes `socket`.
-pub(super) fn main(socket: OwnedFd) -> ExitCode {
-    ignore_signals();
+pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
-    match Forwarder::open(Channel::new(socket)).and_then(Forwarder::run) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            log::error(format!("the forwarder process failed: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    Forwarder::open(Channel::new(socket))?.run()
 }
 
 /// Rewrites a table, or replaces it if the kernel refuses that.

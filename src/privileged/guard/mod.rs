@@ -41,7 +41,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::launcher::channel::{Channel, Received};
-use crate::launcher::{Launcher, Role, log};
+use crate::launcher::{Launcher, Role, run_as};
 use chinthe_core::guard::Report;
 
 pub use crate::netlink::SpareOwner;
@@ -54,13 +54,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the guard process: `chinthe guard`, whose standard input is the channel to the daemon.
 pub fn main() -> ExitCode {
-    match io::stdin().as_fd().try_clone_to_owned() {
-        Ok(socket) => process::main(socket),
-        Err(error) => {
-            log::error(format!("the guard has no connection to a daemon: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    run_as(Role::Guard, process::main)
 }
 
 /// The daemon's handle on its guard process.

@@ -25,6 +25,7 @@ use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -266,10 +267,20 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
     die_with_launcher()
 }
 
-/// Lets a process go on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
+/// Runs the guard or the forwarder. `run` gets the channel to the daemon, which is the standard input.
+///
+/// The process goes on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
 /// systemd's watchdog sends `SIGABRT` to all processes; then guard and forwarder have to clean up. `abort` still works.
-pub(crate) fn ignore_signals() {
-    ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+pub(crate) fn run_as(role: Role, run: impl FnOnce(OwnedFd) -> io::Result<()>) -> ExitCode {
+    let name = role.command();
+    let outcome = match io::stdin().as_fd().try_clone_to_owned() {
+        Ok(socket) => {
+            ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+            run(socket).map_err(|error| format!("the {name} process failed: {error}"))
+        }
+        Err(error) => Err(format!("the {name} has no connection to a daemon: {error}")),
+    };
+    outcome.map_err(log::error).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 #[allow(unsafe_code)]

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::process::ExitCode;
 use std::rc::Rc;
 
 use rustix::thread::CapabilitySet;
@@ -15,27 +14,19 @@ use crate::guard::address::Kernel;
 use crate::guard::clock::{self, now};
 use crate::guard::protocol::{GuardConfig, Order};
 use crate::launcher::channel::{Channel, Received, async_socket};
+use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
-use crate::launcher::{ignore_signals, log};
 use chinthe_core::guard::Guard;
 
 /// Runs the guard process until the daemon closes `socket`.
-pub(in crate::guard) fn main(socket: OwnedFd) -> ExitCode {
-    ignore_signals();
+pub(in crate::guard) fn main(socket: OwnedFd) -> io::Result<()> {
     // The guard also works without a real-time priority and locked memory.
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
     let _ = clock::lock_memory();
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW) {
         log::warn(format!("the guard keeps more privileges than it needs: {error}"));
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.and_then(|runtime| runtime.block_on(run(socket))) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            log::error(format!("the guard process failed: {error}"));
-            ExitCode::FAILURE
-        }
-    }
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(socket))
 }
 
 async fn run(socket: OwnedFd) -> io::Result<()> {
