@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use chinthe_config::{Config, ErrorReport, Failure, Vip};
+use crate::setup::Node;
+use chinthe_config::{Config, ErrorReport, Failure};
 use chinthe_core::{Core, Input, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
@@ -193,11 +194,12 @@ impl Adoption {
     }
 
     /// Opens and closes sockets as the configuration requires.
-    pub(crate) fn update_sockets(&mut self, vips: &[Vip], node: &str, launcher: &Arc<Launcher>, now: Time) {
+    pub(crate) fn update_sockets(&mut self, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         let mut before = std::mem::take(&mut self.routers);
-        for vip in vips {
+        for vip in &node.config.vips {
             let Some(vrrp) = &vip.vrrp else { continue };
-            let Some(interface) = vrrp.interface.as_ref().or(vip.interface.on(node)) else { continue };
+            let interface = vrrp.interface.as_ref().or(vip.interface.on(&node.identity.name));
+            let Some(interface) = interface else { continue };
             let id = vip.id;
             let mut router = before.remove(&id).unwrap_or_default();
             router.socket.take_if(|socket| !socket.is_for(vrrp, interface));

@@ -25,7 +25,8 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use crate::cluster::reload_messages::{Answer, Request};
-use chinthe_config::{Config, Identity, Service, is_name};
+use crate::setup::Node;
+use chinthe_config::{Config, Service, is_name};
 use chinthe_core::{
     CheckResult, Core, Health, Member, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue,
     Stamp, Time, Verdict, VipId,
@@ -93,13 +94,8 @@ pub(crate) struct Failover {
 }
 
 /// The values that follow from the state of the core and from the configuration.
-pub(crate) fn node_values(
-    core: &Core,
-    config: &Config,
-    identity: &Identity,
-    digest: &str,
-    admin: Option<SocketAddr>,
-) -> BTreeMap<String, String> {
+pub(crate) fn node_values(core: &Core, node: &Node, admin: Option<SocketAddr>) -> BTreeMap<String, String> {
+    let Node { config, identity, digest } = node;
     let me = member_id(&identity.name);
     let mut values =
         BTreeMap::from([(STATE.to_owned(), "up".to_owned()), (DIGEST.to_owned(), digest.to_owned())]);
@@ -237,7 +233,7 @@ fn verdicts(
     count: usize,
     digest: &str,
 ) -> Option<Vec<Verdict>> {
-    values.get(DIGEST).filter(|theirs| *theirs == digest)?;
+    let values = has_digest(values, digest).then_some(values)?;
     let verdicts: Vec<Verdict> = values.get(key)?.chars().map(verdict).collect::<Option<_>>()?;
     (verdicts.len() == count).then_some(verdicts)
 }

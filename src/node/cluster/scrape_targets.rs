@@ -21,7 +21,7 @@ pub(crate) fn reachable_address(listen: Option<SocketAddr>, node: IpAddr) -> Opt
 }
 
 /// The nodes that can be scraped, by name.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ScrapeTargets {
     nodes: BTreeMap<String, Target>,
 }
@@ -35,7 +35,7 @@ struct Target {
 impl ScrapeTargets {
     /// Starts with this node, which always stays listed.
     pub(crate) fn new(name: &str, address: Option<SocketAddr>) -> Self {
-        let mut targets = Self { nodes: BTreeMap::new() };
+        let mut targets = Self::default();
         targets.set_own(name, address);
         targets
     }

@@ -18,6 +18,7 @@ use chinthe_report::status::ProblemText;
 use chinthe_wire::member_id;
 
 /// What this node published, and what it made of the others' values.
+#[derive(Default)]
 pub(crate) struct ClusterState {
     /// This node's admin server, if other nodes can reach it.
     admin_address: Option<SocketAddr>,
@@ -25,24 +26,26 @@ pub(crate) struct ClusterState {
     /// The values of the others as they last arrived.
     directory: Directory,
     health_views: BTreeMap<(MemberId, ServiceId), Vec<Verdict>>,
-    check_results: CheckResults,
-    secret_ids: SecretIds,
+    pub(crate) others: MemberValues,
+    is_synced: bool,
+    pub(crate) scrape_targets: ScrapeTargets,
+    pub(crate) expected_nodes: ExpectedNodes,
+}
+
+/// What the status shows of the other members' values.
+#[derive(Default, PartialEq)]
+pub(crate) struct MemberValues {
+    pub(crate) check_results: CheckResults,
+    /// The ids of the secrets that each member accepts, by the member's name.
+    pub(crate) secret_ids: BTreeMap<String, Vec<u32>>,
     /// The latest takeovers, by new holder.
-    failovers: BTreeMap<(MemberId, VipId), Failover>,
+    pub(crate) failovers: BTreeMap<(MemberId, VipId), Failover>,
     /// The problems that each member sees, by the member's name.
     problems: BTreeMap<String, Vec<ProblemText>>,
-    /// Members whose values have arrived.
-    received: BTreeSet<MemberId>,
-    is_synced: bool,
-    scrape_targets: ScrapeTargets,
-    pub(crate) expected_nodes: ExpectedNodes,
 }
 
 /// Each other member's results of the checks, in the file's order. Members with another configuration are missing.
 pub(crate) type CheckResults = BTreeMap<MemberId, Vec<CheckResult>>;
-
-/// The ids of the secrets that each other member accepts, by the member's name.
-pub(crate) type SecretIds = BTreeMap<String, Vec<u32>>;
 
 /// What the driver has to do after new values have arrived.
 #[derive(Debug, Default)]
@@ -60,20 +63,8 @@ pub(crate) struct Changes {
 impl ClusterState {
     pub(crate) fn new(config: &Config, identity: &Identity) -> Self {
         let admin_address = admin_address(config, identity);
-        Self {
-            admin_address,
-            published: BTreeMap::new(),
-            directory: Directory::default(),
-            health_views: BTreeMap::new(),
-            check_results: CheckResults::new(),
-            secret_ids: SecretIds::new(),
-            failovers: BTreeMap::new(),
-            problems: BTreeMap::new(),
-            received: BTreeSet::new(),
-            is_synced: false,
-            scrape_targets: ScrapeTargets::new(&identity.name, admin_address),
-            expected_nodes: ExpectedNodes::default(),
-        }
+        let scrape_targets = ScrapeTargets::new(&identity.name, admin_address);
+        Self { admin_address, scrape_targets, ..Self::default() }
     }
 
     /// This node or its admin server has another address.
@@ -83,34 +74,28 @@ impl ClusterState {
     }
 
     /// Stores the values of the other members.
-    pub(crate) fn update(
-        &mut self,
-        directory: Directory,
-        config: &Config,
-        digest: &str,
-        clocks: Clocks<'_>,
-    ) -> Changes {
+    pub(crate) fn update(&mut self, directory: Directory, node: &Node, clocks: Clocks<'_>) -> Changes {
         self.directory = directory;
-        self.apply_directory(config, digest, clocks)
+        self.apply_directory(node, clocks)
     }
 
     /// Applies the stored values to another configuration. The core has dropped all health views, and other members
     /// may have the same configuration now.
-    pub(crate) fn reload(&mut self, config: &Config, digest: &str, clocks: Clocks<'_>) -> Changes {
+    pub(crate) fn reload(&mut self, node: &Node, clocks: Clocks<'_>) -> Changes {
         self.health_views.clear();
-        self.apply_directory(config, digest, clocks)
+        self.apply_directory(node, clocks)
     }
 
-    fn apply_directory(&mut self, config: &Config, digest: &str, clocks: Clocks<'_>) -> Changes {
+    fn apply_directory(&mut self, node: &Node, clocks: Clocks<'_>) -> Changes {
+        let Node { config, digest, .. } = node;
         let directory = std::mem::take(&mut self.directory);
         let mut changes =
             Changes { status: self.scrape_targets.update(&directory, clocks.now), ..Changes::default() };
-        let (mut failovers, mut problems) = (BTreeMap::new(), BTreeMap::new());
-        let (mut check_results, mut secret_ids) = (CheckResults::new(), SecretIds::new());
+        let mut others = MemberValues::default();
         for (name, entry) in &directory.members {
             let member = member_id(name);
             let takeovers = gossip_keys::failovers(&entry.values, config);
-            failovers.extend(takeovers.map(|(vip, failover)| ((member, vip), failover)));
+            others.failovers.extend(takeovers.map(|(vip, failover)| ((member, vip), failover)));
             // A member that has left may have published overrides that no other node had received before.
             let overrides = gossip_keys::overrides(&entry.values, clocks);
             changes.inputs.extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
@@ -118,24 +103,19 @@ impl ClusterState {
                 changes.left.push(entry.address.ip());
                 continue;
             }
-            check_results.extend(
-                gossip_keys::check_results(&entry.values, config, digest).map(|results| (member, results)),
-            );
+            let results = gossip_keys::check_results(&entry.values, config, digest);
+            others.check_results.extend(results.map(|results| (member, results)));
             if entry.live {
                 changes.live.push(entry.address);
             }
-            problems.insert(name.clone(), gossip_keys::problems(&entry.values));
-            secret_ids.insert(name.clone(), gossip_keys::secret_ids(&entry.values));
+            others.problems.insert(name.clone(), gossip_keys::problems(&entry.values));
+            others.secret_ids.insert(name.clone(), gossip_keys::secret_ids(&entry.values));
             let request = gossip_keys::parse_reload_request(&entry.values);
             changes.reload_requests.extend(request.map(|request| (name.clone(), request)));
-            changes.inputs.extend(self.update_health_views(member, entry, config, digest));
+            changes.inputs.extend(self.update_health_views(member, entry, node));
         }
-        changes.status |= self.failovers != failovers || self.problems != problems;
-        changes.status |= self.check_results != check_results || self.secret_ids != secret_ids;
-        (self.failovers, self.problems) = (failovers, problems);
-        (self.check_results, self.secret_ids) = (check_results, secret_ids);
-        let published = directory.members.iter().filter(|(_, entry)| entry.values.contains_key(STATE));
-        self.received = published.map(|(name, _)| member_id(name)).collect();
+        changes.status |= self.others != others;
+        self.others = others;
         let present: BTreeSet<MemberId> = directory.members.keys().map(|name| member_id(name)).collect();
         self.health_views.retain(|(member, _), _| present.contains(member));
         self.directory = directory;
@@ -143,18 +123,12 @@ impl ClusterState {
     }
 
     /// The health views of a member that differ from before.
-    fn update_health_views(
-        &mut self,
-        member: MemberId,
-        entry: &Entry,
-        config: &Config,
-        digest: &str,
-    ) -> Vec<Input> {
+    fn update_health_views(&mut self, member: MemberId, entry: &Entry, node: &Node) -> Vec<Input> {
         let mut inputs = Vec::new();
-        for configured in &config.services {
+        for configured in &node.config.services {
             let service = configured.id;
             let before = self.health_views.get(&(member, service));
-            let verdicts = match (gossip_keys::health_view(&entry.values, configured, digest), before) {
+            let verdicts = match (gossip_keys::health_view(&entry.values, configured, &node.digest), before) {
                 (Some(verdicts), _) => verdicts,
                 // The member has another configuration now: its earlier views are no longer valid.
                 (None, Some(before)) => vec![Verdict::Unknown; before.len()],
@@ -178,9 +152,10 @@ impl ClusterState {
         if self.is_synced {
             return false;
         }
-        let members = core.members().iter();
-        let mut live = members.filter(|(_, member)| member.state(now) == MemberState::Alive).peekable();
-        self.is_synced = live.peek().is_some() && live.all(|(id, _)| self.received.contains(&id));
+        let published = self.directory.members.iter().filter(|(_, entry)| entry.values.contains_key(STATE));
+        let received: BTreeSet<MemberId> = published.map(|(name, _)| member_id(name)).collect();
+        let mut live = core.members().alive(now).peekable();
+        self.is_synced = live.peek().is_some() && live.all(|(id, _)| received.contains(&id));
         self.is_synced
     }
 
@@ -208,12 +183,10 @@ impl ClusterState {
     pub(crate) fn values_to_publish(
         &mut self,
         core: &Core,
-        config: &Config,
-        identity: &Identity,
-        digest: &str,
-        further: impl Iterator<Item = (String, String)>,
+        node: &Node,
+        further: Vec<(String, String)>,
     ) -> Vec<(String, String)> {
-        let mut values = gossip_keys::node_values(core, config, identity, digest, self.admin_address);
+        let mut values = gossip_keys::node_values(core, node, self.admin_address);
         values.extend(further);
         // An empty value only has to replace an earlier one.
         values.retain(|key, value| !value.is_empty() || self.published.contains_key(key));
@@ -228,28 +201,10 @@ impl ClusterState {
                 .get(member_id(name))
                 .is_some_and(|member| member.state(now) <= MemberState::Suspect)
         };
-        let present = self.problems.iter().filter(|(name, _)| is_present(name));
+        let present = self.others.problems.iter().filter(|(name, _)| is_present(name));
         present
             .flat_map(|(name, problems)| problems.iter().map(|problem| (name.clone(), problem.clone())))
             .collect()
-    }
-
-    /// A member's latest takeover of a VIP, as the member has published it.
-    pub(crate) fn failover(&self, member: MemberId, vip: VipId) -> Option<Failover> {
-        self.failovers.get(&(member, vip)).copied()
-    }
-
-    pub(crate) fn check_results(&self) -> &CheckResults {
-        &self.check_results
-    }
-
-    pub(crate) fn secret_ids(&self) -> &SecretIds {
-        &self.secret_ids
-    }
-
-    /// The address of each node's admin server, by name.
-    pub(crate) fn scrape_targets(&self) -> BTreeMap<String, String> {
-        self.scrape_targets.addresses()
     }
 }
 
@@ -283,9 +238,8 @@ mod tests {
     fn a_node_publishes_a_value_again_only_after_it_has_changed() {
         let (config, identity, core) = example::node();
         let mut state = ClusterState::new(&config, &identity);
-        let publish = |state: &mut ClusterState| {
-            state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty())
-        };
+        let node = Node { config, identity, digest: DIGEST.into() };
+        let publish = |state: &mut ClusterState| state.values_to_publish(&core, &node, Vec::new());
         assert!(publish(&mut state).contains(&("cfg".to_owned(), DIGEST.to_owned())));
         assert_eq!(publish(&mut state), []);
         state.admin_address = "192.0.2.1:7781".parse().ok();
@@ -296,23 +250,22 @@ mod tests {
     fn health_views_are_valid_only_for_the_same_configuration() {
         let (config, identity, core) = example::node();
         let mut state = ClusterState::new(&config, &identity);
-        let values = state.values_to_publish(&core, &config, &identity, DIGEST, std::iter::empty());
+        let node = Node { config, identity, digest: DIGEST.into() };
+        let values = state.values_to_publish(&core, &node, Vec::new());
         let (key, letters) = values.into_iter().find(|(key, _)| key.starts_with("h/")).expect("a view");
-        let (up, service) = ("U".repeat(letters.len()), config.services[0].id);
+        let (up, service) = ("U".repeat(letters.len()), node.config.services[0].id);
         let view = |verdict| {
             let verdicts = vec![verdict; letters.len()];
             Input::HealthViews { member: member_id("ha2"), service, verdicts }
         };
         let values = [(key.as_str(), up.as_str())];
-        let mut update = |digest| state.update(directory(&values), &config, digest, CLOCKS).inputs;
+        let mut update = |digest: &str| {
+            state.update(directory(&values), &Node { digest: digest.into(), ..node.clone() }, CLOCKS).inputs
+        };
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
         assert_eq!(update(DIGEST), [], "nothing has changed");
         assert_eq!(update("another"), [view(Verdict::Unknown)]);
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
-        assert_eq!(
-            state.reload(&config, DIGEST, CLOCKS).inputs,
-            [view(Verdict::Up)],
-            "the core has dropped the views"
-        );
+        assert_eq!(state.reload(&node, CLOCKS).inputs, [view(Verdict::Up)], "the core has dropped the views");
     }
 }

@@ -337,12 +337,7 @@ impl Driver {
     }
 
     fn update_adoption(&mut self) {
-        self.adoption.update_sockets(
-            &self.node.config.vips,
-            &self.node.identity.name,
-            &self.launcher,
-            clock::now(),
-        );
+        self.adoption.update_sockets(&self.node, &self.launcher, clock::now());
         let inputs = self.adoption.update(&self.core, clock::now());
         self.handle_all(inputs);
     }
@@ -403,7 +398,7 @@ impl Driver {
                         core: self.core.clone(),
                         config: self.node.config.clone(),
                         identity: self.node.identity.clone(),
-                        check_results: self.network.cluster.check_results().clone(),
+                        check_results: self.network.cluster.others.check_results.clone(),
                         now: clock::now(),
                     });
                 }

@@ -128,9 +128,7 @@ impl Network {
     ) -> Result<Vec<Input>, Failure> {
         match news {
             gossip::Report::Directory(directory) => {
-                let changes = with_clocks(core, |clocks| {
-                    self.cluster.update(directory, &node.config, &node.digest, clocks)
-                });
+                let changes = with_clocks(core, |clocks| self.cluster.update(directory, node, clocks));
                 return Ok(self.apply(changes, report));
             }
             gossip::Report::NameTaken { address, younger } => {
@@ -176,7 +174,7 @@ impl Network {
         self.seed_names.send_replace(seed_names(&node.config));
         self.has_other_peers |= self.peers.add_configured(known_addresses(&node.config));
         self.cluster.set_address(&node.config, &node.identity);
-        let changes = with_clocks(core, |clocks| self.cluster.reload(&node.config, &node.digest, clocks));
+        let changes = with_clocks(core, |clocks| self.cluster.reload(node, clocks));
         self.apply(changes, report)
     }
 
@@ -194,10 +192,7 @@ impl Network {
 
     /// Publishes the values that have changed. `further` are those that don't come from the core.
     pub(super) fn publish(&mut self, further: Vec<(String, String)>, core: &Core, node: &Node) {
-        let Node { config, identity, digest } = node;
-        for (key, value) in
-            self.cluster.values_to_publish(core, config, identity, digest, further.into_iter())
-        {
+        for (key, value) in self.cluster.values_to_publish(core, node, further) {
             self.gossip.publish(key, value);
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::cluster::gossip_keys::wall_clock;
 use crate::setup::Node;
-use chinthe_config::{Config, Identity, Vip, did_you_mean};
+use chinthe_config::{Vip, did_you_mean};
 use chinthe_core::{Core, Override, OverrideTarget, Time};
 use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_wire::member_id;
@@ -16,16 +16,15 @@ pub(super) fn check(
     node: &Node,
     request: &OverrideRequest,
 ) -> Result<OverrideTarget, OverrideRefused> {
-    let Node { config, identity, .. } = node;
-    check_target(core, config, identity, &request.target)?;
+    check_target(core, node, &request.target)?;
     for setting in &request.settings {
         if let OverrideSetting::Holder(Some(holder)) = setting {
-            check_holder(core, config, identity, holder)?;
+            check_holder(core, node, holder)?;
         }
     }
     Ok(match &request.target {
         OverrideTarget::Vip { vip } => {
-            let configured = config.vips.iter().find(|known| known.name == *vip);
+            let configured = node.config.vips.iter().find(|known| known.name == *vip);
             OverrideTarget::Vip { vip: configured.map_or(vip.as_str(), Vip::elected_as).to_owned() }
         }
         other => other.clone(),
@@ -50,12 +49,8 @@ pub(super) fn entry(
 }
 
 /// An override needs an existing target: it would have no effect because of a typing error.
-fn check_target(
-    core: &Core,
-    config: &Config,
-    identity: &Identity,
-    target: &OverrideTarget,
-) -> Result<(), OverrideRefused> {
+fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(), OverrideRefused> {
+    let Node { config, identity, .. } = node;
     let services = &config.services;
     match target {
         OverrideTarget::Backend { service, backend } => {
@@ -78,15 +73,10 @@ fn check_target(
     }
 }
 
-fn check_holder(
-    core: &Core,
-    config: &Config,
-    identity: &Identity,
-    node: &str,
-) -> Result<(), OverrideRefused> {
-    check_target(core, config, identity, &OverrideTarget::Node { node: node.into() })?;
-    if config.cluster.witness.iter().any(|witness| witness == node) {
-        return Err(OverrideRefused::UnknownTarget(format!("`{node}` is a witness: it can't hold a VIP")));
+fn check_holder(core: &Core, node: &Node, holder: &str) -> Result<(), OverrideRefused> {
+    check_target(core, node, &OverrideTarget::Node { node: holder.into() })?;
+    if node.config.cluster.witness.iter().any(|witness| witness == holder) {
+        return Err(OverrideRefused::UnknownTarget(format!("`{holder}` is a witness: it can't hold a VIP")));
     }
     Ok(())
 }

@@ -282,7 +282,7 @@ impl FailoverReport {
         let failover = if holder == member_id(&self.node.name) {
             self.own_takeover(&self.vips[&vip.id()])?
         } else {
-            cluster.failover(holder, vip.id())?
+            *cluster.others.failovers.get(&(holder, vip.id()))?
         };
         (failover.term == vip.term()).then_some(failover.trace)
     }

@@ -61,7 +61,7 @@ impl StatusSource<'_> {
     /// A snapshot without problems.
     pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
         let (overrides, targets) =
-            (overrides(self.core, &self.node.identity, self.now), self.cluster.scrape_targets());
+            (overrides(self.core, &self.node.identity, self.now), self.cluster.scrape_targets.addresses());
         Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
     }
 
@@ -132,7 +132,7 @@ impl StatusSource<'_> {
 
     fn explainer(&self) -> Explainer<'_> {
         let Self { core, node: Node { config, identity, digest }, now, .. } = *self;
-        Explainer { core, config, identity, digest, check_results: self.cluster.check_results(), now }
+        Explainer { core, config, identity, digest, check_results: &self.cluster.others.check_results, now }
     }
 
     fn majority(&self) -> Option<status::Majority> {
@@ -170,7 +170,7 @@ impl StatusSource<'_> {
             own: false,
             witness: self.explainer().is_witness(member.name()),
             admin: Some(core.overrides().node(member.name(), now)),
-            secret_ids: self.cluster.secret_ids().get(member.name()).cloned().unwrap_or_default(),
+            secret_ids: self.cluster.others.secret_ids.get(member.name()).cloned().unwrap_or_default(),
             last_seen: wall_clock.checked_sub(now.since(member.last_seen_at())).ok(),
         }));
         members.sort_by(|a, b| a.name.cmp(&b.name));
