@@ -26,12 +26,13 @@ use strum::VariantArray;
 
 use crate::cluster::reload_messages::{Answer, Request};
 use crate::setup::Node;
-use chinthe_config::{Config, Service, is_name};
+use chinthe_config::{Config, Service};
 use chinthe_core::{
     CheckResult, Core, Health, Member, MemberId, Override, OverrideKind, OverrideTarget, OverrideValue,
     Stamp, Time, Verdict, VipId,
 };
 use chinthe_peers::gossip::{MAX_VALUE_LENGTH, STATE};
+use chinthe_report::admin::{parse_backend, parse_node, parse_vip, target_text};
 use chinthe_report::status::ProblemText;
 use chinthe_report::telemetry::FailoverTrace;
 use chinthe_wire::member_id;
@@ -48,8 +49,6 @@ pub(crate) const ADMIN_ADDRESS: &str = "addr";
 /// A node publishes no more problems than this, the most urgent ones.
 const MAX_PROBLEMS: usize = 10;
 
-/// Stands for all services in `*/BACKEND`.
-const ALL_SERVICES: &str = "*";
 /// The end of the year 9999. A later stamp of an override is ignored: none could follow it. In milliseconds.
 const LATEST_STAMP: u64 = 253_402_300_799_999;
 
@@ -255,10 +254,8 @@ pub(crate) fn overrides(
 
 pub(crate) fn override_value(target: &OverrideTarget, entry: &Override) -> String {
     let name = match target {
-        OverrideTarget::Backend { service, backend } => format!("{service}/{backend}"),
-        OverrideTarget::Everywhere { backend } => format!("{ALL_SERVICES}/{backend}"),
         OverrideTarget::Node { node } => node.clone(),
-        OverrideTarget::Vip { vip } => vip.clone(),
+        other => target_text(other),
     };
     let (kind, value) = match entry.value {
         OverrideValue::State(state) => ("state", state.as_str().to_owned()),
@@ -275,7 +272,10 @@ pub(crate) fn override_value(target: &OverrideTarget, entry: &Override) -> Strin
 pub(crate) fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(OverrideTarget, Override)> {
     let fields: Vec<&str> = value.split(';').collect();
     let [name, kind, setting, expires, milliseconds, writer] = fields[..] else { return None };
-    let target = parse_target(name, kind)?;
+    let target = match kind {
+        "holder" => parse_vip(name).ok()?,
+        _ => parse_backend(name).or_else(|_| parse_node(name)).ok()?,
+    };
     let setting = match kind {
         "state" => OverrideValue::State(setting.parse().ok()?),
         "weight" if setting == "-" => OverrideValue::Weight(None),
@@ -297,20 +297,6 @@ pub(crate) fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(Overrid
     let wall = clocks.wall_of(stamp.writer);
     let ends = expires.map(|at| clocks.now + Duration::from_millis(at.saturating_sub(wall)));
     Some((target, Override { value: setting, stamp, expires_unix_ms: expires, expires_at: ends }))
-}
-
-fn parse_target(name: &str, kind: &str) -> Option<OverrideTarget> {
-    match name.split_once('/') {
-        None if !is_name(name) => None,
-        None if kind == "holder" => Some(OverrideTarget::Vip { vip: name.into() }),
-        None => Some(OverrideTarget::Node { node: name.into() }),
-        Some((_, backend)) if kind == "holder" || !is_name(backend) => None,
-        Some((ALL_SERVICES, backend)) => Some(OverrideTarget::Everywhere { backend: backend.into() }),
-        Some((service, backend)) if is_name(service) => {
-            Some(OverrideTarget::Backend { service: service.into(), backend: backend.into() })
-        }
-        Some(_) => None,
-    }
 }
 
 fn parse_member(id: &str) -> Option<MemberId> {
