@@ -30,6 +30,8 @@ use chinthe_config::Failure;
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a reload or an upgrade: longer than the node waits for the result.
+const RELOAD_TIMEOUT: Duration = operator_api::RELOAD_TIMEOUT.saturating_add(REQUEST_TIMEOUT);
 /// For the next part of an event stream. A node sends a comment every 10 s if there is no event.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(40);
 /// In bytes. The status of 1000 backends seen by 100 members has about 3 MB.
@@ -179,7 +181,7 @@ impl From<ClientError> for ErrorReport {
 
 /// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
 pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
-    let json = request(target, Request::get("/api/v1/status"), String::new())?;
+    let json = get(target, "/api/v1/status")?;
     let status = parse(target, &json)?;
     Ok((json, status))
 }
@@ -187,23 +189,18 @@ pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
 /// Asks which node would hold a VIP after changes such as `ha1 down`. Blocks for up to 5 s.
 pub fn fetch_forecast(target: &Target, vip: &str, changes: &str) -> Result<Vip, ClientError> {
     let path = format!("/api/v1/forecast?vip={}&if={}", encode(vip), encode(changes));
-    parse(target, &request(target, Request::get(path), String::new())?)
+    parse(target, &get(target, &path)?)
 }
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
 pub fn adopt(target: &Target, token: Option<&str>, order: &AdoptRequest) -> Result<String, ClientError> {
     let path = format!("/api/v1/adopt?vip={}{}", encode(&order.vip), if order.undo { "&undo" } else { "" });
-    match request(target, with_token(Request::post(path), token), String::new()) {
-        Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
-            Err(ClientError::Declined(ErrorReport::from_lines(&detail)))
-        }
-        reply => parse(target, &reply?),
-    }
+    request_change(REQUEST_TIMEOUT, target, token, &path)
 }
 
 /// Gets the events that the node stores. Blocks for up to 5 s.
 pub fn fetch_events(target: &Target) -> Result<EventList, ClientError> {
-    parse(target, &request(target, Request::get("/api/v1/events"), String::new())?)
+    parse(target, &get(target, "/api/v1/events")?)
 }
 
 /// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. After [`ClientError::Timeout`] the
@@ -214,28 +211,29 @@ pub fn set_override(
     order: &OverrideRequest,
 ) -> Result<OverrideList, ClientError> {
     let post = Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
-    parse(target, &request(target, with_token(post, token), order.to_json())?)
+    parse(target, &request(REQUEST_TIMEOUT, target, with_token(post, token), order.to_json())?)
 }
 
 /// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. After
 /// [`ClientError::Timeout`] the node may have reloaded or not.
 pub fn reload(target: &Target, token: Option<&str>, cluster: bool) -> Result<Reloaded, ClientError> {
-    request_change(target, token, if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" })
+    let path = if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" };
+    request_change(RELOAD_TIMEOUT, target, token, path)
 }
 
 /// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is the running one.
 pub fn upgrade(target: &Target, token: Option<&str>, if_new: bool) -> Result<Reloaded, ClientError> {
-    request_change(target, token, if if_new { "/api/v1/upgrade?if_new" } else { "/api/v1/upgrade" })
+    let path = if if_new { "/api/v1/upgrade?if_new" } else { "/api/v1/upgrade" };
+    request_change(RELOAD_TIMEOUT, target, token, path)
 }
 
-fn request_change(target: &Target, token: Option<&str>, path: &str) -> Result<Reloaded, ClientError> {
-    let post = Request::post(path);
-    match request_within(
-        operator_api::RELOAD_TIMEOUT + REQUEST_TIMEOUT,
-        target,
-        with_token(post, token),
-        String::new(),
-    ) {
+fn request_change<T: DeserializeOwned>(
+    limit: Duration,
+    target: &Target,
+    token: Option<&str>,
+    path: &str,
+) -> Result<T, ClientError> {
+    match request(limit, target, with_token(Request::post(path), token), String::new()) {
         Err(ClientError::Refused { status: StatusCode::UNPROCESSABLE_ENTITY, detail, .. }) => {
             Err(ClientError::Declined(ErrorReport::from_lines(&detail)))
         }
@@ -293,12 +291,12 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
     result
 }
 
-/// Sends one request, and returns the complete body of its reply.
-fn request(target: &Target, request: request::Builder, body: String) -> Result<String, ClientError> {
-    request_within(REQUEST_TIMEOUT, target, request, body)
+fn get(target: &Target, path: &str) -> Result<String, ClientError> {
+    request(REQUEST_TIMEOUT, target, Request::get(path), String::new())
 }
 
-fn request_within(
+/// Sends one request, and returns the complete body of its reply.
+fn request(
     limit: Duration,
     target: &Target,
     request: request::Builder,
