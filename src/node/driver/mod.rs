@@ -765,17 +765,17 @@ impl Driver {
         let failed_notify = self.report.incidents.notify_failures.iter();
         State {
             version: VERSION.into(),
-            started_at: self.report.started_at.as_nanos(),
+            started_at: self.report.started_at,
             core,
             envelopes: self.network.peers.save(),
             locations: self.guard.places(),
             fence_missing: self.guard.fence_missing.clone(),
-            changed_at: vips().map(|vip| (vip.0, self.report.failovers.state_since(vip))).collect(),
+            changed_at: vips().map(|vip| (vip, self.report.failovers.state_since(vip))).collect(),
             draining_since: vips()
-                .filter_map(|vip| Some((vip.0, self.services.draining.since(vip)?.as_nanos())))
+                .filter_map(|vip| Some((vip, self.services.draining.since(vip)?)))
                 .collect(),
             failed_notify: failed_notify
-                .map(|(vip, (transition, _))| (vip.0, transition.cause.as_str().into()))
+                .map(|(vip, (transition, _))| (*vip, transition.cause.as_str().into()))
                 .collect(),
             left: self.network.cluster.expected_nodes.left.clone(),
             ..State::of_cluster(&self.core)
@@ -872,20 +872,18 @@ impl Driver {
     fn restore(&mut self, state: &State, now: Time) {
         self.network.peers.restore(&state.envelopes, state.senders().collect(), now);
         self.core.restore(&state.core, state.inputs(now), now);
-        self.report.started_at = Time::from_nanos(state.started_at);
+        self.report.started_at = state.started_at;
         self.network.cluster.expected_nodes.left.clone_from(&state.left);
         for (vip, cause) in &state.failed_notify {
-            if let Some(transition) = health::repeated_transition(VipId(*vip), cause, &self.core, now) {
+            if let Some(transition) = health::repeated_transition(*vip, cause, &self.core, now) {
                 self.health.notify(&transition, &self.node, &mut self.report);
             }
         }
         for (vip, since) in &state.changed_at {
-            self.report.failovers.restore(VipId(*vip), *since, self.core.holder(VipId(*vip), now));
+            self.report.failovers.restore(*vip, *since, self.core.holder(*vip, now));
         }
         self.guard.restore(&state.locations, state.fence_missing.clone(), &self.core);
-        for (vip, since) in
-            state.draining_since.iter().map(|(vip, since)| (VipId(*vip), Time::from_nanos(*since)))
-        {
+        for (&vip, &since) in &state.draining_since {
             if self.core.vip(vip).is_some() {
                 self.services.draining.begin(vip, self.node.addresses_of(vip), since);
                 self.guard.order_vip(vip, VipOrder::Release { drain: true });

@@ -7,29 +7,28 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::gossip_keys::{self, Clocks};
-use chinthe_core::{self as core, Core, Incarnation, Input, MemberId, Override, SavedState, Time};
+use chinthe_core::{self as core, Core, Incarnation, Input, MemberId, Override, SavedState, Time, VipId};
 use chinthe_wire::message;
 use chinthe_wire::seal::SavedEnvelope;
 
-/// The state of the old daemon. Times are nanoseconds of the monotonic clock.
+/// The state of the old daemon.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct State {
     pub(super) version: String,
-    pub(super) started_at: u64,
+    pub(super) started_at: Time,
     pub(super) core: SavedState,
     pub(super) envelopes: Vec<SavedEnvelope>,
     pub(super) members: Vec<Member>,
     /// As in gossip, each with the time at which it expires.
-    pub(super) overrides: Vec<(String, Option<u64>)>,
+    pub(super) overrides: Vec<(String, Option<Time>)>,
     /// The addresses of all VIPs, each with its interface.
     pub(super) locations: BTreeSet<(IpAddr, String)>,
     pub(super) fence_missing: Option<String>,
-    /// By the id of the VIP.
-    pub(super) changed_at: BTreeMap<u64, Timestamp>,
-    pub(super) draining_since: BTreeMap<u64, u64>,
+    pub(super) changed_at: BTreeMap<VipId, Timestamp>,
+    pub(super) draining_since: BTreeMap<VipId, Time>,
     /// The cause of the transition whose `notify` has failed.
-    pub(super) failed_notify: BTreeMap<u64, String>,
+    pub(super) failed_notify: BTreeMap<VipId, String>,
     /// The addresses of the nodes that were stopped.
     pub(super) left: BTreeSet<IpAddr>,
     pub(super) reload_again: bool,
@@ -37,10 +36,10 @@ pub(super) struct State {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Member {
-    id: u64,
+    id: MemberId,
     address: IpAddr,
-    incarnation: [u8; 16],
-    seen_at: u64,
+    incarnation: Incarnation,
+    seen_at: Time,
     /// As on the network.
     advertisement: Vec<u8>,
 }
@@ -49,37 +48,38 @@ impl State {
     /// A state that has only the members and the overrides of the core.
     pub(super) fn of_cluster(core: &Core) -> Self {
         let members = core.members().iter().map(|(id, member)| Member {
-            id: id.0,
+            id,
             address: member.address(),
-            incarnation: member.incarnation().0,
-            seen_at: member.last_seen_at().as_nanos(),
+            incarnation: member.incarnation(),
+            seen_at: member.last_seen_at(),
             advertisement: message::encode(&core::Message::Advertisement(member.advertisement().clone())),
         });
-        let overrides = core.overrides().iter().map(|(target, entry)| {
-            (gossip_keys::override_value(target, entry), entry.expires_at.map(Time::as_nanos))
-        });
+        let overrides = core
+            .overrides()
+            .iter()
+            .map(|(target, entry)| (gossip_keys::override_value(target, entry), entry.expires_at));
         Self { members: members.collect(), overrides: overrides.collect(), ..Self::default() }
     }
 
     pub(super) fn senders(&self) -> impl Iterator<Item = (MemberId, IpAddr)> {
-        self.members.iter().map(|member| (MemberId(member.id), member.address))
+        self.members.iter().map(|member| (member.id, member.address))
     }
 
     /// The members and the overrides as inputs, each with the time of its arrival.
     pub(super) fn inputs(&self, now: Time) -> Vec<(Input, Time)> {
         let members = self.members.iter().filter_map(|member| {
             let input = Input::Received {
-                from: MemberId(member.id),
+                from: member.id,
                 address: member.address,
-                incarnation: Incarnation(member.incarnation),
+                incarnation: member.incarnation,
                 message: message::decode(&member.advertisement).ok()?,
             };
-            Some((input, Time::from_nanos(member.seen_at)))
+            Some((input, member.seen_at))
         });
         let overrides = self.overrides.iter().filter_map(|(text, expires_at)| {
             let (target, entry) =
                 gossip_keys::parse_override(text, Clocks { wall: 0, now, ahead: &BTreeMap::new() })?;
-            let entry = Override { expires_at: expires_at.map(Time::from_nanos), ..entry };
+            let entry = Override { expires_at: *expires_at, ..entry };
             Some((Input::Override { target, entry }, now))
         });
         members.chain(overrides).collect()

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Purpose;
 use crate::setup::validation::Running;
-use chinthe_core::Time;
+use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
@@ -51,10 +51,10 @@ pub(crate) enum Message {
     Running {
         has_forwarder: bool,
     },
-    /// The open connections of an old daemon: id of the service, id of the backend, number.
-    Connections(Vec<(u64, u64, u64)>),
+    /// The open connections of an old daemon, counted by service and backend.
+    Connections(Vec<(ServiceId, BackendId, u64)>),
     /// For an old daemon: close the connections to these backends, which are down. Each has the id of its service.
-    Close(Vec<(u64, SocketAddr)>),
+    Close(Vec<(ServiceId, SocketAddr)>),
     /// For an old daemon: cut the connections through these addresses, which this machine no longer has.
     Abandon(Vec<IpAddr>),
 }

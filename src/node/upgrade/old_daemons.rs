@@ -27,7 +27,7 @@ pub(crate) struct OldDaemons {
 struct OldDaemon {
     link: Link,
     /// The latest [`Message::Connections`].
-    connections: Vec<(u64, u64, u64)>,
+    connections: Vec<(ServiceId, BackendId, u64)>,
 }
 
 impl OldDaemons {
@@ -72,14 +72,14 @@ impl OldDaemons {
     /// Adds their open connections to others that the proxy of this daemon does not have.
     pub(crate) fn add_connections(&self, mut counts: Forwarded) -> Forwarded {
         for (service, backend, open) in self.daemons.iter().flat_map(|daemon| &daemon.connections) {
-            counts.0.entry((ServiceId(*service), BackendId(*backend))).or_default().1 += open;
+            counts.0.entry((*service, *backend)).or_default().1 += open;
         }
         counts
     }
 
     /// Applies `when_backend_down = "close"` to their connections.
     pub(crate) fn set_pools(&self, pools: &Pools) {
-        let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (id.0, *address)));
+        let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
         self.send(&Message::Close(closed.collect()));
     }
 
@@ -124,12 +124,8 @@ impl Replaced {
             let mut connections = Vec::new();
             for service in &self.services {
                 for backend in service.backends.iter().map(|backend| backend.id) {
-                    let open = counters
-                        .backends
-                        .get(&backend)
-                        .map(|counters| counters.active)
-                        .filter(|open| *open > 0);
-                    connections.extend(open.map(|open| (service.id.0, backend.0, open)));
+                    let open = counters.backends.get(&backend).map_or(0, |counters| counters.active);
+                    connections.extend((open > 0).then_some((service.id, backend, open)));
                 }
             }
             // The next report replaces a lost one.
@@ -138,11 +134,8 @@ impl Replaced {
                 Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
                 Ok((Message::Close(closed), _)) => {
                     for (id, pool) in &mut self.pools {
-                        pool.closed = closed
-                            .iter()
-                            .filter(|(service, _)| *service == id.0)
-                            .map(|(_, address)| *address)
-                            .collect();
+                        let of_service = closed.iter().filter(|(service, _)| service == id);
+                        pool.closed = of_service.map(|(_, address)| *address).collect();
                     }
                     proxy.set_pools(self.pools.clone());
                 }
