@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::ids::MemberId;
-use super::members::{MemberState, Members};
+use super::members::Members;
 use super::message::Resignation;
 use super::time::Time;
 
@@ -36,7 +36,7 @@ impl Outbox {
     pub(super) fn broadcast(&mut self, resignation: Resignation, members: &Members, now: Time) {
         self.last_id = self.last_id.wrapping_add(1);
         for (to, member) in members.iter() {
-            if member.state(now) <= MemberState::Suspect || resignation.successor == Some(to) {
+            if member.is_present(now) || resignation.successor == Some(to) {
                 self.push(to, Resignation { id: self.last_id, ..resignation }, now);
             }
         }

@@ -177,18 +177,13 @@ impl Members {
 
     /// Removes the members that left or died long ago, and returns them with their last addresses.
     pub fn remove_expired(&mut self, now: Time) -> Vec<(MemberId, IpAddr)> {
-        let mut removed = Vec::new();
-        self.members.retain(|(id, member)| {
-            let is_expired = match member.state(now) {
-                MemberState::Alive | MemberState::Suspect => false,
-                MemberState::Dead => now.since(member.last_seen_at) > DEAD_EXPIRY,
-                MemberState::Left => now.since(member.last_seen_at) > LEFT_EXPIRY,
-            };
-            if is_expired {
-                removed.push((*id, member.address));
-            }
-            !is_expired
-        });
+        let is_expired = |(_, member): &mut (MemberId, Member)| match member.state(now) {
+            MemberState::Alive | MemberState::Suspect => false,
+            MemberState::Dead => now.since(member.last_seen_at) > DEAD_EXPIRY,
+            MemberState::Left => now.since(member.last_seen_at) > LEFT_EXPIRY,
+        };
+        let removed: Vec<_> =
+            self.members.extract_if(.., is_expired).map(|(id, member)| (id, member.address)).collect();
         self.revision += removed.len() as u64;
         removed
     }
@@ -227,7 +222,7 @@ impl Members {
 
     /// The members in state `Alive` or `Suspect`, in the order of their ids.
     pub fn alive_or_suspect(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
-        self.iter().filter(move |(_, member)| member.state(now) <= MemberState::Suspect)
+        self.iter().filter(move |(_, member)| member.is_present(now))
     }
 
     /// When this node last received each member's advertisement, for its own advertisement.
@@ -266,7 +261,7 @@ impl Members {
     /// The member that advertises that it holds the VIP, if it is alive or suspect.
     pub(super) fn present_holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
         let holder = self.holder(vip, now)?;
-        (self.get(holder)?.state(now) <= MemberState::Suspect).then_some(holder)
+        self.get(holder)?.is_present(now).then_some(holder)
     }
 
     /// Whether a member receives the advertisements of a holder other than `me`, or answers from the address.
@@ -325,9 +320,8 @@ impl Members {
         vip: VipId,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
-        self.advertising(vip).filter(move |(_, member, vip)| {
-            vip.state == VipState::Backup && member.state(now) <= MemberState::Suspect
-        })
+        self.advertising(vip)
+            .filter(move |(_, member, vip)| vip.state == VipState::Backup && member.is_present(now))
     }
 
     /// The alive members that are not candidates for the VIP yet.
@@ -352,8 +346,7 @@ impl Members {
 
     /// Whether `mac` is the link-layer address with which a member answers for the VIP, and the member is not silent.
     pub fn is_connected_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
-        self.advertising(vip)
-            .any(|(_, member, vip)| vip.mac == mac && member.state(now) <= MemberState::Suspect)
+        self.advertising(vip).any(|(_, member, vip)| vip.mac == mac && member.is_present(now))
     }
 
     /// How many alive members exchange advertisements with a member in both directions, by their latest reports.
@@ -499,6 +492,11 @@ impl Member {
     /// Whether the member's state is `Alive`.
     pub fn is_alive(&self, now: Time) -> bool {
         self.state(now) == MemberState::Alive
+    }
+
+    /// Whether the member's state is `Alive` or `Suspect`.
+    pub fn is_present(&self, now: Time) -> bool {
+        self.state(now) <= MemberState::Suspect
     }
 
     /// The member's state.

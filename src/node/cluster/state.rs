@@ -196,11 +196,8 @@ impl ClusterState {
 
     /// The problems that the present members see, each with the member's name.
     pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(String, ProblemText)> {
-        let is_present = |name: &str| {
-            core.members()
-                .get(member_id(name))
-                .is_some_and(|member| member.state(now) <= MemberState::Suspect)
-        };
+        let is_present =
+            |name: &str| core.members().get(member_id(name)).is_some_and(|member| member.is_present(now));
         let present = self.others.problems.iter().filter(|(name, _)| is_present(name));
         present
             .flat_map(|(name, problems)| problems.iter().map(|problem| (name.clone(), problem.clone())))

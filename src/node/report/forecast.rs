@@ -21,8 +21,8 @@ use crate::setup::settings::core_settings;
 use crate::setup::validation::reduce_to_witness;
 use chinthe_config::{self as config, Config, Identity, PerNode};
 use chinthe_core::{
-    AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, MemberState, Override, OverrideTarget,
-    OverrideValue, Placement, Rehearsal, Stamp, Time, Tracked, Verdict, VipId,
+    AdminState, Cause, CheckResult, Core, Input, LinkState, Mac, Override, OverrideTarget, OverrideValue,
+    Placement, Rehearsal, Stamp, Time, Tracked, Verdict, VipId,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{member_id, vip_id};
@@ -154,7 +154,7 @@ impl ForecastInput {
             .map(|(name, address)| (name.clone(), self.node(name, *address, false)))
             .collect();
         for (_, member) in self.core.members().iter() {
-            let is_running = member.state(self.now) <= MemberState::Suspect;
+            let is_running = member.is_present(self.now);
             nodes.insert(member.name().to_owned(), self.node(member.name(), member.address(), is_running));
         }
         let Identity { name, address } = &self.identity;

@@ -40,7 +40,7 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
             found.push(Problem::CheckFails { check });
         }
     }
-    for (_, member) in core.members().iter().filter(|(_, member)| member.state(now) <= MemberState::Suspect) {
+    for (_, member) in core.members().alive_or_suspect(now) {
         found.extend(of_member(source, member));
     }
     for vip in &status.vips {

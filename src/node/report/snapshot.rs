@@ -137,8 +137,7 @@ impl StatusSource<'_> {
 
     fn majority(&self) -> Option<status::Majority> {
         let quorum = self.core.quorum()?;
-        let present =
-            self.core.members().iter().filter(|(id, _)| self.explainer().is_present(*id)).count() + 1;
+        let present = self.core.members().alive_or_suspect(self.now).count() + 1;
         Some(status::Majority {
             expected_nodes: quorum.expected_nodes(self.now),
             needed: quorum.needed(self.now),
