@@ -80,11 +80,6 @@ impl Comparison {
         }
     }
 
-    /// Whether this node yields.
-    fn yields(&self) -> bool {
-        self.yields
-    }
-
     /// Whether the other node is better off now.
     fn is_other_better(&self) -> bool {
         if self.contradicted_since.is_some() { !self.yields } else { self.yields }
@@ -152,7 +147,7 @@ impl BackendLoss {
     /// True while this node can't tell yet whether the others have lost the backends, too. A holder keeps the VIP meanwhile.
     fn is_undecided(&self, delay: Duration, now: Time) -> bool {
         let is_new = self.since.is_some_and(|since| now < since + delay);
-        !self.others.yields() && (is_new || self.others_have_backends)
+        !self.others.yields && (is_new || self.others_have_backends)
     }
 
     /// Whether the loss ended so recently that it may come back.
@@ -185,7 +180,7 @@ impl Reach {
 
         let better_priority = better_connected_priority(vip, context);
         self.backends.update(better_priority.is_some(), self.delay, now);
-        self.better_priority = better_priority.filter(|_| self.backends.yields());
+        self.better_priority = better_priority.filter(|_| self.backends.yields);
 
         // On networks that don't answer probes, a silent neighbour shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
@@ -217,7 +212,7 @@ impl Reach {
 
     /// Whether this node has reached no machine on the VIP's network for a while, although another node does.
     pub(super) fn misses_clients(&self) -> bool {
-        self.neighbours.yields()
+        self.neighbours.yields
     }
 
     /// Whether this node may be losing its clients, or has had its backends again only for a short time.
@@ -271,18 +266,18 @@ mod tests {
         let delay = Duration::from_secs(3);
         let mut comparison = Comparison::default();
         comparison.update(true, delay, at(1000));
-        assert!(!comparison.yields() && comparison.is_other_better());
+        assert!(!comparison.yields && comparison.is_other_better());
         assert_eq!(comparison.deadline(delay), Some(at(4000)));
         comparison.update(false, delay, at(2000));
         comparison.update(true, delay, at(3000));
         comparison.update(true, delay, at(5000));
-        assert!(!comparison.yields(), "the delay starts again at 3 s");
+        assert!(!comparison.yields, "the delay starts again at 3 s");
         comparison.update(true, delay, at(6000));
-        assert!(comparison.yields() && comparison.is_other_better());
+        assert!(comparison.yields && comparison.is_other_better());
         comparison.update(false, delay, at(7000));
-        assert!(comparison.yields() && !comparison.is_other_better(), "it ends after the same delay");
+        assert!(comparison.yields && !comparison.is_other_better(), "it ends after the same delay");
         comparison.update(false, delay, at(10_000));
-        assert!(!comparison.yields());
+        assert!(!comparison.yields);
     }
 
     const DELAY: Duration = Duration::from_secs(3);
@@ -298,11 +293,11 @@ mod tests {
         let mut loss = BackendLoss::default();
         loss.update(Loss::Certain, reached_at(900), DELAY, at(1000));
         assert!(
-            !loss.others.yields() && loss.is_undecided(DELAY, at(1000)),
+            !loss.others.yields && loss.is_undecided(DELAY, at(1000)),
             "the other node may have lost them since"
         );
         loss.update(Loss::Certain, reached_at(1002), DELAY, at(1003));
-        assert!(loss.others.yields() && !loss.is_undecided(DELAY, at(1003)));
+        assert!(loss.others.yields && !loss.is_undecided(DELAY, at(1003)));
     }
 
     #[test]
@@ -311,9 +306,9 @@ mod tests {
         loss.update(Loss::Suspected, reached_at(900), DELAY, at(1000));
         assert_eq!(loss.deadline, Some(at(1025)));
         loss.update(Loss::Suspected, reached_at(1002), DELAY, at(1003));
-        assert!(!loss.others.yields());
+        assert!(!loss.others.yields);
         loss.update(Loss::Suspected, reached_at(1002), DELAY, at(1025));
-        assert!(loss.others.yields());
+        assert!(loss.others.yields);
     }
 
     #[test]
@@ -327,7 +322,7 @@ mod tests {
         loss.update(Loss::Certain, reached_at(6000), DELAY, at(6000));
         assert!(loss.is_undecided(DELAY, at(6000)));
         loss.update(Loss::None, reached_at(6000), DELAY, at(8000));
-        assert!(!loss.others.yields() && loss.is_recovering(DELAY, at(10_999)));
+        assert!(!loss.others.yields && loss.is_recovering(DELAY, at(10_999)));
         assert!(!loss.is_recovering(DELAY, at(11_000)));
     }
 
@@ -338,7 +333,7 @@ mod tests {
         loss.update(Loss::Certain, reached_at(6000), DELAY, at(6000));
         assert_eq!(loss.deadline, Some(at(9000)));
         loss.update(Loss::Certain, reached_at(8000), DELAY, at(9000));
-        assert!(loss.others.yields());
+        assert!(loss.others.yields);
     }
 
     #[test]
@@ -346,6 +341,6 @@ mod tests {
         let mut loss = BackendLoss::default();
         loss.update(Loss::ByOperator, reached_at(1001), DELAY, at(1000));
         loss.update(Loss::ByOperator, reached_at(1001), DELAY, at(9000));
-        assert!(!loss.others.yields());
+        assert!(!loss.others.yields);
     }
 }

@@ -15,6 +15,7 @@ use super::handback::Damping;
 use super::ranking::Ranking;
 use super::reach::Reach;
 use crate::event::LinkState;
+use crate::guard::count_recent;
 use crate::ids::MemberId;
 use crate::members::MemberState;
 use crate::message::{DelayedHandBack, Mac, VipAdvertisement};
@@ -176,9 +177,7 @@ impl Candidate {
 
     /// Records that another program has removed the address. Bars this node and returns `true` if that has happened repeatedly.
     pub(super) fn record_removal(&mut self, now: Time) -> bool {
-        self.removals.retain(|at| now.since(*at) <= REMOVAL_PERIOD);
-        self.removals.push(now);
-        let is_repeated = self.removals.len() >= MAX_REMOVALS;
+        let is_repeated = count_recent(&mut self.removals, REMOVAL_PERIOD, now) >= MAX_REMOVALS;
         if is_repeated {
             self.bar(Cause::AddressRemoved, now);
         }

@@ -11,7 +11,7 @@ use crate::report::snapshot::Snapshot;
 use crate::upgrade::{Reason, Requester};
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_proxy::{Counters, Proxy};
+use chinthe_proxy::Proxy;
 use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, ForecastResult, Operator, OverrideList, OverrideRequest,
     OverrideResult, ReloadResult, RequestCounts,
@@ -39,21 +39,17 @@ impl AdminDaemon {
     }
 
     /// The status of this moment, with its problems.
-    fn current_status(&self, snapshot: &Snapshot, daemon: DaemonCounters) -> Status {
-        let mut status = snapshot.status_with_traffic(&self.counters());
-        status.daemon = daemon;
+    fn current_status(&self, snapshot: &Snapshot) -> Status {
+        let counters = self.proxy.upgrade().map(|proxy| proxy.counters()).unwrap_or_default();
+        let mut status = snapshot.status_with_traffic(&counters);
         status.set_age(clock::now().since(status.taken_at));
         status
-    }
-
-    fn counters(&self) -> Counters {
-        self.proxy.upgrade().map(|proxy| proxy.counters()).unwrap_or_default()
     }
 }
 
 impl Daemon for AdminDaemon {
     fn status(&self) -> Status {
-        self.current_status(&self.snapshot(), DaemonCounters::default())
+        self.current_status(&self.snapshot())
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {
@@ -67,7 +63,7 @@ impl Daemon for AdminDaemon {
             log_lines_dropped: self.dropped.lines(),
             events_dropped: self.dropped.events(),
         };
-        snapshot.metrics.render(format, &self.current_status(&snapshot, daemon))
+        snapshot.metrics.render(format, &Status { daemon, ..self.current_status(&snapshot) })
     }
 
     fn scrape_targets(&self) -> BTreeMap<String, String> {

@@ -204,11 +204,8 @@ impl FailoverReport {
         let mut has_moved = false;
         for vip in core.vips() {
             let Some(timeline) = self.vips.get_mut(&vip.id()) else { continue };
-            let Some(holder) = core.holder(vip.id(), now) else {
-                timeline.update_holder(None, now);
-                continue;
-            };
-            let Some(moved) = timeline.update_holder(Some(holder), now) else { continue };
+            let holder = core.holder(vip.id(), now);
+            let Some((moved, holder)) = timeline.update_holder(holder, now).zip(holder) else { continue };
             has_moved = true;
             let name = |id| member_name(core, &self.node, id);
             let (from, to) = (moved.old_holder.map(name), name(holder));

@@ -270,11 +270,5 @@ impl Reporter {
 
 /// The metrics count a guard's messages with those of its daemon.
 fn metric_label(channel: seal::Channel) -> &'static str {
-    match channel {
-        seal::Channel::Guard => seal::Channel::Advertisement.as_str(),
-        seal::Channel::Advertisement
-        | seal::Channel::Beacon
-        | seal::Channel::Gossip
-        | seal::Channel::Connections => channel.as_str(),
-    }
+    if channel == seal::Channel::Guard { seal::Channel::Advertisement.as_str() } else { channel.as_str() }
 }

@@ -113,13 +113,9 @@ impl StatusPublisher {
                 continue;
             }
             self.has_changed = true;
+            let address = &member.address().to_string();
             let event = match (self.members.insert(name.to_owned(), state), state) {
-                (None, _) => {
-                    let address = &member.address().to_string();
-                    Event::MemberJoined { member: name, address, state: state.as_str() }.emit();
-                    metrics.counters.member_transitions.with([state.as_str()]).inc();
-                    continue;
-                }
+                (None, _) => Event::MemberJoined { member: name, address, state: state.as_str() },
                 // Only the end of a suspicion is reported.
                 (_, MemberState::Suspect)
                 | (Some(MemberState::Suspect | MemberState::Alive), MemberState::Alive) => {

@@ -19,7 +19,6 @@ use chinthe_core::{
     AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget, OverrideValue,
     Service, Time, Tracked, Verdict, VipId,
 };
-use chinthe_health::CommandFailure;
 use chinthe_proxy::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
     Histogram, Rejection, ServiceCounters,
@@ -180,15 +179,11 @@ impl StatusSource<'_> {
         let check = &self.node.config.checks[index];
         let id = check.id;
         let health = self.core.checks().get(&id)?.verdict();
+        let failure = self.incidents.check_failure(id).filter(|_| health == Verdict::Down);
         Some(status::Check {
             name: check.name.clone(),
             health,
-            reason: self
-                .incidents
-                .check_failure(id)
-                .filter(|_| health == Verdict::Down)
-                .as_ref()
-                .map(CommandFailure::to_string),
+            reason: failure.map(|failure| failure.to_string()),
         })
     }
 

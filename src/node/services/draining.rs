@@ -114,15 +114,9 @@ impl Draining {
             vip.cut_expired(proxy, old_daemons, services, is_stopping, now);
             vip.count(proxy, old_daemons.connections(), now);
         }
-        let mut ended = Vec::new();
-        self.vips.retain(|id, vip| {
-            let has_ended = vip.has_ended(old_daemons.connections(), now);
-            if has_ended {
-                ended.push(*id);
-            }
-            !has_ended
-        });
-        self.changes.extend(ended.iter().map(|vip| Input::Draining { vip: *vip, draining: false }));
+        let ended = self.vips.iter().filter(|(_, vip)| vip.has_ended(old_daemons.connections(), now));
+        let ended: Vec<VipId> = ended.map(|(id, _)| *id).collect();
+        ended.iter().for_each(|vip| self.end(*vip));
         ended
     }
 }

@@ -9,7 +9,6 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -41,7 +40,8 @@ const QUEUE_LINES: usize = 8192;
 const QUEUE_EVENTS: usize = 1024;
 
 /// The format of the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::EnumString)]
+#[strum(serialize_all = "lowercase", parse_err_ty = Failure, parse_err_fn = unknown_format)]
 pub enum Format {
     /// The format in `CHINTHE_LOG_FORMAT`, else text.
     #[default]
@@ -59,21 +59,8 @@ impl Format {
     pub const WORDS: [&'static str; 4] = ["auto", "text", "json", "journald"];
 }
 
-impl FromStr for Format {
-    type Err = Failure;
-
-    fn from_str(name: &str) -> Result<Self, Failure> {
-        match name {
-            "auto" => Ok(Self::Auto),
-            "text" => Ok(Self::Text),
-            "json" => Ok(Self::Json),
-            "journald" => Ok(Self::Journald),
-            other => Err(Failure::new(
-                format!("`{other}` is not a log format"),
-                "use `auto`, `text`, `json` or `journald`",
-            )),
-        }
-    }
+fn unknown_format(name: &str) -> Failure {
+    Failure::new(format!("`{name}` is not a log format"), "use `auto`, `text`, `json` or `journald`")
 }
 
 /// The log of this process. Dropping it writes the waiting lines, for about a second at most.

@@ -92,9 +92,10 @@ impl Tracing {
         }
         let exporter =
             SpanExporter::builder().with_http().with_http_client(BlockingClient::default()).build();
-        let exporter = exporter.map_err(|error| {
-let hint = "use an `OTEL_EXPORTER_OTLP_ENDPOINT` like `http://127.0.0.1:4318`, or unset it for no traces";
-Failure::new(format!("can't set up tracing: {error}"), hint) })?;
+        let hint =
+            "use an `OTEL_EXPORTER_OTLP_ENDPOINT` like `http://127.0.0.1:4318`, or unset it for no traces";
+        let exporter =
+            exporter.map_err(|error| Failure::new(format!("can't set up tracing: {error}"), hint))?;
         let counters = SpanCounters::default();
         let provider = SdkTracerProvider::builder()
             .with_span_processor(counters.clone())
