@@ -128,43 +128,28 @@ pub(crate) enum Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AnonymousMap(pub(super) u32);
 
-/// One change of `nf_tables`.
+/// One change of `nf_tables`, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     /// Add a table. An existing one stays as it is.
-    AddTable,
+    AddTable = 0,
     /// Remove a table with all its content.
-    RemoveTable,
-    AddChain,
+    RemoveTable = 2,
+    AddChain = 3,
     /// Add a rule at the end of its chain.
-    AddRule,
+    AddRule = 6,
     /// Remove the rules of all chains.
-    RemoveRules,
-    AddSet,
+    RemoveRules = 8,
+    AddSet = 9,
     /// Add elements to a set. Existing ones stay as they are.
-    AddElements,
-    RemoveElements,
+    AddElements = 12,
+    RemoveElements = 14,
     /// Add something that rules refer to by its name.
-    AddObject,
-    AddFlowtable,
+    AddObject = 18,
+    AddFlowtable = 22,
 }
 
 impl Operation {
-    const fn kind(self) -> u16 {
-        match self {
-            Self::AddTable => 0,
-            Self::RemoveTable => 2,
-            Self::AddChain => 3,
-            Self::AddRule => 6,
-            Self::RemoveRules => 8,
-            Self::AddSet => 9,
-            Self::AddElements => 12,
-            Self::RemoveElements => 14,
-            Self::AddObject => 18,
-            Self::AddFlowtable => 22,
-        }
-    }
-
     const fn flags(self) -> u16 {
         match self {
             Self::AddTable
@@ -331,7 +316,7 @@ pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
     let mut bytes = border(NFNL_MSG_BATCH_BEGIN, 0);
     for (number, (family, (operation, attributes))) in (1..).zip(changes) {
         let acknowledge = if number == count { NLM_F_ACK } else { 0 };
-        let kind = NFNL_SUBSYS_NFTABLES << 8 | operation.kind();
+        let kind = NFNL_SUBSYS_NFTABLES << 8 | *operation as u16;
         bytes.extend(message(kind, operation.flags() | acknowledge, number, family.header(), attributes));
     }
     bytes.extend(border(NFNL_MSG_BATCH_END, count + 1));

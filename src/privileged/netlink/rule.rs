@@ -5,51 +5,29 @@ use std::time::Duration;
 use super::Attributes;
 use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
 
-/// The header that an offset counts from.
+/// The header that an offset counts from, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Header {
     /// The ARP or IP header.
-    Network,
+    Network = 1,
     /// The header of TCP, UDP or ICMP.
-    Transport,
+    Transport = 2,
 }
 
-impl Header {
-    const fn base(self) -> u32 {
-        match self {
-            Self::Network => 1,
-            Self::Transport => 2,
-        }
-    }
-}
-
-/// A property of a packet that is not in its headers, or whose position varies.
+/// A property of a packet that is not in its headers, or whose position varies, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Meta {
-    EtherType,
+    EtherType = 1,
     /// 2 for IPv4, 10 for IPv6.
-    Family,
+    Family = 15,
     /// The number of the protocol above IP.
-    IpProtocol,
+    IpProtocol = 16,
     /// The [name](interface_name) of the interface through which the packet has arrived.
-    InputInterface,
+    InputInterface = 6,
     /// The [name](interface_name) of the interface through which the packet leaves.
-    OutputInterface,
+    OutputInterface = 7,
     /// A number that rules can change. It does not leave the machine.
-    Mark,
-}
-
-impl Meta {
-    const fn key(self) -> u32 {
-        match self {
-            Self::EtherType => 1,
-            Self::Mark => 3,
-            Self::InputInterface => 6,
-            Self::OutputInterface => 7,
-            Self::Family => 15,
-            Self::IpProtocol => 16,
-        }
-    }
+    Mark = 3,
 }
 
 /// The name of an interface as rules compare it. With the interface's number instead, nft(8) could not read a saved listing before the
@@ -62,38 +40,26 @@ pub(crate) fn interface_name(name: &str) -> [u8; 16] {
 /// and the guard's rules pass such a packet on after a planned move.
 const UNKNOWN_CONNECTION: u32 = 1 << 29;
 
-/// What the kernel's connection tracking knows of a packet's connection.
+/// What the kernel's connection tracking knows of a packet's connection, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tracked {
     /// Whether the packet begins, continues or contradicts a connection, as a bit mask.
-    State,
+    State = 0,
     /// What has happened to the connection, as a bit mask.
-    Status,
+    Status = 2,
     /// A number that rules can change.
-    Mark,
+    Mark = 3,
     /// The kinds of changes that the kernel reports, as a bit mask.
-    Events,
+    Events = 18,
     /// The IPv4 address that the client connected to.
-    Target4,
+    Target4 = 20,
     /// The IPv6 address that the client connected to.
-    Target6,
+    Target6 = 22,
     /// The port that the client connected to.
-    TargetPort,
+    TargetPort = 12,
 }
 
 impl Tracked {
-    const fn key(self) -> u32 {
-        match self {
-            Self::State => 0,
-            Self::Status => 2,
-            Self::Mark => 3,
-            Self::TargetPort => 12,
-            Self::Events => 18,
-            Self::Target4 => 20,
-            Self::Target6 => 22,
-        }
-    }
-
     /// Whether the value differs between the two directions of a connection.
     const fn has_direction(self) -> bool {
         matches!(self, Self::Target4 | Self::Target6 | Self::TargetPort)
@@ -169,13 +135,13 @@ impl Rule {
 
     /// Copies a property of the packet into the register with this number.
     pub(crate) fn load_meta(self, what: Meta, register: u32) -> Self {
-        self.expression("meta", &Attributes::new().number(2, what.key()).number(1, NFT_REG32_00 + register))
+        self.expression("meta", &Attributes::new().number(2, what as u32).number(1, NFT_REG32_00 + register))
     }
 
     /// Sets [`UNKNOWN_CONNECTION`].
     pub(crate) fn mark_as_unknown(self) -> Self {
         let marked = self.load_meta(Meta::Mark, 0).set_bits(UNKNOWN_CONNECTION);
-        marked.expression("meta", &Attributes::new().number(2, Meta::Mark.key()).number(3, NFT_REG32_00))
+        marked.expression("meta", &Attributes::new().number(2, Meta::Mark as u32).number(3, NFT_REG32_00))
     }
 
     /// Continues if [`UNKNOWN_CONNECTION`] is set.
@@ -197,7 +163,7 @@ impl Rule {
     pub(crate) fn load(self, header: Header, offset: u32, length: u32, register: u32) -> Self {
         let load = Attributes::new()
             .number(1, NFT_REG32_00 + register)
-            .number(2, header.base())
+            .number(2, header as u32)
             .number(3, offset)
             .number(4, length);
         self.expression("payload", &load)
@@ -205,13 +171,13 @@ impl Rule {
 
     /// Replaces bytes of the packet by the loaded ones.
     pub(crate) fn store(self, header: Header, offset: u32, length: u32) -> Self {
-        let store = Attributes::new().number(2, header.base()).number(3, offset).number(4, length);
+        let store = Attributes::new().number(2, header as u32).number(3, offset).number(4, length);
         self.expression("payload", &store.number(5, NFT_REG32_00))
     }
 
     /// Replaces bytes of the IPv4 header by the loaded ones, and corrects the checksum. `offset` has to be even.
     pub(crate) fn store_with_checksum(self, offset: u32, length: u32) -> Self {
-        let store = Attributes::new().number(2, Header::Network.base()).number(3, offset).number(4, length);
+        let store = Attributes::new().number(2, Header::Network as u32).number(3, offset).number(4, length);
         let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, IPV4_CHECKSUM);
         self.expression("payload", &store)
     }
@@ -244,7 +210,7 @@ impl Rule {
 
     /// Copies what is known of the connection into the registers from number `register` on.
     pub(crate) fn load_tracked(self, what: Tracked, register: u32) -> Self {
-        let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what.key());
+        let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what as u32);
         let load = if what.has_direction() { load.bytes(3, &[0]) } else { load };
         self.expression("ct", &load)
     }
@@ -292,7 +258,7 @@ impl Rule {
     }
 
     fn set_tracked(self, what: Tracked) -> Self {
-        self.expression("ct", &Attributes::new().number(2, what.key()).number(4, NFT_REG32_00))
+        self.expression("ct", &Attributes::new().number(2, what as u32).number(4, NFT_REG32_00))
     }
 
     /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
