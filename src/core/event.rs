@@ -173,7 +173,7 @@ pub enum Output {
     /// Pause a backend's health checks, or resume them at once.
     PauseHealthChecks { backend: BackendId, pause: bool },
     /// An operator override was new to this node and has to reach all members.
-    OverrideChanged { target: OverrideTarget, entry: Override },
+    OverrideChanged { entry: Override },
     /// A member was removed from the membership: send nothing more to its last address.
     MemberRemoved { member: MemberId, address: IpAddr },
     /// Check all addresses of a backend now.

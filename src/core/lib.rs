@@ -228,9 +228,9 @@ impl Core {
             }
 
             Input::Override { target, entry } => {
-                if node.overrides.apply(target.clone(), entry) == Ok(true) {
+                if node.overrides.apply(target, entry) == Ok(true) {
                     self.apply_overrides_at = Some(now);
-                    effects.push(Output::OverrideChanged { target, entry });
+                    effects.push(Output::OverrideChanged { entry });
                 }
             }
             Input::Synced => node.readiness.set_synced(),

@@ -508,7 +508,7 @@ impl Driver {
             }
             Output::CheckBackend { backend } => self.health.checks.check_now(backend),
             Output::PauseHealthChecks { backend, pause } => self.health.checks.pause(backend, pause),
-            Output::OverrideChanged { entry, .. } => {
+            Output::OverrideChanged { entry } => {
                 self.report.status.mark_changed();
                 self.report.measure_convergence(entry, &self.core, &self.node);
             }
