@@ -1,9 +1,10 @@
 //! Options of chinthe with their values, as the importer collects them.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
-use chinthe_config::options::Setting;
+use chinthe_config::options::{self as key, Setting};
 use chinthe_config::{self as config, duration_text};
 
 use super::toml_text::{options_text, quoted};
@@ -14,8 +15,8 @@ pub(super) struct Options(BTreeMap<&'static str, String>);
 
 impl Options {
     /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its previous one.
-    pub(super) fn set(&mut self, key: impl Into<&'static Setting>, value: String) -> bool {
-        let setting = key.into();
+    pub(super) fn set(&mut self, key: impl Into<&'static Setting>, value: impl Display) -> bool {
+        let (setting, value) = (key.into(), value.to_string());
         let is_valid = config::accepts(setting, &value);
         if is_valid {
             self.0.insert(setting.path, value);
@@ -29,6 +30,11 @@ impl Options {
 
     pub(super) fn set_duration(&mut self, key: impl Into<&'static Setting>, duration: Duration) -> bool {
         self.set_text(key, &duration_text(duration))
+    }
+
+    /// Sets the `steps` of the health check, unless there are none.
+    pub(super) fn set_steps(&mut self, steps: &[String]) -> bool {
+        steps.is_empty() || self.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
     }
 
     pub(super) fn get(&self, key: impl Into<&'static Setting>) -> Option<&str> {
@@ -54,18 +60,6 @@ impl Options {
             std::mem::take(&mut self.0).into_iter().partition(|(option, _)| is_below(option));
         self.0 = others;
         Self(below)
-    }
-
-    /// Removes and returns the options that are in neither of the tables.
-    pub(super) fn take_except(
-        &mut self,
-        one: impl Into<&'static Setting>,
-        other: impl Into<&'static Setting>,
-    ) -> Self {
-        let (one, other) = (self.take(one), self.take(other));
-        let rest = std::mem::replace(self, one);
-        self.extend(other);
-        rest
     }
 
     /// The options that `other` has with the same values.

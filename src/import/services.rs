@@ -64,8 +64,8 @@ impl Service {
         options.set_text(key::SERVICE_BALANCE, "roundrobin");
         options.set_text(key::SERVICE_CHECK_TYPE, "tcp");
         options.set_text(key::SERVICE_CHECK_INTERVAL, "2s");
-        options.set(key::SERVICE_CHECK_FALL, "3".to_owned());
-        options.set(key::SERVICE_CHECK_RISE, "2".to_owned());
+        options.set(key::SERVICE_CHECK_FALL, 3);
+        options.set(key::SERVICE_CHECK_RISE, 2);
         let (name, listen, backends, decisions) = Default::default();
         Self { name, file, line, origin, listen, options, backends, decisions }
     }

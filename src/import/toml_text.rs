@@ -19,7 +19,7 @@ pub(super) fn write(cluster: &Cluster) -> String {
     out.line("# Use the same file on every node. Check it with `chinthe check`.");
     out.line("[cluster]");
     out.value("name", quoted(&cluster.name));
-    out.value("seeds", list(cluster.seeds.iter().map(ToString::to_string)));
+    out.value("seeds", list(&cluster.seeds));
     out.value("secret_file", quoted("/etc/chinthe/secret"));
     if !cluster.nodes.is_empty() {
         out.header("[cluster.nodes]");
@@ -60,7 +60,7 @@ fn write_check(out: &mut Lines, script: &Script) {
     if let Some((key, value)) = &script.watched {
         return out.value(key, quoted(value));
     }
-    out.value("command", list(script.command.iter().cloned()));
+    out.value("command", list(&script.command));
     out.value("interval", duration(script.interval));
     if let Some(timeout) = script.timeout {
         out.value("timeout", duration(timeout));
@@ -74,7 +74,7 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
     out.value("name", quoted(&vip.name));
     match &vip.addresses[..] {
         [address] => out.value("address", quoted(address)),
-        addresses => out.value("addresses", list(addresses.iter().cloned())),
+        addresses => out.value("addresses", list(addresses)),
     }
     match &vip.interfaces[..] {
         [(_, interface), ..] if vip.is_interface_common => out.value("interface", quoted(interface)),
@@ -98,7 +98,7 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         out.value("track", format_args!("[{}]", entries.join(", ")));
     }
     for (key, command) in &vip.vrrp.notify {
-        out.value(key, list(command.iter().cloned()));
+        out.value(key, list(command));
     }
     if let Some(vrrp) = vrrp_table(vip) {
         out.value("# vrrp", vrrp);
@@ -125,10 +125,8 @@ fn vrrp_table(vip: &Vip) -> Option<String> {
         cells.push("mode = \"multicast\"".to_owned());
     } else {
         cells.push("mode = \"unicast\"".to_owned());
-        cells.push(format!(
-            "peers = {}",
-            list(vip.peers.iter().filter(|peer| peer.is_ipv6() == is_ipv6).map(ToString::to_string))
-        ));
+        let peers = vip.peers.iter().filter(|peer| peer.is_ipv6() == is_ipv6);
+        cells.push(format!("peers = {}", list(peers)));
     }
     let mut interval = instance.advertisement_interval.unwrap_or(Duration::from_secs(1));
     if version == 2 {
@@ -162,7 +160,7 @@ fn write_service(out: &mut Lines, service: &Service, source: &str, range_ports: 
             decisions = &others[same..];
         }
         out.line("# If the service works without them, remove `enabled = false`.");
-        options.set(key::SERVICE_ENABLED, "false".to_owned());
+        options.set(key::SERVICE_ENABLED, false);
     }
     options.set_text(key::SERVICE_NAME, &service.name);
     options.set(key::SERVICE_LISTEN, listen_list(service, range_ports));
@@ -194,7 +192,7 @@ fn listen_list(service: &Service, range_ports: &mut usize) -> String {
             _ => texts.extend(run.iter().map(ToString::to_string)),
         }
     }
-    list(texts.into_iter())
+    list(texts)
 }
 
 struct Lines(String);
@@ -239,8 +237,13 @@ fn duration(duration: Duration) -> String {
     quoted(&duration_text(duration))
 }
 
-pub(super) fn list(items: impl Iterator<Item = String>) -> String {
-    format!("[{}]", items.map(|item| quoted(&item)).collect::<Vec<_>>().join(", "))
+pub(super) fn list(items: impl IntoIterator<Item: Display>) -> String {
+    format!("[{}]", items.into_iter().map(|item| quoted(&item.to_string())).collect::<Vec<_>>().join(", "))
+}
+
+/// An entry of a health check's `steps`.
+pub(super) fn step(key: &str, value: &str) -> String {
+    format!("{{ {key} = {} }}", quoted(value))
 }
 
 /// An inline table with a value per node.

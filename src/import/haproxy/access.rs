@@ -58,8 +58,7 @@ pub(super) fn read<'s>(
 
 /// Sets a list of networks, unless another rule has set the option: the second list must not replace the first one.
 pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: &mut Service) -> bool {
-    service.options.get(option).is_none()
-        && service.options.set(option, list(networks.iter().map(ToString::to_string)))
+    service.options.get(option).is_none() && service.options.set(option, list(networks))
 }
 
 /// The networks that the rules of one phase let pass, and the rules that name them.

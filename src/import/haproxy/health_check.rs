@@ -7,7 +7,7 @@ use chinthe_config::Pattern;
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity, contains};
 use super::super::services::Service;
-use super::super::toml_text::{list, quoted};
+use super::super::toml_text::{list, step};
 use super::http_check::{Answer, Request};
 use super::parse_duration;
 use super::proxy::CHECKS;
@@ -45,12 +45,8 @@ impl HealthCheck {
         let mut check = Self { connect_timeout, answer_timeout, ..Self::default() };
         let option =
             lines.iter().copied().rfind(|line| line.word(0) == "option" && contains(CHECKS, line.word(1)));
-        let (name, rules) = match option.map_or("", |line| line.word(1)) {
-            name @ "tcp-check" => (name, "tcp-check"),
-            name @ "httpchk" => (name, "http-check"),
-            name @ "external-check" => (name, "external-check"),
-            name => (name, ""),
-        };
+        let name = option.map_or("", |line| line.word(1));
+        let rules = if name == "httpchk" { "http-check" } else { name };
         let is_rule = |line: &&Line| matches!(line.word(0), "tcp-check" | "http-check" | "external-check");
         let (rules, unused): (Vec<&Line>, Vec<&Line>) =
             lines.iter().copied().filter(is_rule).partition(|line| line.word(0) == rules);
@@ -85,8 +81,8 @@ impl HealthCheck {
             "redis-check" => "redis",
             "ldap-check" => {
                 // An anonymous bind, and its successful result (RFC 4511 section 4.2).
-                let bind = Step::SendHex("30 0c 02 01 01 60 07 02 01 03 04 00 80 00".to_owned());
-                return self.set_steps(&[bind, Step::Expect(r"(?s-u)^\x30.+\x61.\x0a\x01\x00".to_owned())]);
+                let bind = step("send_hex", "30 0c 02 01 01 60 07 02 01 03 04 00 80 00");
+                return self.options.set_steps(&[bind, step("expect", r"(?s-u)^\x30.+\x61.\x0a\x01\x00")]);
             }
             _ => return false,
         };
@@ -95,11 +91,6 @@ impl HealthCheck {
             ["user", user, ..] => self.options.set_text(key::SERVICE_CHECK_USER, user),
             _ => true,
         }
-    }
-
-    fn set_steps(&mut self, steps: &[Step]) -> bool {
-        let steps: Vec<String> = steps.iter().map(Step::to_toml).collect();
-        steps.is_empty() || self.options.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
     }
 
     /// Reads `tcp-check` rules. Returns the first one that chinthe can't carry out, with the reason.
@@ -120,17 +111,15 @@ impl HealthCheck {
                     }
                     continue;
                 }
-                ("send" | "send-lf", [text, ..]) if !text.contains("%[") => {
-                    Some(Step::Send((*text).to_owned()))
-                }
-                ("send-binary", [hex, ..]) => Some(Step::SendHex((*hex).to_owned())),
+                ("send" | "send-lf", [text, ..]) if !text.contains("%[") => Some(send_step(text)),
+                ("send-binary", [hex, ..]) => Some(step("send_hex", hex)),
                 ("expect", options) => Expect::read(options).and_then(Expect::into_step),
                 _ => None,
             };
             let Some(step) = step else { return Some((Some(line), OTHER_CHECK)) };
             steps.push(step);
         }
-        (!self.set_steps(&steps)).then_some((None, OTHER_CHECK))
+        (!self.options.set_steps(&steps)).then_some((None, OTHER_CHECK))
     }
 
     /// Reads the options of a `connect` rule.
@@ -146,7 +135,7 @@ impl HealthCheck {
                 "sni" => drop(words.next().map(|name| self.options.set_text(key::SERVICE_CHECK_HOST, name))),
                 "port" => {
                     let port = words.next().copied().unwrap_or_default();
-                    if !self.options.set(key::SERVICE_CHECK_PORT, port.to_owned()) {
+                    if !self.options.set(key::SERVICE_CHECK_PORT, port) {
                         return Err(OTHER_CHECK);
                     }
                 }
@@ -199,9 +188,9 @@ impl HealthCheck {
             host && status && body && self.options.set_text(key::SERVICE_CHECK_PATH, &request.path)
         } else {
             // Only a conversation can have other headers, or a body.
-            let mut steps = vec![Step::Send(request.text()), Step::Expect(answer.status_line())];
-            steps.extend(answer.body.map(Step::Expect));
-            self.set_steps(&steps)
+            let mut steps = vec![send_step(&request.text()), step("expect", &answer.status_line())];
+            steps.extend(answer.body.map(|body| step("expect", &body)));
+            self.options.set_steps(&steps)
         };
         (!is_set).then_some((None, OTHER_CHECK))
     }
@@ -218,10 +207,9 @@ impl HealthCheck {
             (listener.address.ip().to_string(), listener.address.port().to_string())
         });
         let script = r#"exec "$0" "$@" "$CHINTHE_ADDRESS" "$CHINTHE_PORT""#;
-        let command = ["/bin/sh", "-c", script, command, &host, &port].map(str::to_owned);
+        let command = ["/bin/sh", "-c", script, command, &host, &port];
         self.options.set_text(key::SERVICE_CHECK_TYPE, "exec");
-        (!self.options.set(key::SERVICE_CHECK_COMMAND, list(command.into_iter())))
-            .then_some((None, OTHER_CHECK))
+        (!self.options.set(key::SERVICE_CHECK_COMMAND, list(command))).then_some((None, OTHER_CHECK))
     }
 
     /// Adds the health check of a server to its `options`, which already have the intervals.
@@ -238,7 +226,7 @@ impl HealthCheck {
         if let Some(value) =
             parameters.value("port").filter(|_| self.options.get(key::SERVICE_CHECK_PORT).is_none())
         {
-            options.set(key::SERVICE_CHECK_PORT, value.to_owned());
+            options.set(key::SERVICE_CHECK_PORT, value);
         }
         if options.get(key::SERVICE_CHECK_PORT) == Some(&port.to_string()) {
             options.remove(key::SERVICE_CHECK_PORT);
@@ -253,7 +241,7 @@ impl HealthCheck {
         let mut unsupported =
             parameters.value("addr").filter(|address| *address != host).map(|_| ("addr", OTHER_ADDRESS));
         if parameters.has("agent-check") {
-            let port = parameters.value("agent-port").unwrap_or_default().to_owned();
+            let port = parameters.value("agent-port").unwrap_or_default();
             let is_agent = is_connection
                 && options.set(key::SERVICE_CHECK_PORT, port)
                 && options.set_text(key::SERVICE_CHECK_TYPE, "agent");
@@ -262,7 +250,7 @@ impl HealthCheck {
         if self.tls.unwrap_or(parameters.has("check-ssl") || parameters.has("ssl")) {
             let is_encrypted = match &*kind {
                 "tcp" if is_connection => options.set_text(key::SERVICE_CHECK_TYPE, "tls"),
-                "tcp" | "http" | "redis" | "smtp" => options.set(key::SERVICE_CHECK_TLS, "true".to_owned()),
+                "tcp" | "http" | "redis" | "smtp" => options.set(key::SERVICE_CHECK_TLS, true),
                 "tls" | "exec" => true,
                 _ => false,
             };
@@ -295,34 +283,11 @@ impl HealthCheck {
 /// The line that chinthe can't carry out, or the whole check, with the reason.
 type Unsupported<'s> = Option<(Option<&'s Line>, &'static str)>;
 
-/// An entry of `steps`.
-enum Step {
-    Send(String),
-    SendHex(String),
-    Expect(String),
-    ExpectHex(String),
-}
-
-impl Step {
-    fn to_toml(&self) -> String {
-        let (key, value) = match self {
-            Self::Send(text) => match binary(text) {
-                Some(hex) => ("send_hex", quoted(&hex)),
-                None => ("send", quoted(text)),
-            },
-            Self::SendHex(hex) => ("send_hex", quoted(hex)),
-            Self::Expect(expression) => ("expect", quoted(expression)),
-            Self::ExpectHex(hex) => ("expect_hex", quoted(hex)),
-        };
-        format!("{{ {key} = {value} }}")
-    }
-}
-
-/// The text as hexadecimal bytes if escapes such as `\xff` have made it binary.
-fn binary(text: &str) -> Option<String> {
+/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary.
+fn send_step(text: &str) -> String {
     let bytes: Option<Vec<u8>> = text.chars().map(|c| u8::try_from(c).ok()).collect();
-    let bytes = bytes.filter(|bytes| !bytes.is_ascii())?;
-    Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))
+    let Some(bytes) = bytes.filter(|bytes| !bytes.is_ascii()) else { return step("send", text) };
+    step("send_hex", &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))
 }
 
 /// An `expect` rule: `! status 500`, or `string PONG`.
@@ -354,10 +319,10 @@ impl<'w> Expect<'w> {
         }
     }
 
-    fn into_step(self) -> Option<Step> {
+    fn into_step(self) -> Option<String> {
         match self.kind {
-            "binary" if !self.is_negated => Some(Step::ExpectHex(self.pattern.to_owned())),
-            _ => self.expression().map(Step::Expect),
+            "binary" if !self.is_negated => Some(step("expect_hex", self.pattern)),
+            _ => Some(step("expect", &self.expression()?)),
         }
     }
 }

@@ -90,8 +90,8 @@ impl<'w> Keyword<'w> {
 /// A line that neither this version nor the reader of the report can judge.
 pub(super) const UNKNOWN: (Severity, &str) = (Decide, "unknown keyword");
 
-fn number(words: &[&str]) -> String {
-    words.first().copied().unwrap_or_default().to_owned()
+fn first<'w>(words: &[&'w str]) -> &'w str {
+    words.first().copied().unwrap_or_default()
 }
 
 pub(super) const NO_ROUTING: &str = "chinthe doesn't look into connections to choose or refuse them";
@@ -109,10 +109,10 @@ const NOT_NEEDED: &str = "not needed";
 pub(super) const FRONT: &[Row] = &[
     (Structure, "bind default_backend use_backend timeout/client"),
     (
-        Sets(|words, options| words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, number(words))),
+        Sets(|words, options| words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, first(words))),
         "maxconn",
     ),
-    (Sets(|words, options| options.set(key::PROXY_BACKLOG, number(words))), "backlog"),
+    (Sets(|words, options| options.set(key::PROXY_BACKLOG, first(words))), "backlog"),
     (Reported(LeftOut, "not supported; `timeout client` ends these connections"), "timeout/client-fin"),
     (Http(LeftOut, "an outer load balancer can ask chinthe's `/readyz` or `/active`"), "monitor-uri monitor"),
     (Reported(Note, NOT_NEEDED), "monitor-net option/tcp-smart-accept"),
@@ -175,7 +175,7 @@ pub(super) const BACK: &[Row] = &[
 /// Lines of all kinds of proxies.
 pub(super) const ANY: &[Row] = &[
     (Structure, "mode"),
-    (Sets(|_, options| options.set(key::SERVICE_ENABLED, "false".to_owned())), "disabled"),
+    (Sets(|_, options| options.set(key::SERVICE_ENABLED, false)), "disabled"),
     (Reported(Note, "has an effect only through the lines that use it"), "acl stick-table declare"),
     (
         Reported(Note, "chinthe has its own status page and metrics"),
@@ -239,9 +239,9 @@ pub(super) const ANY: &[Row] = &[
 
 /// Lines of `global`.
 pub(super) const GLOBAL: &[Row] = &[
-    (Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, number(words))), "maxconn"),
-    (Sets(|words, options| options.set(key::PROXY_WORKERS, number(words))), "nbthread"),
-    (Sets(|_, options| options.set(key::PROXY_SPLICE, "false".to_owned())), "nosplice"),
+    (Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, first(words))), "maxconn"),
+    (Sets(|words, options| options.set(key::PROXY_WORKERS, first(words))), "nbthread"),
+    (Sets(|_, options| options.set(key::PROXY_SPLICE, false)), "nosplice"),
     (Sets(|_, options| options.set_text(key::PROXY_SPIN, "1ms")), "busy-polling"),
     (Logs(set_log_server, DAEMONS_LOG), "log"),
     (Reported(Note, DAEMONS_LOG), "log-tag log-send-hostname"),
@@ -267,9 +267,9 @@ pub(super) const GLOBAL: &[Row] = &[
 /// Parameters of `bind`.
 pub(super) const BIND: &[Row] = &[
     (Structure, "v4v6 v6only accept-proxy"),
-    (Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, number(words))), "maxconn"),
-    (Sets(|words, options| options.set(key::PROXY_BACKLOG, number(words))), "backlog"),
-    (Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, &number(words))), "cc"),
+    (Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, first(words))), "maxconn"),
+    (Sets(|words, options| options.set(key::PROXY_BACKLOG, first(words))), "backlog"),
+    (Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, first(words))), "cc"),
     (Reported(Decide, TERMINATION), "ssl"),
     (
         Reported(Decide, "chinthe would relay this header of its clients to the servers"),
@@ -306,11 +306,11 @@ pub(super) const BIND_WITH_VALUE: &str = "alpn backlog ca-file ca-ignore-err ca-
 pub(super) const SERVER: &[Row] = &[
     (Structure, "check disabled"),
     (Sets(set_server_limit), "maxconn"),
-    (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, number(words))), "weight"),
+    (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, first(words))), "weight"),
     (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL, words, options)), "inter"),
-    (Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, number(words))), "fall"),
-    (Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, number(words))), "rise"),
-    (Sets(|_, options| options.set(key::SERVICE_BACKEND_BACKUP, "true".to_owned())), "backup"),
+    (Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, first(words))), "fall"),
+    (Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, first(words))), "rise"),
+    (Sets(|_, options| options.set(key::SERVICE_BACKEND_BACKUP, true)), "backup"),
     (Reported(Note, "only concerns the queue of `maxconn`"), "maxqueue minconn"),
     (Reported(Decide, "chinthe doesn't encrypt connections to backends"), "ssl"),
     (Sets(|_, options| options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")), "send-proxy"),
@@ -360,7 +360,7 @@ pub(super) const SERVER_WITH_VALUE: &str = "addr agent-addr agent-inter agent-po
 
 /// The first word is the address. chinthe uses one log server, and sends it only the lines about connections.
 fn set_log_server(words: &[&str], options: &mut Options) -> bool {
-    let address = words.first().copied().unwrap_or_default();
+    let address = first(words);
     let address =
         ["udp@", "ipv4@", "ipv6@"].iter().find_map(|kind| address.strip_prefix(kind)).unwrap_or(address);
     options.set_text(key::LOG_SYSLOG, &format!("udp://{address}"))
@@ -384,7 +384,7 @@ fn set_balance(words: &[&str], options: &mut Options) -> bool {
 
 /// 0 means no limit.
 fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
-    words.first() == Some(&"0") || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, number(words))
+    words.first() == Some(&"0") || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, first(words))
 }
 
 fn set_duration(option: impl Into<&'static Setting>, words: &[&str], options: &mut Options) -> bool {
@@ -402,7 +402,7 @@ fn limit_source(words: &[&str], options: &mut Options) -> bool {
     };
     let Ok(number) = number.parse::<u32>() else { return false };
     let limit = number.saturating_add((*operator == "gt").into()).saturating_sub(includes_new);
-    options.set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit.to_string())
+    options.set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit)
 }
 
 fn set_when_down(_: &[&str], options: &mut Options) -> bool {

@@ -162,9 +162,11 @@ pub(super) fn read(
             format!("{owner}: it has no `check`; chinthe tests at most that it accepts connections"),
         );
     }
-    service.options.extend(options.take_except(key::SERVICE_BACKEND, key::SERVICE_CHECK));
+    let mut own = options.take(key::SERVICE_BACKEND);
+    own.extend(options.take(key::SERVICE_CHECK));
+    service.options.extend(options);
     let name = unique_name(&valid_name(name), |name| service.backends.iter().any(|known| known.name == name));
-    service.backends.push(Backend { name, is_checked, options });
+    service.backends.push(Backend { name, is_checked, options: own });
 }
 
 /// Splits `host:port`. `2001:db8::11:80` is the port 80 at `2001:db8::11`.

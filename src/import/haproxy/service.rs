@@ -201,7 +201,7 @@ fn service(
     if is_port_relative && ports.len() > MAX_SERVICES {
         is_port_relative = false;
         if servers.iter().all(|(line, _)| server::has_no_port(line)) {
-            service.options.set(key::SERVICE_KEEP_PORT, "true".to_owned());
+            service.options.set(key::SERVICE_KEEP_PORT, true);
         } else {
             let reason = "the servers' ports depend on the client's port; `keep_port` can only keep it for all servers";
             service.remark(common.line, Severity::Decide, &common.origin, reason, report);

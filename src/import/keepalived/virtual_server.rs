@@ -7,7 +7,7 @@ use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
 use super::super::report::{FileReport, Unconverted, contains};
 use super::super::services::{Backend, Listener, Service};
-use super::super::toml_text::{self, list};
+use super::super::toml_text::{list, step};
 use super::super::words::{quote, unique_name, valid_name};
 use super::syntax::Statement;
 use super::{parse_seconds, script};
@@ -69,8 +69,8 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
     service.listen.push(Listener { address, is_implied: false });
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     // keepalived repeats a failed check once.
-    service.options.set(key::SERVICE_CHECK_FALL, "2".to_owned());
-    service.options.set(key::SERVICE_CHECK_RISE, "1".to_owned());
+    service.options.set(key::SERVICE_CHECK_FALL, 2);
+    service.options.set(key::SERVICE_CHECK_RISE, 1);
     service.options.set_duration(key::SERVICE_CHECK_INTERVAL, CHECK_INTERVAL);
     let host = setting(block, "virtualhost");
     for statement in block.children() {
@@ -93,7 +93,7 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
                 let number = service.backends.len();
                 read_server(statement, None, &mut service, report);
                 if let Some(backend) = service.backends.get_mut(number) {
-                    backend.options.set(key::SERVICE_BACKEND_BACKUP, "true".to_owned());
+                    backend.options.set(key::SERVICE_BACKEND_BACKUP, true);
                 }
                 true
             }
@@ -146,10 +146,9 @@ fn read_server(block: &Statement, host: Option<&str>, service: &mut Service, rep
     for statement in block.children() {
         let argument = statement.argument();
         match statement.keyword() {
-            "weight" if options.set(key::SERVICE_BACKEND_WEIGHT, argument.to_owned()) => {}
+            "weight" if options.set(key::SERVICE_BACKEND_WEIGHT, argument) => {}
             "uthreshold"
-                if argument == "0"
-                    || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument.to_owned()) => {}
+                if argument == "0" || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, argument) => {}
             "virtualhost" => {}
             "delay_loop" | "connect_timeout" | "retry" if read_check_setting(statement, &mut options) => {}
             "TCP_CHECK" | "UDP_CHECK" | "HTTP_GET" | "SSL_GET" | "SMTP_CHECK" | "MISC_CHECK"
@@ -192,7 +191,7 @@ fn read_check_setting(statement: &Statement, options: &mut Options) -> bool {
         "connect_timeout" | "misc_timeout" => set_duration(key::SERVICE_CHECK_TIMEOUT.setting),
         _ => {
             let failures = argument.parse::<u32>().map_or(0, |retries| retries.saturating_add(1));
-            options.set(key::SERVICE_CHECK_FALL, failures.to_string())
+            options.set(key::SERVICE_CHECK_FALL, failures)
         }
     }
 }
@@ -221,14 +220,14 @@ fn read_check(
         service.remark(block.line, Decide, &quote(&block.words), OTHER_CHECK, report);
     }
     if kind == "exec" {
-        options.set(key::SERVICE_CHECK_FALL, "1".to_owned());
+        options.set(key::SERVICE_CHECK_FALL, 1);
     }
     if kind == "http" {
         options.set_text(key::SERVICE_CHECK_STATUS, "200-299");
         host.map(|host| options.set_text(key::SERVICE_CHECK_HOST, host));
     }
     if block.keyword() == "SSL_GET" {
-        options.set(key::SERVICE_CHECK_TLS, "true".to_owned());
+        options.set(key::SERVICE_CHECK_TLS, true);
     }
     let is_group = |statement: &&Statement| matches!(statement.keyword(), "url" | "host");
     for group in block.children().iter().filter(is_group).skip(1) {
@@ -242,7 +241,7 @@ fn read_check(
                 read_check_setting(statement, options)
             }
             "connect_port" if argument.parse() == Ok(server.port()) => true,
-            "connect_port" => options.set(key::SERVICE_CHECK_PORT, argument.to_owned()),
+            "connect_port" => options.set(key::SERVICE_CHECK_PORT, argument),
             "connect_ip" if argument.parse() == Ok(server.ip()) => true,
             "require_reply" if statement.words.len() == 1 => true,
             "payload" => true,
@@ -255,7 +254,7 @@ fn read_check(
             }
             "misc_path" => {
                 let (command, _) = script::read_command(&statement.words[1..]);
-                options.set(key::SERVICE_CHECK_COMMAND, list(command.into_iter()))
+                options.set(key::SERVICE_CHECK_COMMAND, list(command))
             }
             keyword => {
                 remark(statement, keyword, CHECK_SETTINGS, service, report);
@@ -276,10 +275,9 @@ fn read_check(
 fn set_datagrams(block: &Statement, options: &mut Options) -> bool {
     let payload = block.children().iter().find(|child| child.keyword() == "payload");
     let hex = payload.map(|payload| payload.words[1..].iter().map(|word| &*word.text).collect::<String>());
-    let send = hex.map(|hex| format!("{{ send_hex = {} }}", toml_text::quoted(&hex)));
-    let expect = setting(block, "require_reply").map(|_| r#"{ expect = "^" }"#.to_owned());
-    let steps: Vec<String> = send.into_iter().chain(expect).collect();
-    steps.is_empty() || options.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
+    let send = hex.map(|hex| step("send_hex", &hex));
+    let expect = setting(block, "require_reply").map(|_| step("expect", "^"));
+    options.set_steps(&send.into_iter().chain(expect).collect::<Vec<_>>())
 }
 
 fn remark(
