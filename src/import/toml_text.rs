@@ -7,7 +7,7 @@ use chinthe_config::options::{self as key, Kind, Setting};
 use chinthe_config::{MAX_RANGE_PORTS, duration_text};
 
 use super::cluster::Cluster;
-use super::keepalived::{Script, without_prefix};
+use super::keepalived::{Instance, Script, without_prefix};
 use super::options::Options;
 use super::services::Service;
 use super::vips::{Track, TrackTarget, Vip};
@@ -76,28 +76,25 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         [address] => out.value("address", quoted(address)),
         addresses => out.value("addresses", list(addresses)),
     }
-    match &vip.interfaces[..] {
-        [(_, interface), ..] if vip.is_interface_common => out.value("interface", quoted(interface)),
-        interfaces => out.value("interface", table(interfaces.iter().map(|(node, i)| (node, quoted(i))))),
+    let first = vip.first();
+    if vip.is_on_all_nodes && vip.instances.iter().all(|(_, node)| node.interface == first.interface) {
+        out.value("interface", quoted(&first.interface));
+    } else {
+        out.per_node("interface", vip, |node| Some(quoted(&node.interface)));
     }
-    out.value("priority", table(vip.priorities.iter().map(|(node, priority)| (node, priority.to_string()))));
+    out.per_node("priority", vip, |node| Some(node.priority.to_string()));
     // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the `vrrp` line.
     out.value("advertisement_interval", quoted("100ms"));
-    if !vip.not_preempting.is_empty() {
-        out.value("preempt", table(vip.not_preempting.iter().map(|node| (node, "false".to_owned()))));
-    }
-    if !vip.preempt_delays.is_empty() {
-        let delays = vip.preempt_delays.iter().map(|(node, delay)| (node, duration(*delay)));
-        out.value("preempt_delay", table(delays));
-    }
-    if let Some(group) = &vip.vrrp.group {
+    out.per_node("preempt", vip, |node| (!node.preempt).then(|| "false".to_owned()));
+    out.per_node("preempt_delay", vip, |node| node.preempt_delay.map(duration));
+    if let Some(group) = &first.group {
         out.value("group", quoted(group));
     }
     if !vip.track.is_empty() {
         let entries: Vec<String> = vip.track.iter().map(track_entry).collect();
         out.value("track", format_args!("[{}]", entries.join(", ")));
     }
-    for (key, command) in &vip.vrrp.notify {
+    for (key, command) in &first.notify {
         out.value(key, list(command));
     }
     if let Some(vrrp) = vrrp_table(vip) {
@@ -116,7 +113,7 @@ fn track_entry(track: &Track) -> String {
 
 /// The settings of VRRP on the wire, which are written as a comment: only a migration needs them.
 fn vrrp_table(vip: &Vip) -> Option<String> {
-    let instance = &vip.vrrp;
+    let instance = vip.first();
     let is_ipv6 = instance.advertised.first()?.is_ipv6();
     let version = if is_ipv6 { 3 } else { instance.version };
     let mut cells = vec![format!("vrid = {}", instance.vrid?), format!("version = {version}")];
@@ -211,6 +208,21 @@ impl Lines {
         self.line(format_args!("{key} = {value}"));
     }
 
+    /// Writes an inline table of the nodes that have a value, if there are any.
+    fn per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<String>) {
+        let cell =
+            |(node, instance): &(String, Instance)| Some(format!("{} = {}", key(node), value(instance)?));
+        self.inline_table(option, vip.instances.iter().filter_map(cell));
+    }
+
+    /// Writes nothing if there are no cells.
+    fn inline_table(&mut self, key: &str, cells: impl Iterator<Item = String>) {
+        let cells: Vec<String> = cells.collect();
+        if !cells.is_empty() {
+            self.value(key, format_args!("{{ {} }}", cells.join(", ")));
+        }
+    }
+
     /// Writes the options of a table in the order of the option reference.
     fn options(&mut self, table: &str, options: &Options) {
         for setting in Setting::below(table) {
@@ -222,10 +234,7 @@ impl Lines {
             if let Some(inner) = inner {
                 let inner = Setting::below(inner)
                     .filter_map(|inner| Some(format!("{} = {}", inner.key(), options.get(inner)?)));
-                let inner: Vec<String> = inner.collect();
-                if !inner.is_empty() {
-                    self.value(setting.key(), format_args!("{{ {} }}", inner.join(", ")));
-                }
+                self.inline_table(setting.key(), inner);
             } else if let Some(value) = options.get(setting) {
                 self.value(setting.key(), value);
             }
@@ -244,12 +253,6 @@ pub(super) fn list(items: impl IntoIterator<Item: Display>) -> String {
 /// An entry of a health check's `steps`.
 pub(super) fn step(key: &str, value: &str) -> String {
     format!("{{ {key} = {} }}", quoted(value))
-}
-
-/// An inline table with a value per node.
-fn table<'n>(cells: impl Iterator<Item = (&'n String, String)>) -> String {
-    let cells: Vec<String> = cells.map(|(node, value)| format!("{} = {value}", key(node))).collect();
-    format!("{{ {} }}", cells.join(", "))
 }
 
 /// A key with a dot needs quotes.

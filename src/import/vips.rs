@@ -21,20 +21,18 @@ const DEFAULT_PRIORITY: i16 = 100;
 pub(super) struct Vip {
     pub(super) name: String,
     pub(super) addresses: Vec<String>,
-    /// By node.
-    pub(super) interfaces: Vec<(String, String)>,
-    /// Whether all nodes have the VIP, on interfaces with the same name.
-    pub(super) is_interface_common: bool,
-    /// By node.
-    pub(super) priorities: Vec<(String, u8)>,
-    /// Nodes with `nopreempt`.
-    pub(super) not_preempting: Vec<String>,
-    /// By node.
-    pub(super) preempt_delays: Vec<(String, Duration)>,
+    /// The name of each node that has the VIP, with its instance. Never empty.
+    pub(super) instances: Vec<(String, Instance)>,
+    pub(super) is_on_all_nodes: bool,
     pub(super) track: Vec<Track>,
-    /// The instance of the first node.
-    pub(super) vrrp: Instance,
     pub(super) peers: Vec<IpAddr>,
+}
+
+impl Vip {
+    /// The instance of the first node. Its settings apply where the nodes can't differ.
+    pub(super) fn first(&self) -> &Instance {
+        &self.instances[0].1
+    }
 }
 
 /// An entry of `track`.
@@ -76,7 +74,8 @@ impl<'a> VipMerger<'a> {
             for instance in &node.instances {
                 let track = self.track(index, node, instance);
                 let is_same = |vip: &&mut Vip| {
-                    vip.vrrp.name == instance.name || have_common_address(&vip.addresses, &instance.addresses)
+                    vip.first().name == instance.name
+                        || have_common_address(&vip.addresses, &instance.addresses)
                 };
                 match vips[..vips_of_other_nodes].iter_mut().find(is_same) {
                     Some(vip) => self.add_node(index, instance, &track, vip),
@@ -85,10 +84,7 @@ impl<'a> VipMerger<'a> {
             }
         }
         for vip in &mut vips {
-            let mut interfaces = vip.interfaces.iter().map(|(_, interface)| interface);
-            let first = interfaces.next();
-            vip.is_interface_common =
-                interfaces.all(|interface| Some(interface) == first) && vip.interfaces.len() == nodes.len();
+            vip.is_on_all_nodes = vip.instances.len() == nodes.len();
             self.adjust_weights(vip);
         }
         (vips, self.checks.into_values().collect())
@@ -118,19 +114,9 @@ impl<'a> VipMerger<'a> {
         if name != instance.name {
             report.repaired(instance.line, format!("instance {}: renamed to `{name}`", instance.name));
         }
-        let node = self.names[index].clone();
-        Some(Vip {
-            name,
-            addresses,
-            interfaces: vec![(node.clone(), instance.interface.clone())],
-            is_interface_common: false,
-            priorities: vec![(node.clone(), instance.priority)],
-            preempt_delays: instance.preempt_delay.map(|delay| (node.clone(), delay)).into_iter().collect(),
-            not_preempting: if instance.preempt { Vec::new() } else { vec![node] },
-            track,
-            vrrp: instance.clone(),
-            peers: if instance.peers.is_empty() { Vec::new() } else { seeds.to_vec() },
-        })
+        let instances = vec![(self.names[index].clone(), instance.clone())];
+        let peers = if instance.peers.is_empty() { Vec::new() } else { seeds.to_vec() };
+        Some(Vip { name, addresses, instances, is_on_all_nodes: false, track, peers })
     }
 
     /// Adds a node to the VIP of another node.
@@ -138,13 +124,13 @@ impl<'a> VipMerger<'a> {
         let node = self.names[index].clone();
         let mut report = self.report.for_file(index);
         let (line, name) = (instance.line, &instance.name);
-        if vip.priorities.iter().any(|(known, _)| *known == node) {
+        if vip.instances.iter().any(|(known, _)| *known == node) {
             let text =
                 format!("instance {name}: another instance of this node belongs to VIP `{}`", vip.name);
             report.left_out(line, text);
             return;
         }
-        if *name != vip.vrrp.name {
+        if *name != vip.first().name {
             report.note(line, format!("instance {name}: named `{}`, as on the first node", vip.name));
         }
         if sorted(&instance.addresses) != sorted(&vip.addresses) {
@@ -156,27 +142,22 @@ impl<'a> VipMerger<'a> {
                 format!("instance {name}: the first node tracks other scripts or weights, which are used");
             report.left_out(line, text);
         }
-        if instance.group.is_some() != vip.vrrp.group.is_some() {
+        if instance.group.is_some() != vip.first().group.is_some() {
             report
                 .left_out(line, format!("instance {name}: the first node has other groups, which are used"));
         }
-        if instance.notify != vip.vrrp.notify {
+        if instance.notify != vip.first().notify {
             let text =
                 format!("instance {name}: the first node has other commands of `notify`, which are used");
             report.left_out(line, text);
         }
-        if instance.vrid != vip.vrrp.vrid || instance.password != vip.vrrp.password {
+        if instance.vrid != vip.first().vrid || instance.password != vip.first().password {
             let text = format!(
                 "instance {name}: `virtual_router_id` and password are now the same on all nodes; with keepalived, two nodes held the address"
             );
             report.repaired(line, text);
         }
-        vip.interfaces.push((node.clone(), instance.interface.clone()));
-        vip.priorities.push((node.clone(), instance.priority));
-        vip.preempt_delays.extend(instance.preempt_delay.map(|delay| (node.clone(), delay)));
-        if !instance.preempt {
-            vip.not_preempting.push(node);
-        }
+        vip.instances.push((node, instance.clone()));
     }
 
     /// Converts the scripts that an instance tracks.
@@ -266,10 +247,10 @@ impl<'a> VipMerger<'a> {
 
     /// Adjusts the weights of services that replace a script, which watched only one thing: the haproxy process.
     fn adjust_weights(&mut self, vip: &mut Vip) {
-        let priorities = || vip.priorities.iter().map(|(_, priority)| i16::from(*priority));
+        let priorities = || vip.instances.iter().map(|(_, instance)| i16::from(instance.priority));
         let highest = priorities().max().unwrap_or(DEFAULT_PRIORITY);
         // The priority of a node whose file is not imported is unknown.
-        let other = (vip.priorities.len() < 2).then_some(DEFAULT_PRIORITY);
+        let other = (vip.instances.len() < 2).then_some(DEFAULT_PRIORITY);
         let lowest = priorities().chain(other).min().unwrap_or(DEFAULT_PRIORITY);
         let gap = priorities().chain(other).max().unwrap_or(highest) - lowest;
         let added: i16 =
@@ -285,7 +266,7 @@ impl<'a> VipMerger<'a> {
                 *weight = -*weight;
             }
         }
-        let name = &vip.vrrp.name;
+        let name = &vip.first().name;
         if is_required {
             let text = format!(
                 "instance {name}: if a service fails on one node only, another node takes the address; if it fails on all nodes, the address stays"
