@@ -1,14 +1,12 @@
 //! Regular expressions of the configuration.
 
-use std::fmt;
-
 use regex::bytes::{Regex, RegexBuilder};
 
 /// The largest compiled expression in bytes.
 const SIZE_LIMIT: usize = 1 << 20;
 
 /// A regular expression that is searched in bytes. Two are equal if they have the same text.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Pattern(Regex);
 
 impl Pattern {
@@ -51,12 +49,6 @@ impl PartialEq for Pattern {
 }
 
 impl Eq for Pattern {}
-
-impl fmt::Debug for Pattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Pattern({:?})", self.as_str())
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -48,7 +48,8 @@ use self::peers::Peer;
 use self::unit::Unit;
 
 /// How serious a finding is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Level {
     /// All is well.
     Ok,
@@ -96,13 +97,7 @@ impl From<Failure> for Finding {
 
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let level = match self.level {
-            Level::Ok => "ok",
-            Level::Skipped => "skipped",
-            Level::Warning => "warning",
-            Level::Error => "error",
-        };
-        write!(f, "{level:8} {}", self.message)?;
+        write!(f, "{:8} {}", self.level, self.message)?;
         if self.hint.is_empty() { Ok(()) } else { write!(f, "\n         hint: {}", self.hint) }
     }
 }

@@ -7,7 +7,8 @@ use rustix::io::Errno;
 use super::CommandFailure;
 
 /// Why a health check failed. The text is for the status and for events.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum HealthCheckFailure {
     /// No program listens on the port.
     #[error("refused")]
@@ -49,20 +50,10 @@ pub enum HealthCheckFailure {
 
 impl HealthCheckFailure {
     /// The `reason` in the metrics.
-    pub const fn label(&self) -> &'static str {
+    pub fn label(&self) -> &'static str {
         match self {
-            Self::Refused => "refused",
-            Self::Timeout | Self::Command(CommandFailure::Timeout(_)) => "timeout",
-            Self::Unreachable => "unreachable",
-            Self::Resolve => "resolve",
-            Self::Resources => "resources",
-            Self::Closed => "closed",
-            Self::Tls(_) => "tls",
-            Self::Status(_) => "status",
-            Self::Answer(_) => "answer",
-            Self::Command(_) => "command",
-            Self::Agent(_) => "agent",
-            Self::Other => "other",
+            Self::Command(CommandFailure::Timeout(_)) => "timeout",
+            other => other.into(),
         }
     }
 

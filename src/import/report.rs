@@ -27,28 +27,19 @@ impl fmt::Display for ReportLine {
 }
 
 /// What happened to a line, from the least to the most important.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Severity {
     /// The line is not needed, or chinthe does the same in another way.
     Note,
     /// The line contained a mistake, which the new configuration does not have.
     Repaired,
     /// The line had an effect and was not carried over.
+    #[strum(to_string = "left out")]
     LeftOut,
     /// The line protected something, and chinthe can't do the same. The service is written with `enabled = false`, until an
     /// operator decides.
     Decide,
-}
-
-impl fmt::Display for Severity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Severity::Repaired => "repaired",
-            Severity::Decide => "decide",
-            Severity::LeftOut => "left out",
-            Severity::Note => "note",
-        })
-    }
 }
 
 /// Collects the remarks on all files.

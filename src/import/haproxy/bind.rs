@@ -76,23 +76,20 @@ fn add_addresses(
         report.left_out(line, format!("`{text}`: not an address with a TCP port"));
         return;
     };
-    let mut first_address = None;
+    let parsed = parse_listen(&format!("{host}:{first}"));
+    let ip = parsed.map_or(Ipv4Addr::UNSPECIFIED.into(), |address| address.ip());
     // A range that is too long, or an address that is not one, has to be written by hand.
     let is_too_long = first < last && service.listen.len() + usize::from(last - first) >= MAX_RANGE_PORTS;
     for port in first..=(if is_too_long { first } else { last }) {
-        let address = parse_listen(&format!("{host}:{port}"));
-        let is_valid = address.is_some();
-        let address = address.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
-        service.listen.push(Listener { address, is_implied: false });
-        first_address.get_or_insert((address, is_valid));
+        service.listen.push(Listener { address: SocketAddr::new(ip, port), is_implied: false });
         // With Linux' usual settings, such a socket accepts IPv4 as well. chinthe has one for each.
-        if address.ip() == Ipv6Addr::UNSPECIFIED && !is_ipv6_only {
+        if ip == Ipv6Addr::UNSPECIFIED && !is_ipv6_only {
             let address = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
             service.listen.push(Listener { address, is_implied: true });
         }
     }
-    let written = first_address.map(|(address, _)| address.to_string()).unwrap_or_default();
-    if first_address.is_some_and(|(_, is_valid)| !is_valid) {
+    let written = SocketAddr::new(ip, first);
+    if parsed.is_none() {
         let reason = format!("not an IP address; `listen` has {written} instead");
         service.remark(line, Severity::Decide, &format!("`{text}`"), &reason, report);
     } else if is_too_long {

@@ -42,7 +42,7 @@ impl<'s> Proxy<'s> {
     }
 
     pub(super) fn has(&self, keyword: &str) -> bool {
-        self.section.has(keyword)
+        self.section.lines.iter().any(|line| line.word(0) == keyword)
     }
 
     pub(super) fn has_servers(&self) -> bool {

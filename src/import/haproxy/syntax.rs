@@ -15,12 +15,6 @@ pub(super) struct Section {
     pub(super) lines: Vec<Line>,
 }
 
-impl Section {
-    pub(super) fn has(&self, keyword: &str) -> bool {
-        self.lines.iter().any(|line| line.word(0) == keyword)
-    }
-}
-
 /// A line that is not empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Line {

@@ -65,21 +65,9 @@ pub(super) fn read(
         name: block.argument().to_owned(),
         line: block.line,
         interface: defaults.interface.clone(),
-        priority: 0,
         preempt: true,
-        preempt_delay: None,
-        vrid: None,
         version: defaults.version,
-        advertisement_interval: None,
-        password: None,
-        source: None,
-        peers: Vec::new(),
-        advertised: Vec::new(),
-        advertised_on: String::new(),
-        addresses: Vec::new(),
-        tracked_scripts: Vec::new(),
-        group: None,
-        notify: BTreeMap::new(),
+        ..Instance::default()
     };
     let mut draft = Draft { instance, addresses: Vec::new(), scripts: Vec::new() };
     let mut state = "";

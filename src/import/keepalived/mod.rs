@@ -56,7 +56,7 @@ pub(super) struct Weight {
 }
 
 /// `vrrp_instance`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Instance {
     pub(super) name: String,
     pub(super) line: usize,

@@ -131,11 +131,7 @@ fn empty(name: &str, line: usize) -> Script {
 
 /// Sets `target` if there is a value. Returns whether there is.
 fn set<T>(target: &mut T, value: Option<T>) -> bool {
-    let is_valid = value.is_some();
-    if let Some(value) = value {
-        *target = value;
-    }
-    is_valid
+    value.map(|value| *target = value).is_some()
 }
 
 fn parse_count(text: &str) -> Option<u32> {
