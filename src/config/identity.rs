@@ -16,23 +16,9 @@ pub struct Identity {
     pub address: IpAddr,
 }
 
-/// The questions to the host; tests replace it.
+/// The questions to the host. By default the host that runs this program answers them; tests replace the answers.
 pub trait Host {
     /// Whether the address belongs to this host.
-    fn is_local(&self, address: IpAddr) -> bool;
-    /// The addresses of a host name; empty if it doesn't resolve.
-    fn resolve(&self, host: &str) -> Vec<IpAddr>;
-    /// The source address for packets to `address`. Sends nothing.
-    fn source_towards(&self, address: SocketAddr) -> Option<IpAddr>;
-    /// The hostname.
-    fn hostname(&self) -> String;
-}
-
-/// The host that runs this program.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ThisHost;
-
-impl Host for ThisHost {
     fn is_local(&self, address: IpAddr) -> bool {
         // Binding alone would be no proof: with net.ipv4.ip_nonlocal_bind, which is common on HAProxy hosts, every address
         // can be bound.
@@ -45,10 +31,12 @@ impl Host for ThisHost {
         }
     }
 
+    /// The addresses of a host name; empty if it doesn't resolve.
     fn resolve(&self, host: &str) -> Vec<IpAddr> {
         (host, 0).to_socket_addrs().map(|found| found.map(|at| at.ip()).collect()).unwrap_or_default()
     }
 
+    /// The source address for packets to `address`. Sends nothing.
     fn source_towards(&self, address: SocketAddr) -> Option<IpAddr> {
         let any: IpAddr = match address {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -60,10 +48,17 @@ impl Host for ThisHost {
         socket.local_addr().ok().map(|at| at.ip()).filter(|ip| !ip.is_unspecified())
     }
 
+    /// The hostname.
     fn hostname(&self) -> String {
         rustix::system::uname().nodename().to_string_lossy().into_owned()
     }
 }
+
+/// The host that runs this program.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ThisHost;
+
+impl Host for ThisHost {}
 
 /// Determines the identity of this node.
 ///
@@ -85,8 +80,8 @@ pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Resu
     let address = match config.cluster.nodes.get(&name) {
         Some(address) => *address,
         None => {
-            let seeds = config.cluster.seeds.iter().flat_map(|seed| addresses(seed, host));
-            let seeds: Vec<IpAddr> = seeds.map(|seed| seed.ip()).collect();
+            let seeds: Vec<IpAddr> =
+                config.cluster.seeds.iter().flat_map(|seed| addresses(seed, host)).collect();
             own_address(config, &name, &seeds, host).ok_or_else(no_address)?
         }
     };
@@ -105,10 +100,7 @@ pub fn late_name(config: &Config, node: &Identity, host: &impl Host) -> Option<S
 pub fn current_address(config: &Config, node: &Identity, host: &impl Host) -> Option<IpAddr> {
     let expected = [configured_address(config, node), node.address];
     expected.into_iter().find(|address| host.is_local(*address)).or_else(|| {
-        let seeds = config.cluster.seeds.iter().filter_map(|seed| match seed {
-            Endpoint::Address(address) => Some(address.ip()),
-            Endpoint::Name(..) | Endpoint::Service(_) => None,
-        });
+        let seeds = config.cluster.seeds.iter().filter_map(Endpoint::known).map(|seed| seed.ip());
         let other = own_address(config, &node.name, &seeds.collect::<Vec<_>>(), host);
         other.filter(|address| !address.is_loopback())
     })
@@ -168,12 +160,10 @@ fn neighbours(vip: IpAddr) -> Vec<IpAddr> {
     (1..16).map(|bits| Ipv4Addr::from_bits(vip.to_bits() ^ bits).into()).collect()
 }
 
-fn addresses(seed: &Endpoint, host: &impl Host) -> Vec<SocketAddr> {
+fn addresses(seed: &Endpoint, host: &impl Host) -> Vec<IpAddr> {
     match seed {
-        Endpoint::Address(address) => vec![*address],
-        Endpoint::Name(name, port) => {
-            host.resolve(name).into_iter().map(|ip| SocketAddr::new(ip, *port)).collect()
-        }
+        Endpoint::Address(address) => vec![address.ip()],
+        Endpoint::Name(name, _) => host.resolve(name),
         Endpoint::Service(_) => Vec::new(),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Case, Finding, in_parallel};
 use chinthe_config::Endpoint;
-use chinthe_config::identity::{Host, ThisHost};
+use chinthe_config::identity::Host;
 
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -29,20 +29,8 @@ pub(super) fn resolve(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> 
 pub(super) struct HostWithLimit;
 
 impl Host for HostWithLimit {
-    fn is_local(&self, address: IpAddr) -> bool {
-        ThisHost.is_local(address)
-    }
-
     fn resolve(&self, host: &str) -> Vec<IpAddr> {
         resolve(host, 0).unwrap_or_default().iter().map(SocketAddr::ip).collect()
-    }
-
-    fn source_towards(&self, address: SocketAddr) -> Option<IpAddr> {
-        ThisHost.source_towards(address)
-    }
-
-    fn hostname(&self) -> String {
-        ThisHost.hostname()
     }
 }
 
