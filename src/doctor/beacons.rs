@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 use std::net::SocketAddrV4;
-use std::thread;
 use std::time::Duration;
 
 use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Socket, Type};
 
 use super::vips::holder;
-use super::{Case, Finding};
+use super::{Case, Finding, in_parallel};
 use chinthe_wire::beacon;
 
 /// The longest wait. With longer advertisement intervals a beacon may not arrive in this time.
@@ -24,13 +23,9 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         (patience <= PATIENCE).then_some((vip.interface.on(&case.identity.name)?, (holder, patience)))
     });
     let held_elsewhere: BTreeMap<_, _> = held_elsewhere.collect();
-    thread::scope(|scope| {
-        let running: Vec<_> = held_elsewhere
-            .into_iter()
-            .map(|(interface, (holder, patience))| scope.spawn(move || judge(interface, &holder, patience)))
-            .collect();
-        running.into_iter().filter_map(|check| check.join().expect("a check doesn't panic")).collect()
-    })
+    let findings =
+        in_parallel(held_elsewhere, |(interface, (holder, patience))| judge(interface, &holder, patience));
+    findings.into_iter().flatten().collect()
 }
 
 fn judge(interface: &str, holder: &str, patience: Duration) -> Option<Finding> {

@@ -18,13 +18,6 @@ pub(super) struct Interface {
     pub(super) addresses: Vec<(IpAddr, u8)>,
 }
 
-impl Interface {
-    /// Whether the address is in a network of this interface. The address itself doesn't count as a network.
-    fn reaches(&self, address: IpAddr) -> bool {
-        self.addresses.iter().any(|(own, prefix)| *own != address && same_network(*own, address, *prefix))
-    }
-}
-
 /// All interfaces of this host.
 #[allow(unsafe_code)]
 pub(super) fn list() -> Vec<Interface> {
@@ -163,34 +156,25 @@ fn check_interface(name: &str, interface: Option<&Interface>, all: &[Interface])
 
 fn check_subnet(vip: &Vip, address: &VipAddress, interface: &Interface) -> Finding {
     let (vip, ip, name) = (&vip.name, address.ip, &interface.name);
-    if interface.reaches(ip) {
-        let own =
-            interface.addresses.iter().find(|(own, prefix)| *own != ip && same_network(*own, ip, *prefix));
-        return match (own, address.prefix) {
-            (Some((_, actual)), Some(written)) if written != *actual && !is_host_prefix(ip, written) => {
-                Finding::warning(
-                    format!("`{vip}`: {ip}/{written} is in the network of `{name}`, which is a /{actual}"),
-                    format!("write {ip}/{actual}, or correct the address of `{name}`"),
-                )
-            }
-            _ => Finding::ok(format!("`{vip}`: {ip} is in the network of `{name}`")),
-        };
-    }
-    match address.prefix.filter(|prefix| !is_host_prefix(ip, *prefix)) {
-        Some(prefix) => Finding::ok(format!(
+    let written = address.subnet().map(|(_, prefix)| prefix);
+    // The address itself doesn't count as a network.
+    let own = interface.addresses.iter().find(|(own, prefix)| *own != ip && same_network(*own, ip, *prefix));
+    match (own, written) {
+        (Some((_, actual)), Some(written)) if written != *actual => Finding::warning(
+            format!("`{vip}`: {ip}/{written} is in the network of `{name}`, which is a /{actual}"),
+            format!("write {ip}/{actual}, or correct the address of `{name}`"),
+        ),
+        (Some(_), _) => Finding::ok(format!("`{vip}`: {ip} is in the network of `{name}`")),
+        (None, Some(prefix)) => Finding::ok(format!(
             "`{vip}`: {ip}/{prefix} is in no network of `{name}`; the holder adds the route to it"
         )),
-        None => Finding::warning(
+        (None, None) => Finding::warning(
             format!("`{vip}`: {ip} is in no network of `{name}`, so clients there get no answer"),
             format!(
                 "write the address with its prefix length, such as {ip}/24, or choose the right interface"
             ),
         ),
     }
-}
-
-fn is_host_prefix(ip: IpAddr, prefix: u8) -> bool {
-    prefix == if ip.is_ipv4() { 32 } else { 128 }
 }
 
 #[cfg(test)]

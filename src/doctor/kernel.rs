@@ -1,5 +1,6 @@
 //! What the kernel offers and allows: the fence, sysctls, limits, permissions and a clock that is right.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::net::UnixStream;
 
@@ -204,12 +205,14 @@ fn version(release: &str) -> Option<(u32, u32)> {
 /// Settings of the VIPs' interfaces with which clients would get no answer.
 fn check_interfaces(case: &Case) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut interfaces: Vec<&String> =
-        case.config.vips.iter().filter_map(|vip| vip.interface.on(&case.identity.name)).collect();
-    interfaces.sort();
-    interfaces.dedup();
+    let mut has_ipv6: BTreeMap<&String, bool> = BTreeMap::new();
+    for vip in &case.config.vips {
+        if let Some(name) = vip.interface.on(&case.identity.name) {
+            *has_ipv6.entry(name).or_default() |= vip.addresses.iter().any(|address| address.ip.is_ipv6());
+        }
+    }
     let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-    for name in interfaces {
+    for (name, has_ipv6) in has_ipv6 {
         // The kernel uses the higher value.
         let ipv4 = |key: &str| {
             ["all", name]
@@ -234,13 +237,6 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
                 ),
             ));
         }
-        let has_ipv6 = case
-            .config
-            .vips
-            .iter()
-            .filter(|vip| vip.interface.on(&case.identity.name) == Some(name))
-            .flat_map(|vip| &vip.addresses)
-            .any(|address| address.ip.is_ipv6());
         if has_ipv6 && sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6")) != Some(0) {
             findings.push(Finding::error(
                 format!("IPv6 is off on `{name}`, which has a VIP with an IPv6 address"),

@@ -11,35 +11,27 @@ use chinthe_proxy as proxy;
 use chinthe_wire::beacon;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |address: SocketAddr, purpose: &str, bound| {
+        findings.push(judge(case, &format!("{address}{purpose}"), address, bound));
+    };
     let own = SocketAddr::new(case.identity.address, peers::PORT);
-    let mut findings =
-        vec![judge(case, &format!("{own}/udp, for the other nodes"), own, UdpSocket::bind(own).map(drop))];
+    add(own, "/udp, for the other nodes", UdpSocket::bind(own).map(drop));
     if !case.config.vips.is_empty() {
         let group = SocketAddr::from(SocketAddrV4::new(beacon::GROUP, beacon::PORT));
-        findings.push(judge(case, &format!("{group}/udp, for beacons"), group, bind_shared(group)));
+        add(group, "/udp, for beacons", bind_shared(group));
     }
     if let Some(address) = case.config.admin.listen {
-        let bound = TcpListener::bind(address).map(drop);
-        findings.push(judge(case, &format!("{address}, `admin.listen`"), address, bound));
+        add(address, ", `admin.listen`", TcpListener::bind(address).map(drop));
     }
     if let Some(node) = &case.config.admin.node_port {
         let address = SocketAddr::new(case.identity.address, node.port);
-        findings.push(judge(
-            case,
-            &format!("{address}, `admin.node_port`"),
-            address,
-            TcpListener::bind(address).map(drop),
-        ));
+        add(address, ", `admin.node_port`", TcpListener::bind(address).map(drop));
     }
     for service in &case.config.services {
-        for address in service.listeners() {
-            let what = format!("{address}, service `{}`", service.name);
-            findings.push(judge(
-                case,
-                &what,
-                *address,
-                proxy::check_port_is_free(service.transport, *address),
-            ));
+        let purpose = format!(", service `{}`", service.name);
+        for &address in service.listeners() {
+            add(address, &purpose, proxy::check_port_is_free(service.transport, address));
         }
     }
     findings
