@@ -1,7 +1,5 @@
 //! `chinthe adopt`: a node takes a VIP from keepalived, or gives it back.
 
-use std::process::ExitCode;
-
 use clap::Args;
 
 use super::admin_target;
@@ -21,10 +19,9 @@ pub(super) struct AdoptArguments {
     node: ChangeArguments,
 }
 
-pub(super) fn run(arguments: AdoptArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn run(arguments: AdoptArguments) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(&arguments.node)?;
     let request = AdoptRequest { vip: arguments.vip, undo: arguments.undo };
     let sentence = admin::adopt(&target, token.as_deref(), &request)?;
-    print(&format!("{sentence}\n"))?;
-    Ok(ExitCode::SUCCESS)
+    print(&format!("{sentence}\n"))
 }

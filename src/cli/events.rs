@@ -1,14 +1,13 @@
 //! `chinthe events`: the latest events of a node, and with `--follow` all new ones.
 
 use std::ops::ControlFlow;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::admin_target;
 use super::arguments::EventsArguments;
-use super::output::{print, print_error};
+use super::output::{print, print_error, print_if_open};
 use super::terminal::Screen;
 use chinthe_config::{self as config, ErrorReport, options::NEVER};
 use chinthe_report::admin::{Event, Target, fetch_events, follow_events};
@@ -17,30 +16,29 @@ use chinthe_report::telemetry::Record;
 /// The pause before connecting again.
 const RETRY: Duration = Duration::from_secs(1);
 
-pub(super) fn run(arguments: &EventsArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     if arguments.follow {
         return follow(&target, arguments);
     }
     let events = fetch_events(&target)?.events;
     let text: String = events.into_iter().filter_map(|event| line(&event, arguments)).collect();
-    print(&text)?;
-    Ok(ExitCode::SUCCESS)
+    print(&text)
 }
 
 /// Prints events until the reader closes the pipe. Connects again after an error, unless no event has arrived before.
-fn follow(target: &Target, arguments: &EventsArguments) -> Result<ExitCode, ErrorReport> {
+fn follow(target: &Target, arguments: &EventsArguments) -> Result<(), ErrorReport> {
     let (mut last_id, mut reported) = (0, false);
     loop {
         let result = follow_events(target, last_id, |event| {
             (last_id, reported) = (event.id, false);
-            match line(&event, arguments).map_or(Ok(true), |line| print(&line)) {
+            match line(&event, arguments).map_or(Ok(true), |line| print_if_open(&line)) {
                 Ok(true) => ControlFlow::Continue(()),
                 Ok(false) | Err(_) => ControlFlow::Break(()),
             }
         });
         match result {
-            Ok(()) => return Ok(ExitCode::SUCCESS),
+            Ok(()) => return Ok(()),
             Err(error) if last_id == 0 => return Err(error.into()),
             Err(error) => {
                 if !reported {

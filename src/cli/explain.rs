@@ -1,7 +1,5 @@
 //! `chinthe explain VIP`: why each node holds the VIP or doesn't, now or after a change.
 
-use std::process::ExitCode;
-
 use super::admin_target;
 use super::arguments::ExplainArguments;
 use super::output::print_report;
@@ -10,7 +8,7 @@ use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{ClientError, fetch_forecast, fetch_status};
 use chinthe_report::status::{Vip, explanation};
 
-pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
     let width = Screen::of(&std::io::stdout()).width;
     let name = &arguments.vip;
@@ -25,8 +23,7 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, ErrorReport>
     };
     let Some(changes) = &arguments.changes else {
         let summary = summary(vip, "holds", "now");
-        print_report(&format!("{summary}\n\n{}", explanation::render(vip, &status.members, width)))?;
-        return Ok(ExitCode::SUCCESS);
+        return print_report(&format!("{summary}\n\n{}", explanation::render(vip, &status.members, width)));
     };
     let vip = fetch_forecast(&target, name, changes).map_err(|error| match error {
         ClientError::Refused { status, detail, .. } if status.as_u16() == 400 => {
@@ -36,8 +33,7 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<ExitCode, ErrorReport>
         other => other.into(),
     })?;
     let summary = summary(&vip, "would hold", &format!("if {changes}"));
-    print_report(&format!("{summary}\n\n{}", explanation::render(&vip, &[], width)))?;
-    Ok(ExitCode::SUCCESS)
+    print_report(&format!("{summary}\n\n{}", explanation::render(&vip, &[], width)))
 }
 
 fn summary(vip: &Vip, verb: &str, when: &str) -> String {

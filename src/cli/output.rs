@@ -16,8 +16,13 @@ pub(super) fn fail(status: u8, report: impl Into<ErrorReport>) -> ExitCode {
     ExitCode::from(status)
 }
 
+/// Prints to standard output. A closed pipe is no error.
+pub(super) fn print(text: &str) -> Result<(), ErrorReport> {
+    Ok(print_if_open(text).map(drop)?)
+}
+
 /// Prints to standard output. Returns false if the reader has closed the pipe, as in `chinthe events | head`.
-pub(super) fn print(text: &str) -> Result<bool, Failure> {
+pub(super) fn print_if_open(text: &str) -> Result<bool, Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -28,7 +33,7 @@ pub(super) fn print(text: &str) -> Result<bool, Failure> {
 }
 
 /// Prints a text for people to standard output: on a terminal with colour, and within its width.
-pub(super) fn print_report(text: &str) -> Result<bool, Failure> {
+pub(super) fn print_report(text: &str) -> Result<(), ErrorReport> {
     print(&Screen::of(&io::stdout()).format(text))
 }
 

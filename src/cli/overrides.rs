@@ -1,7 +1,5 @@
 //! `chinthe drain`, `maint`, `ready`, `weight` and `move`: set operator overrides.
 
-use std::process::ExitCode;
-
 use super::admin_target;
 use super::arguments::{MoveArguments, OverrideArguments, StateArguments, WeightArguments};
 use super::output::print;
@@ -16,7 +14,7 @@ use chinthe_report::admin::{
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
 
-pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<(), ErrorReport> {
     let target = match (&arguments.backend, &arguments.node) {
         (_, Some(node)) => parse_node(node),
         (Some(name), None) if parse_node(name).is_ok() => {
@@ -30,12 +28,12 @@ pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result
     set(target, OverrideSetting::State(state), None, &arguments.common)
 }
 
-pub(super) fn set_weight(arguments: &WeightArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport> {
     let setting = OverrideSetting::Weight(arguments.weight.0);
     set(parse_backend(&arguments.backend), setting, None, &arguments.common)
 }
 
-pub(super) fn move_vip(arguments: &MoveArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
     let default_duration = arguments.node.is_some().then_some(MOVE_DURATION);
     let setting = OverrideSetting::Holder(arguments.node.clone());
     set(parse_vip(&arguments.vip), setting, default_duration, &arguments.common)
@@ -46,7 +44,7 @@ fn set(
     setting: OverrideSetting,
     default_duration: Option<&str>,
     arguments: &OverrideArguments,
-) -> Result<ExitCode, ErrorReport> {
+) -> Result<(), ErrorReport> {
     let target = target
         .map_err(|error| Failure::new(error, "`chinthe status` lists services, backends, nodes and VIPs"))?;
     let duration = arguments.duration.as_deref().or(default_duration);
@@ -64,7 +62,7 @@ fn set(
     if let Some((goal, (_, before))) = goal.zip(before) {
         goal.wait(&node, &before)?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// All overrides of the target in one line.

@@ -7,7 +7,6 @@ use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::net::IpAddr;
-use std::process::ExitCode;
 
 use super::arguments::PrometheusArguments;
 use super::output::print;
@@ -16,7 +15,7 @@ use chinthe_config::{self as config, Config, Endpoint, ErrorReport, Failure};
 /// Each node lists all others, so Prometheus needs only one that answers.
 const MAX_URLS: usize = 5;
 
-pub(super) fn run(arguments: &PrometheusArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn run(arguments: &PrometheusArguments) -> Result<(), ErrorReport> {
     let (config, _) = config::load(&arguments.config)?;
     let before = text_before().map_err(|error| {
         Failure::new(
@@ -24,8 +23,7 @@ pub(super) fn run(arguments: &PrometheusArguments) -> Result<ExitCode, ErrorRepo
             "print to a new file, and name that in `scrape_config_files` of prometheus.yml",
         )
     })?;
-    print(&scrape_config(&config, &before)?)?;
-    Ok(ExitCode::SUCCESS)
+    print(&scrape_config(&config, &before)?)
 }
 
 /// What standard output contains already. Empty unless it is a file.

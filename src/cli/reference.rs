@@ -1,7 +1,6 @@
 //! `chinthe completions`, `man` and `schema`: the commands and options, in the formats of shells, `man` and editors.
 
 use std::path::Path;
-use std::process::ExitCode;
 use std::{fs, io};
 
 use clap::{Command, CommandFactory};
@@ -13,7 +12,7 @@ use super::output::print;
 use chinthe_config::options::{Absent, Kind, SETTINGS};
 use chinthe_config::{self as config, ErrorReport, Failure};
 
-pub(super) fn print_completions(shell: Shell) -> Result<ExitCode, ErrorReport> {
+pub(super) fn print_completions(shell: Shell) -> Result<(), ErrorReport> {
     // The library would also offer the hidden commands.
     let all = Arguments::command();
     let public = all.get_subcommands().filter(|command| !command.is_hide_set()).cloned();
@@ -23,23 +22,21 @@ pub(super) fn print_completions(shell: Shell) -> Result<ExitCode, ErrorReport> {
         .subcommands(public);
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, "chinthe", &mut script);
-    print(&String::from_utf8_lossy(&script))?;
-    Ok(ExitCode::SUCCESS)
+    print(&String::from_utf8_lossy(&script))
 }
 
-pub(super) fn print_schema() -> Result<ExitCode, ErrorReport> {
-    print(&format!("{:#}\n", config::schema()))?;
-    Ok(ExitCode::SUCCESS)
+pub(super) fn print_schema() -> Result<(), ErrorReport> {
+    print(&format!("{:#}\n", config::schema()))
 }
 
-pub(super) fn write_manual(folder: &Path) -> Result<ExitCode, ErrorReport> {
+pub(super) fn write_manual(folder: &Path) -> Result<(), ErrorReport> {
     write_pages(folder).map_err(|error| {
         Failure::new(
             format!("cannot write the manual pages to `{}`: {error}", folder.display()),
             "name a folder in which you may create files",
         )
     })?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn write_pages(folder: &Path) -> io::Result<()> {

@@ -15,7 +15,6 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -33,18 +32,17 @@ use chinthe_wire::secret_id;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) fn print_new() -> Result<ExitCode, ErrorReport> {
+pub(super) fn print_new() -> Result<(), ErrorReport> {
     let secret =
         config::new_secret().map_err(|error| Failure::without_hint(format!("no random numbers: {error}")))?;
-    print(&format!("{secret}\n"))?;
-    Ok(ExitCode::SUCCESS)
+    print(&format!("{secret}\n"))
 }
 
 fn read(path: &Path) -> Result<Secret, Failure> {
     if path == Path::new("-") { read_secret_from(path, io::stdin()) } else { config::read_secret(path) }
 }
 
-pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
     let (config, _) = config::load(&arguments.config).map_err(|_| {
         let path = arguments.config.display();
         Failure::new(
@@ -87,8 +85,7 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<ExitCode, ErrorRepor
     wait_for_all(&target, "use", |ids| ids.first() == Some(&id))?;
     change_folder_of(&second, remove_if_present).map_err(cannot_write)?;
     reload()?;
-    print(&format!("all running nodes use the secret {id:08x}; this node accepts no other\n"))?;
-    Ok(ExitCode::SUCCESS)
+    print(&format!("all running nodes use the secret {id:08x}; this node accepts no other\n"))
 }
 
 /// Step 1 replaces the second secret. That would cut off a node that still uses it.

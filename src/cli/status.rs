@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::admin_target;
 use super::arguments::StatusArguments;
-use super::output::print;
+use super::output::{print, print_if_open};
 use super::terminal::Screen;
 use chinthe_config::ErrorReport;
 use chinthe_report::admin::{Target, fetch_status};
@@ -40,7 +40,7 @@ fn watch(target: &Target, as_json: bool) -> Result<ExitCode, ErrorReport> {
             (Ok((_, status)), false) => frame(screen, &text::render(&status, screen.width)),
             (Err(error), false) => frame(screen, &format!("error: {error}; trying again\n")),
         };
-        if !print(&format!("{shown}\n"))? {
+        if !print_if_open(&format!("{shown}\n"))? {
             return Ok(ExitCode::SUCCESS);
         }
         std::thread::park_timeout(WATCH_INTERVAL);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::output::{print, print_report};
-use chinthe_config::Failure;
+use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{self, OverrideSetting, Target};
 use chinthe_report::status::{Candidate, Status, Vip};
@@ -58,7 +58,7 @@ impl Goal {
     }
 
     /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is from before the override.
-    pub(super) fn wait(&self, target: &Target, before: &Status) -> Result<(), Failure> {
+    pub(super) fn wait(&self, target: &Target, before: &Status) -> Result<(), ErrorReport> {
         let began = Instant::now();
         loop {
             // A node can be without an answer for a moment, for example during an upgrade.
@@ -82,10 +82,10 @@ impl Goal {
     }
 
     /// After the end of an override the normal rules apply, so an obstacle is no error.
-    fn report(&self, Delay { is_obstacle, text }: &Delay) -> Result<(), Failure> {
+    fn report(&self, Delay { is_obstacle, text }: &Delay) -> Result<(), ErrorReport> {
         let hint = match self {
             Self::Ready(_) | Self::Home(_) if *is_obstacle => {
-                return print_report(&format!("note: {text}\n")).map(drop);
+                return print_report(&format!("note: {text}\n"));
             }
             Self::Ready(_) | Self::Home(_) => "the override has ended; see `chinthe status`".to_owned(),
             Self::Drained(node) => format!("the node stays drained; `chinthe ready --node {node}` ends that"),
@@ -93,7 +93,7 @@ impl Goal {
                 format!("`{node}` takes the VIP as soon as it can; `chinthe move {vip} --home` prevents that")
             }
         };
-        Err(Failure::new(text, hint))
+        Err(Failure::new(text, hint).into())
     }
 
     /// `None` if the goal is reached. An obstacle counts only when all other VIPs have moved.
