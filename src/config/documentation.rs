@@ -1,7 +1,5 @@
 //! Documentation made from the table of options: `config/example.toml` and the reference in `config/README.md`.
 
-use std::fmt::Write as _;
-
 use super::options::{Absent, Change, Kind, SETTINGS, Setting};
 use super::values::expects;
 
@@ -48,7 +46,7 @@ pub fn reference() -> String {
         };
         let reload = if setting.change == Change::Restart { "new daemon" } else { "" };
         let meaning = setting.meaning.replace('|', "\\|");
-        writeln!(out, "| {name} | {value} | {default} | {reload} | {meaning} |").expect(WRITING);
+        write_line(&mut out, &format!("| {name} | {value} | {default} | {reload} | {meaning} |"));
     }
     out
 }
@@ -112,7 +110,5 @@ fn write_comment(out: &mut String, lead: &str, text: &str) {
 }
 
 fn write_line(out: &mut String, text: &str) {
-    writeln!(out, "{text}").expect(WRITING);
+    out.extend([text, "\n"]);
 }
-
-const WRITING: &str = "writing to a String can't fail";

@@ -93,13 +93,8 @@ pub fn parse(text: &str, file: &str) -> Result<(Config, Vec<Lint>), Problems> {
 }
 
 fn too_large(file: &str) -> Problems {
-    let problem = Problem {
-        line: 1,
-        column: 1,
-        message: format!("the file has more than {LARGEST_FILE} bytes"),
-        hint: Some("check that this is the right file".into()),
-    };
-    Problems { file: file.to_owned(), list: vec![problem] }
+    let message = format!("the file has more than {LARGEST_FILE} bytes");
+    Problems::one(file, 1, 1, &message, "check that this is the right file")
 }
 
 /// The whole configuration. `options` documents each option; the docs here only add units and the meaning of `None`.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::{Config, ErrorReport, Failure, LARGEST_FILE, Lint, Problem, Problems, parse, too_large};
+use super::{Config, ErrorReport, Failure, LARGEST_FILE, Lint, Problems, parse, too_large};
 
 /// Reads and validates the file `path`.
 pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), ErrorReport> {
@@ -28,13 +28,8 @@ pub fn load_opened(path: &Path, file: io::Result<File>) -> Result<(Config, Vec<L
 fn not_text(file: &str, bytes: &[u8]) -> Problems {
     let good = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let last = good.rsplit('\n').next().unwrap_or_default();
-    let problem = Problem {
-        line: good.matches('\n').count() + 1,
-        column: last.chars().count() + 1,
-        message: "the text is not UTF-8".into(),
-        hint: Some("save the file as UTF-8".into()),
-    };
-    Problems { file: file.to_owned(), list: vec![problem] }
+    let (line, column) = (good.matches('\n').count() + 1, last.chars().count() + 1);
+    Problems::one(file, line, column, "the text is not UTF-8", "save the file as UTF-8")
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {

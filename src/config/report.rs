@@ -43,6 +43,14 @@ pub struct Problems {
     pub list: Vec<Problem>,
 }
 
+impl Problems {
+    /// The only mistake of a file that can't be parsed at all.
+    pub(super) fn one(file: &str, line: usize, column: usize, message: &str, hint: &str) -> Self {
+        let problem = Problem { line, column, message: message.into(), hint: Some(hint.into()) };
+        Self { file: file.to_owned(), list: vec![problem] }
+    }
+}
+
 impl Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.list.iter().try_for_each(|problem| f.write_str(&problem.lines("error", &self.file)))
@@ -92,23 +100,13 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a wrong value at `span`.
-    pub(super) fn problem(
-        &mut self,
-        span: &Range<usize>,
-        message: impl Into<String>,
-        hint: impl Into<String>,
-    ) {
-        self.add(Kind::Value, span, message.into(), Some(hint.into()));
+    pub(super) fn problem(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
+        self.add(Kind::Value, span, message.to_string(), Some(hint.to_string()));
     }
 
     /// Records a missing option.
-    pub(super) fn absence(
-        &mut self,
-        span: &Range<usize>,
-        message: impl Into<String>,
-        hint: impl Into<String>,
-    ) {
-        self.add(Kind::Absence, span, message.into(), Some(hint.into()));
+    pub(super) fn absence(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
+        self.add(Kind::Absence, span, message.to_string(), Some(hint.to_string()));
     }
 
     /// After `offset` only syntax errors will be reported.
@@ -117,9 +115,9 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a warning at `span`.
-    pub(super) fn lint(&mut self, span: &Range<usize>, message: impl Into<String>, hint: impl Into<String>) {
+    pub(super) fn lint(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
         let (line, column) = self.position(span.start);
-        self.lints.push(Lint { line, column, message: message.into(), hint: Some(hint.into()) });
+        self.lints.push(Lint { line, column, message: message.to_string(), hint: Some(hint.to_string()) });
     }
 
     /// Whether there is any mistake.

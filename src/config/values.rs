@@ -62,7 +62,7 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure>
         Kind::PathOrNone => plain(text(kind, value)?).map(Scalar::Text),
         Kind::Flag => value.as_bool().map(Scalar::Flag).ok_or_else(|| wrong_type(kind, value)),
         Kind::Integer(least, most) => whole(kind, value, least, most).map(Scalar::Whole),
-        Kind::Duration(least, most) => duration(kind, value, least, most).map(Scalar::Time),
+        Kind::Duration(least, most) => duration_within(text(kind, value)?, least, most).map(Scalar::Time),
         Kind::OrOff(_) if value.as_str() == Some("off") => Ok(Scalar::Time(NEVER)),
         Kind::OrOff(kind) => scalar(*kind, value),
         Kind::Address => address(text(kind, value)?).map(Scalar::Ip),
@@ -245,10 +245,6 @@ fn whole(kind: Kind, value: &DeValue<'_>, least: i64, most: i64) -> Result<i64, 
             Err(Failure::new(message, format!("use a whole number from {least} to {most}")))
         }
     }
-}
-
-fn duration(kind: Kind, value: &DeValue<'_>, least: Duration, most: Duration) -> Result<Duration, Failure> {
-    duration_within(text(kind, value)?, least, most)
 }
 
 fn duration_within(written: &str, least: Duration, most: Duration) -> Result<Duration, Failure> {
