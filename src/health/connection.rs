@@ -52,10 +52,7 @@ pub(super) async fn open(
     let Some(name) = tls_name else { return Ok(Box::new(stream)) };
     let name = ServerName::try_from(name.to_owned()).unwrap_or_else(|_| address.ip().into());
     let encrypted = TlsConnector::from(Arc::clone(&TLS)).connect(name, stream).await;
-    match encrypted {
-        Ok(stream) => Ok(Box::new(stream)),
-        Err(error) => Err(tls_failure(error)),
-    }
+    Ok(Box::new(encrypted.map_err(tls_failure)?))
 }
 
 fn tls_failure(error: io::Error) -> HealthCheckFailure {

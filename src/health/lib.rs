@@ -166,8 +166,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                     let id = check.id;
                     let unchanged = before.remove(&id).filter(|(running, _)| *running == check);
                     let command = unchanged.unwrap_or_else(|| {
-                        let task =
-                            Task::spawn(tracked::run_repeatedly(id, check.clone(), Arc::clone(&report)));
+                        let task = Task::spawn(tracked::run_repeatedly(check.clone(), Arc::clone(&report)));
                         (check, task)
                     });
                     commands.insert(id, command);

@@ -13,9 +13,8 @@ use tokio::time::sleep;
 use super::commands::{self, CommandFailure};
 use super::{HealthReport, Reporter};
 use chinthe_config::{Check, CheckKind};
-use chinthe_core::CheckId;
 
-pub(super) async fn run_repeatedly(id: CheckId, check: Check, report: Reporter) {
+pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
     let mut has_failed = false;
     loop {
         let outcome = match check.kind.clone() {
@@ -33,7 +32,7 @@ pub(super) async fn run_repeatedly(id: CheckId, check: Check, report: Reporter) 
         let is_uncertain = has_failed && outcome.is_ok() && matches!(check.kind, CheckKind::File(_));
         has_failed = outcome.is_err();
         if !is_uncertain {
-            report(HealthReport::Command { check: id, outcome });
+            report(HealthReport::Command { check: check.id, outcome });
         }
         sleep(check.interval).await;
     }

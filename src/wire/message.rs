@@ -256,16 +256,9 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
 
 /// Writes the length of an address, which is 4 or 16, and its bytes.
 fn put_address(out: &mut Vec<u8>, address: IpAddr) {
-    match address {
-        IpAddr::V4(v4) => {
-            out.push(4);
-            out.extend(v4.octets());
-        }
-        IpAddr::V6(v6) => {
-            out.push(16);
-            out.extend(v6.octets());
-        }
-    }
+    let octets = super::octets(address);
+    out.push(octets.len() as u8);
+    out.extend(octets);
 }
 
 fn put_list<T>(out: &mut Vec<u8>, items: &[T], put_item: impl Fn(&mut Vec<u8>, &T)) {
@@ -348,11 +341,7 @@ impl Input<'_> {
         if count > MAX_ITEMS {
             return Err(DecodeError::Malformed);
         }
-        let mut items = Vec::with_capacity(count);
-        for _ in 0..count {
-            items.push(take_item(self)?);
-        }
-        Ok(items)
+        (0..count).map(|_| take_item(self)).collect()
     }
 }
 

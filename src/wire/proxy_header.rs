@@ -31,12 +31,8 @@ pub fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
     };
     // The IP version in the upper bits, TCP in the lower ones, and the length of what follows.
     header.extend(if client.is_ipv4() { [PROXY, 0x11, 0, 12] } else { [PROXY, 0x21, 0, 36] });
-    for ip in [client.ip(), target.ip()] {
-        match ip {
-            IpAddr::V4(ip) => header.extend(ip.octets()),
-            IpAddr::V6(ip) => header.extend(ip.octets()),
-        }
-    }
+    header.extend(super::octets(client.ip()));
+    header.extend(super::octets(target.ip()));
     header.extend(client.port().to_be_bytes());
     header.extend(target.port().to_be_bytes());
     header

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
@@ -32,23 +31,23 @@ pub(super) struct SealedChannel {
     /// Read by one instance of chitchat after the other.
     inbox: AsyncMutex<mpsc::Receiver<Datagram>>,
     created_at: Instant,
-    traffic: Traffic,
+    traffic: Mutex<Traffic>,
     /// Notified after each datagram that was received.
     pub(super) received: Notify,
     /// Peers that have just proven themselves. Their earlier messages were refused.
     proven: Mutex<Vec<SocketAddr>>,
-    /// How often each member was sent the values that it did not have. `None` until the node leaves.
-    deliveries: Mutex<Option<BTreeMap<SocketAddr, u32>>>,
+    /// How often each member was sent the values that it did not have. Empty until the node leaves.
+    deliveries: Mutex<BTreeMap<SocketAddr, u32>>,
 }
 
 /// Counted since the last report.
 #[derive(Default)]
 struct Traffic {
-    received: AtomicU64,
-    sent: AtomicU64,
-    bytes_received: AtomicU64,
-    bytes_sent: AtomicU64,
-    too_large: AtomicU64,
+    received: u64,
+    sent: u64,
+    bytes_received: u64,
+    bytes_sent: u64,
+    too_large: u64,
 }
 
 impl SealedChannel {
@@ -64,7 +63,7 @@ impl SealedChannel {
             report,
             inbox: AsyncMutex::new(inbox),
             created_at: Instant::now(),
-            traffic: Traffic::default(),
+            traffic: Mutex::default(),
             received: Notify::new(),
             proven: Mutex::default(),
             deliveries: Mutex::default(),
@@ -72,14 +71,11 @@ impl SealedChannel {
     }
 
     pub(super) fn report_traffic(&self) {
-        let take = |count: &AtomicU64| count.swap(0, Ordering::Relaxed);
-        let (received, sent) = (take(&self.traffic.received), take(&self.traffic.sent));
+        let Traffic { received, sent, bytes_received, bytes_sent, too_large } =
+            std::mem::take(&mut *lock(&self.traffic));
         if received + sent > 0 {
-            let bytes_received = take(&self.traffic.bytes_received);
-            let bytes_sent = take(&self.traffic.bytes_sent);
             (self.report)(Report::Traffic { received, sent, bytes_received, bytes_sent });
         }
-        let too_large = take(&self.traffic.too_large);
         if too_large > 0 {
             (self.report)(Report::Dropped { why: Dropped::Large, count: too_large });
         }
@@ -91,13 +87,13 @@ impl SealedChannel {
     }
 
     pub(super) fn count_deliveries_to(&self, members: &[SocketAddr]) {
-        *lock(&self.deliveries) = Some(members.iter().map(|address| (*address, 0)).collect());
+        *lock(&self.deliveries) = members.iter().map(|address| (*address, 0)).collect();
     }
 
     /// The members with fewer deliveries than `enough`.
     pub(super) fn members_without_deliveries(&self, enough: u32) -> Vec<SocketAddr> {
         let deliveries = lock(&self.deliveries);
-        let missing = deliveries.iter().flatten().filter(|(_, count)| **count < enough);
+        let missing = deliveries.iter().filter(|(_, count)| **count < enough);
         missing.map(|(address, _)| *address).collect()
     }
 
@@ -108,13 +104,14 @@ impl SealedChannel {
 
     fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) -> usize {
         if bytes.len() + OVERHEAD > MAX_DATAGRAM {
-            self.traffic.too_large.fetch_add(1, Ordering::Relaxed);
+            lock(&self.traffic).too_large += 1;
             return 0;
         }
         let datagram = lock(&self.envelope).seal(bytes, Route { from: own.ip(), to: to.ip() });
         (self.send)(&datagram, to);
-        self.traffic.sent.fetch_add(1, Ordering::Relaxed);
-        self.traffic.bytes_sent.fetch_add(datagram.len() as u64, Ordering::Relaxed);
+        let mut traffic = lock(&self.traffic);
+        traffic.sent += 1;
+        traffic.bytes_sent += datagram.len() as u64;
         datagram.len()
     }
 
@@ -165,7 +162,7 @@ impl Socket for SealedSocket {
             return Ok(SendOutcome { num_bytes_sent: 0 });
         }
         if matches!(message.message, ChitchatMessage::Ack { .. })
-            && let Some(count) = lock(&self.channel.deliveries).as_mut().and_then(|all| all.get_mut(&to))
+            && let Some(count) = lock(&self.channel.deliveries).get_mut(&to)
         {
             *count += 1;
         }
@@ -189,9 +186,9 @@ impl Socket for SealedSocket {
             };
             if let Some(body) = self.channel.open(&datagram, from_addr, self.address) {
                 if let Ok(Some(envelope)) = self.codec.decode(body) {
-                    let traffic = &self.channel.traffic;
-                    traffic.received.fetch_add(1, Ordering::Relaxed);
-                    traffic.bytes_received.fetch_add(datagram.len() as u64, Ordering::Relaxed);
+                    let mut traffic = lock(&self.channel.traffic);
+                    traffic.received += 1;
+                    traffic.bytes_received += datagram.len() as u64;
                     return Ok(RecvOutcome { from_addr, envelope, num_bytes_received: datagram.len() });
                 }
                 (self.channel.report)(Report::Rejected(Reject::Malformed));

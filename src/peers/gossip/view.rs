@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::SocketAddr;
 
 use chitchat::{Chitchat, ChitchatId, Heartbeat, NodeState};
 
@@ -98,12 +97,6 @@ impl View {
             is_too_large: chitchat.node_states().len() > MAX_INSTANCES
                 || size > MAX_MEMBERS * MAX_VALUES_SIZE,
         }
-    }
-}
-
-impl Namesake {
-    pub(super) fn address(&self) -> SocketAddr {
-        self.id.gossip_advertise_addr
     }
 }
 
