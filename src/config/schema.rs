@@ -1,6 +1,6 @@
 //! The JSON schema of the configuration file, made from the table of options.
 //!
-//! It describes keys, types and ranges. Only `chinthe check` compares options with each other.
+//! The schema describes keys, types and ranges. Only `chinthe check` compares options with each other.
 
 use serde_json::{Map, Value, json};
 

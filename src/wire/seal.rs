@@ -1,6 +1,6 @@
 //! The sealed envelope: encryption and authentication of every datagram between nodes.
 //!
-//! It protects the cluster from machines that don't have the cluster's secret:
+//! The envelope protects the cluster from machines that don't have the cluster's secret:
 //!
 //! * They can't read, change or forge a message. The body is encrypted, and body and header are authenticated.
 //! * They can't record a message and send it again. Each datagram has a number, and a receiver accepts each number once.
@@ -9,7 +9,7 @@
 //!   accepts messages of an incarnation only after its sender has answered a random challenge.
 //! * They can't fill a receiver's memory: only senders with the secret are remembered, and at most 64 of them.
 //!
-//! It doesn't protect from a machine that has the secret, or that drops or delays datagrams.
+//! The envelope doesn't protect from a machine that has the secret, or that drops or delays datagrams.
 //!
 //! ```text
 //!   sender                               receiver

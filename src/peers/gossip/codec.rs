@@ -37,7 +37,7 @@ pub(super) struct Codec {
     jobs: Option<Sender<Job>>,
 }
 
-/// Fails if the sockets do not work any more.
+/// Work for the codec's thread. An error means that the sockets do not work any more.
 type Job = Box<dyn FnOnce(&mut Sockets) -> io::Result<()> + Send>;
 
 impl Codec {
