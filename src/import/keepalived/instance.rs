@@ -11,7 +11,7 @@ use super::super::report::{FileReport, Unconverted};
 use super::super::words::{quote, valid_name};
 use super::script;
 use super::syntax::Statement;
-use super::{Defaults, Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
+use super::{Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
 use chinthe_config::options as key;
 
 /// Length of the password in VRRP version 2. keepalived ignores the rest.
@@ -58,17 +58,10 @@ struct Draft {
 /// Reads one instance. Returns a VIP for each interface that has addresses, and the scripts that they need.
 pub(super) fn read(
     block: &Statement,
-    defaults: &Defaults,
+    defaults: &Instance,
     report: &mut FileReport<'_>,
 ) -> (Vec<Instance>, Vec<Script>) {
-    let instance = Instance {
-        name: block.argument().to_owned(),
-        line: block.line,
-        interface: defaults.interface.clone(),
-        preempt: true,
-        version: defaults.version,
-        ..Instance::default()
-    };
+    let instance = Instance { name: block.argument().to_owned(), line: block.line, ..defaults.clone() };
     let mut draft = Draft { instance, addresses: Vec::new(), scripts: Vec::new() };
     let mut state = "";
     for statement in block.children() {

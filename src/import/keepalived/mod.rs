@@ -129,7 +129,9 @@ const GLOBALS: &Unconverted = &[
 pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
     let statements = syntax::read(text, report);
     let mut node = Node::default();
-    let mut defaults = Defaults { version: 2, interface: "eth0".to_owned() };
+    // What applies to instances without a setting of their own.
+    let mut defaults =
+        Instance { version: 2, interface: "eth0".to_owned(), preempt: true, ..Instance::default() };
     for statement in &statements {
         match statement.keyword() {
             "global_defs" => read_globals(statement, &mut node, &mut defaults, report),
@@ -155,14 +157,7 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
     node
 }
 
-/// What applies to instances without a setting of their own.
-struct Defaults {
-    /// Version of VRRP.
-    version: u8,
-    interface: String,
-}
-
-fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Defaults, report: &mut FileReport<'_>) {
+fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, report: &mut FileReport<'_>) {
     for statement in globals.children() {
         match statement.keyword() {
             "router_id" if statement.words.len() > 1 => {
