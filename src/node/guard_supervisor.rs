@@ -218,7 +218,7 @@ impl GuardSupervisor {
                 Event::VipAddressRemoved { vip: name(vip) }.emit();
             }
             Report::Vip(vip, VipReport::Link { knows_subnet: true, .. }) => {
-                _ = self.unknown_subnets.remove(&vip)
+                _ = self.unknown_subnets.remove(&vip);
             }
             Report::Vip(vip, VipReport::Link { .. }) => _ = self.unknown_subnets.insert(vip),
             Report::Fence { missing } => {

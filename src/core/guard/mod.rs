@@ -232,7 +232,9 @@ impl Guard {
             Event::MoveRulesRefused => {
                 // Without the rules this node would answer ARP requests for a draining VIP.
                 let draining = self.all(|vip| vip.is_draining);
-                draining.iter().for_each(|vip| self.report(*vip, VipReport::NotDraining));
+                for vip in &draining {
+                    self.report(*vip, VipReport::NotDraining);
+                }
                 self.then([Step::EndDraining(draining)]);
             }
             Event::FenceChecked(vip, is_open) => {
@@ -320,7 +322,7 @@ impl Guard {
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
                 // `Probed` tells the daemon that it has got all replies so far.
                 VipOrder::Probe { mac } => {
-                    self.steps.extend([Step::Act(Action::ReadAnswers), Step::Probe(at, mac)])
+                    self.steps.extend([Step::Act(Action::ReadAnswers), Step::Probe(at, mac)]);
                 }
             }
         }
@@ -353,7 +355,7 @@ impl Guard {
                 self.act_for(self.held(&vips, now), Action::AddAddresses);
             }
             Step::AddressesAdded { vips, drained, opened_at } => {
-                self.finish_start(&vips, drained, opened_at, now)
+                self.finish_start(&vips, drained, opened_at, now);
             }
             Step::Confirm(vips) => {
                 for vip in self.held(&vips, now) {

@@ -116,7 +116,9 @@ impl Draining {
         }
         let ended = self.vips.iter().filter(|(_, vip)| vip.has_ended(old_daemons.connections(), now));
         let ended: Vec<VipId> = ended.map(|(id, _)| *id).collect();
-        ended.iter().for_each(|vip| self.end(*vip));
+        for vip in &ended {
+            self.end(*vip);
+        }
         ended
     }
 }

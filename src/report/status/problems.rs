@@ -257,7 +257,7 @@ impl Problem<'_> {
             }
             Self::ServiceWithoutBackend { service: Service { name, backends, .. } } => {
                 let (reasons, hint) = match list("", backends.iter().map(reason_against_use), ", ") {
-                    none if none.is_empty() => ("it has none".to_owned(), "add a `[[service.backend]]`"),
+                    empty if empty.is_empty() => ("it has none".to_owned(), "add a `[[service.backend]]`"),
                     reasons => (reasons, "`chinthe ready SERVICE/BACKEND` ends a drain or maint"),
                 };
                 text(name, format!("no backend of `{name}` is usable: {reasons}"), hint)

@@ -185,7 +185,7 @@ impl GuardProcess {
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
             Action::RemoveFence(vips) => firewall.remove_fence_around(&vips),
             Action::UninstallFence(blocked) => {
-                firewall.uninstall_fence(blocked.map(|vip| interfaces.of(vip))).await
+                firewall.uninstall_fence(blocked.map(|vip| interfaces.of(vip))).await;
             }
 
             Action::Announce(vips) => {
@@ -197,7 +197,7 @@ impl GuardProcess {
             }
             Action::ReadAnswers => _ = self.read_answers(),
             Action::Ping(vip, range) => {
-                network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip))
+                network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip));
             }
             Action::Probe(vip, range, mac) => {
                 network::probe(&guard.vips()[vip].config.addresses[range], mac, interfaces.of(vip));
@@ -214,7 +214,9 @@ impl GuardProcess {
     /// Reads what other machines have sent. True if there may be more.
     fn read_answers(&mut self) -> bool {
         let (events, more) = network::read_answers(&self.interfaces, &mut self.reachability);
-        events.into_iter().for_each(|event| self.guard.handle(event, now()));
+        for event in events {
+            self.guard.handle(event, now());
+        }
         more
     }
 
@@ -227,17 +229,17 @@ impl GuardProcess {
         let changes = changes.unwrap_or_default();
         self.firewall.record_changes(changes);
         let mut is_replaced = changes.contains(&Change::Unknown);
-        let mut changed = Vec::new();
+        let mut newly_usable = Vec::new();
         for at in affected {
             let Some(update) = self.interfaces.update(at).await else { continue };
             self.leases.follow_interface(at, &update, &mut self.guard, &self.interfaces).await;
             is_replaced |= update.is_replaced;
-            changed.extend((update.is_replaced || update.comes_up).then_some(at));
+            newly_usable.extend((update.is_replaced || update.comes_up).then_some(at));
         }
         if is_replaced {
             self.firewall.install_fence(&[], self.guard.vips(), &self.interfaces).await;
         }
-        for at in changed {
+        for at in newly_usable {
             self.interfaces.forget_unresolved(at).await;
         }
         // The daemon opens its own sockets before it takes a VIP.

@@ -20,16 +20,16 @@ pub(super) struct Peers {
     address: IpAddr,
     pub(super) socket: UdpSocket,
     pub(super) sealer: Sealer,
-    peers: Vec<SocketAddr>,
+    recipients: Vec<SocketAddr>,
 }
 
 impl Peers {
     pub(super) fn open(address: IpAddr, sealer: Sealer) -> io::Result<Self> {
-        Ok(Self { address, socket: open_socket(address)?, sealer, peers: Vec::new() })
+        Ok(Self { address, socket: open_socket(address)?, sealer, recipients: Vec::new() })
     }
 
     pub(super) fn set(&mut self, address: IpAddr, peers: Vec<SocketAddr>) -> io::Result<()> {
-        self.peers = peers;
+        self.recipients = peers;
         if std::mem::replace(&mut self.address, address) != address {
             self.socket = open_socket(address)?;
         }
@@ -39,7 +39,7 @@ impl Peers {
     pub(super) fn resign(&mut self, resignations: Vec<Resignation>) {
         for resignation in resignations {
             let message = message::encode(&Message::Resignation(resignation));
-            for peer in &self.peers {
+            for peer in &self.recipients {
                 let route = Route { from: self.address, to: peer.ip() };
                 let _ = self.socket.send_to(&self.sealer.seal(&message, route), peer);
             }
@@ -77,7 +77,9 @@ pub(super) fn announce(
 
 pub(super) fn ping(addresses: &[IpAddr], interface: &Interface) {
     if let Some(open) = &interface.open {
-        addresses.iter().for_each(|address| open.echo.send_request(*address));
+        for address in addresses {
+            open.echo.send_request(*address);
+        }
     }
 }
 
@@ -113,7 +115,7 @@ pub(super) fn read_answers(
                     None => reachability.record_packet(at, address, mac),
                 },
                 AddressUse::Probed(address) => {
-                    events.extend(vip_with(address).map(|vip| Event::Probed(vip, mac)))
+                    events.extend(vip_with(address).map(|vip| Event::Probed(vip, mac)));
                 }
             }
         }
