@@ -148,7 +148,7 @@ impl At<Scalar> {
 }
 
 /// The type of a [`Key`].
-pub(super) trait FromValue {
+pub(super) trait FromValue: Clone {
     /// The type of a single value.
     type Item: FromScalar;
 
@@ -196,7 +196,7 @@ impl<T: FromScalar> FromValue for PerNode<T> {
 }
 
 /// A type that a [`Scalar`] can contain.
-pub(super) trait FromScalar: Sized {
+pub(super) trait FromScalar: Clone {
     fn from_scalar(scalar: &Scalar) -> Option<Self>;
 }
 
@@ -459,7 +459,7 @@ pub(super) mod tests {
     use super::*;
 
     /// The type of any key, tables included.
-    pub(crate) trait KeyType {
+    pub(crate) trait KeyType: Clone {
         fn holds(kind: Kind, sample: &str) -> bool;
     }
 
