@@ -239,7 +239,11 @@ impl GuardSupervisor {
                 self.foreign_addresses.entry(vip).or_default().record(&address, &interface, removed);
             }
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
-            Report::Vip(..) | Report::FenceInstalled | Report::Waiting | Report::NetworkChanged => {}
+            Report::Vip(..)
+            | Report::CopiesDropped
+            | Report::FenceInstalled
+            | Report::Waiting
+            | Report::NetworkChanged => {}
         }
         inputs
     }

@@ -27,6 +27,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("firewall::an_old_holder_whose_rules_are_refused_ends_the_draining", refused_rules),
     Test::inside("firewall::an_old_holder_neither_forwards_nor_answers_late_packets", late_packets),
+    Test::inside("firewall::an_output_chain_that_stalls_draining_connections_is_reported", output_chain),
 ];
 
 const CONNECTIONS: usize = 20;
@@ -248,6 +249,26 @@ fn refused_rules(sandbox: Sandbox) -> Outcome {
     drop(input);
     assert!(owner.wait()?.success());
     scene.assert_one_answerer();
+    Ok(())
+}
+
+fn output_chain(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let is_reported_by = |node: &Node| {
+        node.status().is_ok_and(|status| status["problems"].to_string().contains("draining_blocked"))
+    };
+    let strict = "add chain inet firewall output { type filter hook output priority filter; policy drop; }; \
+                  add rule inet firewall output ct state new,established,related accept";
+    nft(ha2.machine(), &[strict])?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.lab.wait_for("both nodes to report it", PATIENCE, || is_reported_by(ha1) && is_reported_by(ha2))?;
+
+    // The rule of the hint.
+    nft(ha2.machine(), &["add rule inet firewall output ct state untracked accept"])?;
+    await_progress(&scene, &sessions)?;
+    assert_all_survive(sessions);
     Ok(())
 }
 

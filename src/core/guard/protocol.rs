@@ -105,6 +105,8 @@ pub enum Report {
         /// The guard has removed the address.
         removed: bool,
     },
+    /// The host's firewall drops the packets that this node passes on to the old holder of a VIP.
+    CopiesDropped,
     /// The guard works, but is busy or waits for the kernel.
     Waiting,
     /// The kernel refused something.

@@ -12,6 +12,8 @@ use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
 const RECENT: Duration = Duration::from_secs(10);
+/// Dropped packets count for this long, because the clients of stalled connections repeat them less and less often.
+const STALLED: Duration = Duration::from_secs(60);
 /// The time between two questions for other machines that use a VIP of this node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer is refused only if its messages arrive for this long. A single datagram proves little.
@@ -41,6 +43,8 @@ pub(crate) struct Incidents {
     /// When file descriptors or memory were last missing, and how often the proxy had noticed it until then.
     out_of_resources: Option<Time>,
     shortages: u64,
+    /// When the firewall last dropped packets for an old holder.
+    pub(crate) copies_dropped_at: Option<Time>,
     /// Why the latest reload was refused.
     pub(crate) reload_error: Option<String>,
 }
@@ -60,7 +64,9 @@ impl Incidents {
             Some(mismatch) => Problem::PeerRefused { peer: peer_at(address), mismatch },
             None => Problem::NameTaken { peer: peer_at(address) },
         });
+        let drops_copies = self.copies_dropped_at.is_some_and(|at| now.since(at) < STALLED);
         refused
+            .chain(drops_copies.then_some(Problem::DrainingBlocked {}))
             .chain(self.is_out_of_resources(now).then_some(Problem::OutOfResources {}))
             .chain(self.reload_error.as_deref().map(|error| Problem::ReloadRefused { error }))
             .collect()

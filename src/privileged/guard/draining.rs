@@ -24,6 +24,9 @@
 //! Packets and copies still arrive for a moment after the addresses are gone. A node with `ip_forward = 1` would send them back to the
 //! network, and an ICMP error or redirect to the client. So the rules stay a little longer, and drop these packets.
 //!
+//! The copies pass the host's output chains without connection tracking, so a firewall can drop them. The rules record whether
+//! copies are made, and whether any leave.
+//!
 //! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
 //! elements expire after some seconds.
 
@@ -36,8 +39,8 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingAnswer, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, Operation, TYPE_INTEGER, TYPE_INTERFACE_NAME, TYPE_IPV4, TYPE_IPV6, TableName,
-    element, encode_together, list_elements, pair,
+    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_INTEGER, TYPE_INTERFACE_NAME,
+    TYPE_IPV4, TYPE_IPV6, TableName, element, encode_together, keys, list_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Attributes, adopt_socket, octets};
@@ -45,11 +48,11 @@ use chinthe_core::Mac;
 use chinthe_core::guard::OldHolders;
 use chinthe_core::timing::RULE_LIFETIME;
 
-const NFT_SET_TIMEOUT: u32 = 0x10;
-
 /// The kernel's hooks: before the search for a route, and ARP from this machine.
 const ARRIVAL: u32 = 0;
 const ARP_OUTPUT: u32 = 1;
+/// The last hook of an IP packet, and a priority after those of firewalls.
+const DEPARTURE: (u32, i32) = (4, 1000);
 /// Before connection tracking, which would follow connections that are not this node's.
 const BEFORE_TRACKING: i32 = -310;
 /// After the forwarder's rules have marked unknown packets, and before they choose a backend.
@@ -158,6 +161,10 @@ pub(super) struct MoveRules {
     installed: Option<Moves>,
     /// The answers to renewals that the kernel has not finished, or that were not read yet.
     renewals: Vec<PendingAnswer>,
+    /// The requests for the sets `copied` and `sent` that were not read yet.
+    listings: Vec<[PendingAnswer; 2]>,
+    /// The number of renewals that found copies, since the last one that found a sent copy.
+    misses: u32,
     /// False if [`try_out`](Self::try_out) has failed.
     is_supported: bool,
 }
@@ -167,7 +174,15 @@ impl MoveRules {
     pub(super) fn open(table: TableName, spare_owner: Option<OwnedFd>) -> io::Result<Self> {
         let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok());
         let requests = Requests::start_with_spare("moves", Some(NETFILTER), spare_owner)?;
-        Ok(Self { table, requests, installed: None, renewals: Vec::new(), is_supported: true })
+        Ok(Self {
+            table,
+            requests,
+            installed: None,
+            renewals: Vec::new(),
+            listings: Vec::new(),
+            misses: 0,
+            is_supported: true,
+        })
     }
 
     /// The port that the kernel names in its reports of these rules' own changes.
@@ -214,6 +229,13 @@ impl MoveRules {
 
     /// Keeps the rules in force, and adapts them. Does not wait for the kernel.
     pub(super) fn renew(&mut self, moves: Moves) {
+        for family in [Family::Ipv4, Family::Ipv6] {
+            // The renewal empties both sets.
+            if moves.addresses_in(family).any(|moved| moved.old_holders.macs().next().is_some()) {
+                let list = |set| self.requests.send(list_elements(family, &self.table, set));
+                self.listings.push(["copied", "sent"].map(list));
+            }
+        }
         let answer = self.send(&moves);
         self.renewals.extend(answer);
         self.installed = Some(moves);
@@ -226,6 +248,26 @@ impl MoveRules {
             renewal.take().map(|answer| is_refused |= answer.and_then(Answer::accepted).is_err()).is_none()
         });
         is_refused
+    }
+
+    /// Whether a renewal since the last call has found that the host's firewall drops the copies for old holders.
+    pub(super) fn has_dropped_copies(&mut self) -> bool {
+        let before = self.misses;
+        let has_elements = |answer: io::Result<Answer>| {
+            Some(answer.and_then(Answer::accepted).ok()?.iter().any(|part| keys(part).next().is_some()))
+        };
+        self.listings.retain_mut(|[copied, sent]| {
+            // The kernel answers in the order of the requests.
+            let Some(sent) = sent.take() else { return true };
+            match (copied.take().and_then(has_elements), has_elements(sent)) {
+                (_, Some(true)) => self.misses = 0,
+                (Some(true), Some(false)) => self.misses = self.misses.saturating_add(1),
+                _ => {}
+            }
+            false
+        });
+        // One miss can be a copy that was on its way while the sets were emptied.
+        self.misses > before.max(1)
     }
 
     /// Lets the next change write all tables, because the kernel may have other ones.
@@ -310,7 +352,16 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
     let places = addresses().map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
     add_set(&mut batch, "places", (kind << 6 | TYPE_INTERFACE_NAME, length + 16), None, places);
 
+    for set in ["sent", "copied"] {
+        batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, address, None);
+    }
+    batch.add_base_chain("departure", "filter", &batch.hook(DEPARTURE.0, DEPARTURE.1));
+    let copy = target().in_set("passed_on").load(Header::Network, ttl_offset, 1, 0).has_none(&NOT_A_COPY);
+    let sent = copy.load(Header::Network, target_offset, length, 0).renew_in("sent", RULE_LIFETIME);
+    batch.add_rule("departure", &sent);
+
     batch.add_chain("copy");
+    batch.add_rule("copy", &target().renew_in("copied", RULE_LIFETIME));
     // The register behind an address.
     let interface = length / 4;
     let interfaces: Vec<_> =

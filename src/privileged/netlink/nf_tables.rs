@@ -34,6 +34,10 @@ const NFT_TABLE_F_OWNER: u32 = 0x2;
 const NFT_SET_ANONYMOUS_CONSTANT: u32 = 0x3;
 /// The elements of the set have a value.
 const NFT_SET_MAP: u32 = 0x8;
+/// The elements of the set expire.
+pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
+/// Rules add elements to the set.
+pub(crate) const NFT_SET_EVAL: u32 = 0x20;
 /// The name of a set without one. The kernel fills in a number.
 pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 

@@ -166,6 +166,8 @@ problems! {
         "A node could not open a port of a service again after a crash. It holds no VIP until the port is free.";
     ForwardingMissing(reason: &'a str, hint: &'a str) "forwarding_missing" Degraded Node after 3 s:
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
+    DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
+        "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: &'a str, main_source: Option<String>) "connection_limit" Degraded Node after 1 s:
@@ -315,6 +317,13 @@ impl Problem<'_> {
             Self::ForwardingMissing { reason, hint } => {
                 text(node, format!("the kernel of `{node}` does not forward connections: {reason}"), hint)
             }
+            Self::DrainingBlocked {} => text(
+                node,
+                format!(
+                    "connections from before a planned move stall, because the firewall of `{node}` drops their packets"
+                ),
+                "add `ct state untracked accept` to the output chain on all nodes",
+            ),
             Self::OutOfResources {} => {
                 let hint = "raise `LimitNOFILE` in the unit; each connection needs two descriptors";
                 text(

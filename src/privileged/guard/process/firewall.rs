@@ -216,6 +216,9 @@ impl Firewall {
             self.remove_unused_forwarding();
         }
         if let Some(rules) = &mut self.move_rules {
+            if rules.has_dropped_copies() {
+                self.reporter.add(&Report::CopiesDropped);
+            }
             if rules.has_refused_renewal() {
                 rules.mark_as_unknown();
                 self.update_move_rules(guard, interfaces).await;
