@@ -201,12 +201,6 @@ impl Machine {
         self.switch.links.attach(&self.name, switch)
     }
 
-    /// Switches the loopback interface on or off.
-    pub fn set_loopback(&self, up: bool) -> Result<(), LabError> {
-        let inside = self.inside.borrow();
-        if up { inside.links.up("lo") } else { inside.links.down("lo") }
-    }
-
     /// Removes the interface with its addresses and routes, as a power loss does. [`boot`](Self::boot) and
     /// [`restore_interface`](Self::restore_interface) bring it back.
     pub fn remove_interface(&self) -> Result<(), LabError> {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, CHINTHE, FAILOVER, PATIENCE, Scene, VIP, holder, sum};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -114,6 +115,13 @@ fn gossip_heard(node: &Node) -> Result<f64, LabError> {
     sum(node, "chinthe_peer_messages_total", &["channel=\"gossip\"", "direction=\"in\""])
 }
 
+/// Drops the gossip that arrives at `node`: the third byte of an envelope is its channel.
+fn drop_gossip(node: &Node) -> Result<(), LabError> {
+    let table = "add table inet no_gossip; add chain inet no_gossip input { type filter hook input priority 0; }; \
+                 add rule inet no_gossip input udp dport 7780 @th,80,8 4 drop";
+    node.machine().command("nft").arg(table).succeed().map(drop)
+}
+
 fn five_nodes_find_each_other(sandbox: Sandbox) -> Outcome {
     let lab = by_one_seed(sandbox, 5).start()?;
     lab.nodes().iter().try_for_each(Node::start)?;
@@ -165,7 +173,7 @@ fn a_sixth_joins(sandbox: Sandbox) -> Outcome {
 fn five_nodes_meet_without_gossip(sandbox: Sandbox) -> Outcome {
     let lab = by_one_seed(sandbox, 5).start()?;
     for node in lab.nodes() {
-        node.machine().set_loopback(false)?;
+        drop_gossip(node)?;
     }
     let (nodes, arp_monitor) = (lab.nodes(), lab.arp_monitor(VIP)?);
     for _round in 0..3 {
@@ -181,10 +189,10 @@ fn a_failover_needs_no_gossip(sandbox: Sandbox) -> Outcome {
     let scene = five(by_one_seed(sandbox, 6))?;
     let first_five = &scene.lab.nodes()[..5];
     for node in scene.lab.nodes() {
-        node.machine().set_loopback(false)?;
+        drop_gossip(node)?;
     }
     for node in first_five {
-        // No message for several intervals after the loopback interface was switched off.
+        // No message for several intervals after the rule was added.
         let (mut before, mut still) = (f64::NAN, Instant::now());
         scene.lab.wait_for(&format!("gossip to die on {}", node.name()), PATIENCE, || {
             let now = gossip_heard(node).unwrap_or(f64::NAN);
@@ -199,7 +207,7 @@ fn a_failover_needs_no_gossip(sandbox: Sandbox) -> Outcome {
     scene.await_home()?;
     let before: Vec<f64> = first_five.iter().map(gossip_heard).collect::<Result<_, _>>()?;
     for node in scene.lab.nodes() {
-        node.machine().set_loopback(true)?;
+        node.machine().command("nft").arg("delete table inet no_gossip").succeed()?;
     }
     for (node, before) in first_five.iter().zip(before) {
         scene.lab.wait_for(&format!("gossip to come back on {}", node.name()), PATIENCE, || {

@@ -1,168 +1,48 @@
 //! Encodes and decodes chitchat's messages.
 //!
-//! chitchat 0.13 does not export its encoding: only its own UDP socket can use it. So a thread has such a socket on the
-//! loopback interface, connected to a plain one, and passes each message from one socket to the other:
-//!
-//! ```text
-//!   encode:  message ──> chitchat's socket ── lo ──> plain socket ──> bytes
-//!   decode:  bytes ──> plain socket ── lo ──> chitchat's socket ──> message
-//! ```
-//!
-//! A call takes about 0.1 ms and blocks the calling thread. A received message is first checked for its size in memory.
+//! chitchat compresses only the values in a message. Its digest has about 50 bytes for each node, and would need IP fragments
+//! from 28 nodes on. So the whole message is compressed here. A received message is first checked for its size in memory.
 
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::mpsc::{self, Sender};
-use std::thread;
-use std::time::Duration;
+use std::panic::catch_unwind;
 
-use chitchat::transport::{RecvOutcome, Socket, UdpSocket as ChitchatSocket};
-use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
-use tokio::runtime::Runtime;
-use tokio::time::timeout;
-
-use chinthe_wire::seal::MAX_DATAGRAM;
-
-/// The longest wait for a message on the loopback interface.
-const TIMEOUT: Duration = Duration::from_millis(500);
+use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 
 /// The magic number and the protocol version that a message starts with.
-const HEADER: [u8; 3] = [0x53, 0xb0, 1];
+const HEADER: [u8; 3] = [0x53, 0xb0, 0];
+/// In bytes, before the compression. chitchat limits a message to about the size of a datagram.
+const MAX_MESSAGE: usize = 1 << 16;
 /// How many compressed blocks a message can have. chitchat starts a new block after 16 KiB, so a full datagram has a few
 /// dozen.
 const MAX_BLOCKS: usize = 64;
+/// The bytes of a node's heartbeat and of its two versions in a digest.
+const NODE_VERSIONS: usize = 24;
 
-/// Starts a new thread after an error.
-pub(super) struct Codec {
-    jobs: Option<Sender<Job>>,
+/// `None` if there is no memory for the compression.
+pub(super) fn encode(message: &ChitchatMessage) -> Option<Vec<u8>> {
+    zstd::bulk::compress(&message.serialize_to_vec(), zstd::DEFAULT_COMPRESSION_LEVEL).ok()
 }
 
-/// Work for the codec's thread. An error means that the sockets do not work any more.
-type Job = Box<dyn FnOnce(&mut Sockets) -> io::Result<()> + Send>;
-
-impl Codec {
-    pub(super) fn start() -> io::Result<Self> {
-        Ok(Self { jobs: Some(start_thread()?) })
-    }
-
-    /// `None` if the message is too large for a datagram.
-    pub(super) fn encode(&mut self, message: ChitchatEnvelope) -> io::Result<Option<Vec<u8>>> {
-        self.run(|sockets| sockets.encode(message))
-    }
-
-    /// `None` if the bytes are not a message.
-    pub(super) fn decode(&mut self, bytes: Vec<u8>) -> io::Result<Option<ChitchatEnvelope>> {
-        if !is_plausible(&bytes) {
-            return Ok(None);
-        }
-        self.run(move |sockets| sockets.decode(&bytes))
-    }
-
-    fn run<T: Send + 'static>(
-        &mut self,
-        work: impl FnOnce(&mut Sockets) -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let jobs = self.jobs.take().map_or_else(start_thread, Ok)?;
-        let (sender, result) = mpsc::channel();
-        let job = move |sockets: &mut Sockets| {
-            let _ = sender.send(work(sockets)?);
-            Ok(())
-        };
-        let has_ended = || io::Error::from(io::ErrorKind::BrokenPipe);
-        jobs.send(Box::new(job)).map_err(|_| has_ended())?;
-        let result = result.recv().map_err(|_| has_ended())?;
-        self.jobs = Some(jobs);
-        Ok(result)
-    }
+/// `None` if the bytes are not a message.
+pub(super) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
+    let message = zstd::bulk::decompress(bytes, MAX_MESSAGE).ok()?;
+    // A panic of chitchat's decoder would restart gossip.
+    catch_unwind(|| parse(&message)).ok()?
 }
 
-/// The fuzzing target: decodes a message. A panic of chitchat's decoder would only end the codec's thread.
+/// The fuzzing target: decodes a message, with and without the compression.
 pub fn fuzz(bytes: &[u8]) {
-    let _ = Codec { jobs: None }.decode(bytes.to_vec());
+    let _ = (decode(bytes), parse(bytes));
 }
 
-/// The thread ends with the sender, or after an error.
-fn start_thread() -> io::Result<Sender<Job>> {
-    let (jobs, received) = mpsc::channel::<Job>();
-    let (opened, is_open) = mpsc::channel();
-    thread::Builder::new().name("gossip-codec".into()).spawn(move || {
-        let mut sockets = match Sockets::open() {
-            Ok(sockets) => sockets,
-            Err(error) => return drop(opened.send(Err(error))),
-        };
-        let _ = opened.send(Ok(()));
-        while let Ok(job) = received.recv()
-            && job(&mut sockets).is_ok()
-        {}
-    })?;
-    is_open.recv().map_err(io::Error::other)??;
-    Ok(jobs)
-}
-
-struct Sockets {
-    runtime: Runtime,
-    chitchat: ChitchatSocket,
-    plain: UdpSocket,
-    plain_address: SocketAddr,
-    /// [`end_marker`], encoded.
-    end_marker: Vec<u8>,
-    buffer: Box<[u8]>,
-}
-
-impl Sockets {
-    fn open() -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let chitchat = runtime.block_on(ChitchatSocket::open(any_port)).map_err(io::Error::other)?;
-        let plain = UdpSocket::bind(any_port)?;
-        // Other programs of this machine can't send to a connected socket.
-        plain.connect(chitchat.local_addr().map_err(io::Error::other)?)?;
-        plain.set_read_timeout(Some(TIMEOUT))?;
-        let plain_address = plain.local_addr()?;
-        let buffer = vec![0; MAX_DATAGRAM].into();
-        let mut sockets = Self { runtime, chitchat, plain, plain_address, end_marker: Vec::new(), buffer };
-        sockets.end_marker = sockets.encode(end_marker())?.unwrap_or_default();
-        Ok(sockets)
-    }
-
-    fn encode(&mut self, message: ChitchatEnvelope) -> io::Result<Option<Vec<u8>>> {
-        if self.runtime.block_on(self.chitchat.send(self.plain_address, message)).is_err() {
-            return Ok(None);
-        }
-        let length = self.plain.recv(&mut self.buffer)?;
-        Ok(Some(self.buffer[..length].to_vec()))
-    }
-
-    fn decode(&mut self, bytes: &[u8]) -> io::Result<Option<ChitchatEnvelope>> {
-        self.plain.send(bytes)?;
-        // chitchat's socket skips bytes that are not a message, so only a second message shows that there was none.
-        self.plain.send(&self.end_marker)?;
-        let mut decoded = None;
-        loop {
-            let RecvOutcome { from_addr, envelope, .. } = self
-                .runtime
-                .block_on(async { timeout(TIMEOUT, self.chitchat.recv()).await })?
-                .map_err(io::Error::other)?;
-            if from_addr != self.plain_address {
-                continue;
-            }
-            if envelope == end_marker() {
-                return Ok(decoded);
-            }
-            decoded = Some(envelope);
-        }
-    }
-}
-
-/// Never equal to a peer's message, whose protocol version is 1.
-fn end_marker() -> ChitchatEnvelope {
-    ChitchatEnvelope { version: ProtocolVersion::V0, message: ChitchatMessage::BadCluster }
+fn parse(mut message: &[u8]) -> Option<ChitchatMessage> {
+    is_plausible(message).then(|| ChitchatMessage::deserialize(&mut message).ok())?
 }
 
 /// Whether `message` has the outline of a chitchat message and does not need too much memory.
 ///
 /// ```text
-///   header 3 | type 1 |  syn: blocks, cluster   syn-ack: blocks, blocks   ack: blocks   bad cluster: -
+///   header 3 | type 1 |  syn: digest, cluster   syn-ack: digest, blocks   ack: blocks   bad cluster: -
+///   digest:  count 2 | (id | versions 24)*
 ///   blocks:  (kind 1 | length 2 | bytes)*  0
 /// ```
 ///
@@ -171,11 +51,10 @@ fn end_marker() -> ChitchatEnvelope {
 fn is_plausible(message: &[u8]) -> bool {
     fn skip_outline(message: &[u8]) -> Option<&[u8]> {
         let (kind, rest) = message.strip_prefix(&HEADER)?.split_first()?;
-        let mut blocks_left = MAX_BLOCKS;
         match kind {
-            0 => skip_text(skip_blocks(rest, &mut blocks_left)?),
-            1 => skip_blocks(skip_blocks(rest, &mut blocks_left)?, &mut blocks_left),
-            2 => skip_blocks(rest, &mut blocks_left),
+            0 => skip_text(skip_digest(rest)?),
+            1 => skip_blocks(skip_digest(rest)?),
+            2 => skip_blocks(rest),
             3 => Some(rest),
             _unknown => None,
         }
@@ -183,17 +62,23 @@ fn is_plausible(message: &[u8]) -> bool {
     skip_outline(message).is_some_and(<[u8]>::is_empty)
 }
 
-fn skip_blocks<'a>(mut rest: &'a [u8], blocks_left: &mut usize) -> Option<&'a [u8]> {
-    loop {
-        let (kind, after) = rest.split_first()?;
-        match kind {
-            0 => return Some(after),
-            1 | 2 => {}
+fn skip_digest(mut rest: &[u8]) -> Option<&[u8]> {
+    for _node in 0..u16::deserialize(&mut rest).ok()? {
+        ChitchatId::deserialize(&mut rest).ok()?;
+        rest = rest.get(NODE_VERSIONS..)?;
+    }
+    Some(rest)
+}
+
+fn skip_blocks(mut rest: &[u8]) -> Option<&[u8]> {
+    for _block in 0..=MAX_BLOCKS {
+        match rest.split_first()? {
+            (0, after) => return Some(after),
+            (1 | 2, after) => rest = skip_text(after)?,
             _unknown => return None,
         }
-        *blocks_left = blocks_left.checked_sub(1)?;
-        rest = skip_text(after)?;
     }
+    None
 }
 
 /// Skips two bytes of length and that many bytes.
@@ -208,8 +93,24 @@ mod tests {
 
     use super::*;
 
-    fn envelope() -> ChitchatEnvelope {
-        ChitchatEnvelope { version: ProtocolVersion::V1, message: ChitchatMessage::BadCluster }
+    fn compressed(bytes: &[u8]) -> Vec<u8> {
+        zstd::bulk::compress(bytes, 0).unwrap()
+    }
+
+    /// A digest of nodes with IPv4 addresses.
+    fn digest(nodes: u16) -> Vec<u8> {
+        let mut bytes = nodes.to_le_bytes().to_vec();
+        for node in 0..nodes {
+            let address = ([10, 0, 0, node as u8], 7780).into();
+            ChitchatId::new(format!("node{node}"), 1_790_000_000_000 + u64::from(node) * 997, address)
+                .serialize(&mut bytes);
+            bytes.extend([5000 + u64::from(node) * 7, 0, 40].map(u64::to_le_bytes).concat());
+        }
+        bytes
+    }
+
+    fn syn(nodes: u16) -> Vec<u8> {
+        message(0, &[digest(nodes), vec![1, 0, b'c']].concat())
     }
 
     fn message(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -218,24 +119,26 @@ mod tests {
 
     #[test]
     fn an_encoded_message_can_be_decoded() {
-        let mut codec = Codec::start().unwrap();
-        let bytes = codec.encode(envelope()).unwrap().unwrap();
-        assert_eq!(codec.decode(bytes).unwrap(), Some(envelope()));
+        let bytes = encode(&ChitchatMessage::BadCluster).unwrap();
+        assert_eq!(decode(&bytes), Some(ChitchatMessage::BadCluster));
     }
 
     #[test]
-    fn the_codec_works_again_after_an_error() {
-        let mut codec = Codec::start().unwrap();
-        let broken = codec.run(|_sockets| Err::<(), _>(io::ErrorKind::TimedOut.into()));
-        assert!(broken.is_err());
-        let bytes = codec.encode(envelope()).unwrap().unwrap();
-        assert_eq!(codec.decode(bytes).unwrap(), Some(envelope()));
+    fn the_digest_of_the_largest_cluster_fits_into_one_packet() {
+        let bytes = encode(&parse(&syn(64)).unwrap()).unwrap();
+        assert!(bytes.len() + chinthe_wire::seal::OVERHEAD < 1400, "{}", bytes.len());
+    }
+
+    #[test]
+    fn a_message_that_decompresses_to_more_than_a_datagram_is_refused() {
+        assert!(decode(&compressed(&syn(1000))).is_some());
+        assert!(parse(&syn(2000)).is_some() && decode(&compressed(&syn(2000))).is_none());
     }
 
     #[test]
     fn messages_with_a_correct_outline_are_plausible() {
-        assert!(is_plausible(&message(0, &[2, 3, 0, 9, 9, 9, 0, 1, 0, b'c'])));
-        assert!(is_plausible(&message(1, &[1, 1, 0, 9, 0, 0])));
+        assert!(is_plausible(&syn(3)));
+        assert!(is_plausible(&message(1, &[digest(2), vec![1, 1, 0, 9, 0]].concat())));
         assert!(is_plausible(&message(2, &[0])));
         assert!(is_plausible(&message(3, &[])));
     }
@@ -249,9 +152,9 @@ mod tests {
 
     #[test]
     fn another_protocol_version_is_refused() {
-        let mut old = message(3, &[]);
-        old[2] = 0;
-        assert!(!is_plausible(&old));
+        let mut other = message(3, &[]);
+        other[2] = 1;
+        assert!(!is_plausible(&other));
     }
 
     #[test]
@@ -272,17 +175,15 @@ mod tests {
             let length = u16::try_from(bytes.len()).unwrap().to_le_bytes();
             let block = [&[2][..], &length, &bytes, &[0]].concat();
             let body = match kind {
-                0 => [&block, &[3, 0][..], &text].concat(),
-                1 => [&block[..], &block].concat(),
+                0 => [&digest(1), &[3, 0][..], &text].concat(),
+                1 => [digest(1), block].concat(),
                 2 => block,
                 _bad_cluster => Vec::new(),
             };
             let bytes = message(kind, &body);
             prop_assert!(is_plausible(&bytes));
-            let mut codec = Codec::start().unwrap();
-            prop_assert!(codec.decode(bytes).is_ok());
-            let bytes = codec.encode(envelope()).unwrap().unwrap();
-            prop_assert_eq!(codec.decode(bytes).unwrap(), Some(envelope()));
+            // Without `catch_unwind`.
+            let _ = parse(&bytes);
         }
     }
 }

@@ -16,8 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, ProtocolVersion,
-    spawn_chitchat,
+    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, spawn_chitchat,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -216,7 +215,6 @@ fn settings(context: &Context, address: SocketAddr, generation: u64) -> Chitchat
         marked_for_deletion_grace_period: Duration::from_secs(900),
         catchup_callback: None,
         extra_liveness_predicate: None,
-        protocol_version: ProtocolVersion::V1,
     }
 }
 

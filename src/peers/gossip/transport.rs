@@ -5,16 +5,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport};
-use chitchat::{ChitchatEnvelope, ChitchatMessage};
+use chitchat::ChitchatMessage;
+use chitchat::transport::{Socket, Transport};
 use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 use tokio::time::Instant;
 
 use chinthe_core::Time;
 use chinthe_wire::seal::{Envelope, MAX_DATAGRAM, OVERHEAD, Opened, Reject, Route};
 
-use super::codec::Codec;
-use super::{Dropped, Report, Reporter, SendDatagram};
+use super::{Dropped, Report, Reporter, SendDatagram, codec};
 
 /// A datagram and its sender's address.
 pub(super) type Datagram = (Vec<u8>, SocketAddr);
@@ -102,17 +101,16 @@ impl SealedChannel {
         Time::from_nanos(1 << 50) + self.created_at.elapsed()
     }
 
-    fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) -> usize {
+    fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) {
         if bytes.len() + OVERHEAD > MAX_DATAGRAM {
             lock(&self.traffic).too_large += 1;
-            return 0;
+            return;
         }
         let datagram = lock(&self.envelope).seal(bytes, Route { from: own.ip(), to: to.ip() });
         (self.send)(&datagram, to);
         let mut traffic = lock(&self.traffic);
         traffic.sent += 1;
         traffic.bytes_sent += datagram.len() as u64;
-        datagram.len()
     }
 
     /// The content of a datagram; `None` if it is refused or belongs to the handshake.
@@ -139,57 +137,51 @@ pub(super) struct SealedTransport(pub(super) Arc<SealedChannel>);
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        Ok(Box::new(SealedSocket { channel: Arc::clone(&self.0), codec: Codec::start()?, address }))
+        Ok(Box::new(SealedSocket { channel: Arc::clone(&self.0), address }))
     }
 }
 
 struct SealedSocket {
     channel: Arc<SealedChannel>,
-    codec: Codec,
     address: SocketAddr,
 }
 
 #[async_trait]
 impl Socket for SealedSocket {
-    fn local_addr(&self) -> anyhow::Result<SocketAddr> {
-        Ok(self.address)
-    }
-
     /// Never fails, because chitchat would stop. The next round of gossip repeats what was lost.
-    async fn send(&mut self, to: SocketAddr, message: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // An earlier instance of this node had the same address. This node's own datagrams would count as replayed.
         if to == self.address {
-            return Ok(SendOutcome { num_bytes_sent: 0 });
+            return Ok(());
         }
-        if matches!(message.message, ChitchatMessage::Ack { .. })
+        if matches!(message, ChitchatMessage::Ack { .. })
             && let Some(count) = lock(&self.channel.deliveries).get_mut(&to)
         {
             *count += 1;
         }
-        let num_bytes_sent = match self.codec.encode(message) {
-            Ok(Some(bytes)) => self.channel.seal_and_send(&bytes, self.address, to),
-            Ok(None) | Err(_) => 0,
-        };
-        Ok(SendOutcome { num_bytes_sent })
+        if let Some(bytes) = codec::encode(&message) {
+            self.channel.seal_and_send(&bytes, self.address, to);
+        }
+        Ok(())
     }
 
     /// chitchat can cancel this while it waits for the queue. A datagram that was taken from the queue is handled
     /// without another `await`.
-    async fn recv(&mut self) -> anyhow::Result<RecvOutcome> {
+    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         // chitchat has handled the message before this one.
         self.channel.received.notify_one();
         let mut inbox = self.channel.inbox.lock().await;
         loop {
-            let Some((datagram, from_addr)) = inbox.recv().await else {
+            let Some((datagram, from)) = inbox.recv().await else {
                 // The handle was dropped, which also ends the instance. An error would be logged as a failure.
                 return std::future::pending().await;
             };
-            if let Some(body) = self.channel.open(&datagram, from_addr, self.address) {
-                if let Ok(Some(envelope)) = self.codec.decode(body) {
+            if let Some(body) = self.channel.open(&datagram, from, self.address) {
+                if let Some(message) = codec::decode(&body) {
                     let mut traffic = lock(&self.channel.traffic);
                     traffic.received += 1;
                     traffic.bytes_received += datagram.len() as u64;
-                    return Ok(RecvOutcome { from_addr, envelope, num_bytes_received: datagram.len() });
+                    return Ok((from, message));
                 }
                 (self.channel.report)(Report::Rejected(Reject::Malformed));
             }

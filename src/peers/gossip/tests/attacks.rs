@@ -108,7 +108,7 @@ async fn datagrams_of_strangers_have_no_effect_and_are_counted() {
     let mut wrong_cluster = Attacker::new(&network, SECRET, "another cluster");
     for _ in 0..10 {
         // Without an envelope, with another secret, of another cluster, and with a changed byte.
-        wrong_secret.send(&[b"no envelope ", &*message].concat(), address(1));
+        wrong_secret.send(&[&b"no envelope ".repeat(8), &*message].concat(), address(1));
         wrong_secret.seal_and_send(&message, address(1));
         wrong_cluster.seal_and_send(&message, address(1));
         let mut changed =
@@ -223,7 +223,7 @@ async fn authentic_datagrams_that_are_not_messages_are_counted() {
     let before = count_rejected(&peers[0], Reject::Malformed);
     attacker.seal_and_send(&forge::too_many_blocks(), address(1));
     attacker.seal_and_send(b"junk", address(1));
-    attacker.seal_and_send(&[0x53, 0xb0, 1, 2, 2, 1, 0, 9, 0], address(1));
+    attacker.seal_and_send(&forge::message(2, &[2, 1, 0, 9, 0]), address(1));
     wait_until("all are refused", || count_rejected(&peers[0], Reject::Malformed) == before + 3).await;
     assert!(!peers[0].has_died());
 }

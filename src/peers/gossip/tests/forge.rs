@@ -15,7 +15,7 @@ pub(super) fn syn(cluster: &str, nodes: &[(Id, u64)]) -> Vec<u8> {
     let entries = nodes
         .iter()
         .flat_map(|(node, heartbeat)| [id(node), heartbeat.to_le_bytes().to_vec(), vec![0; 16]].concat());
-    [header(0), blocks(&entries.collect::<Vec<_>>()), text(cluster)].concat()
+    message(0, &[(nodes.len() as u16).to_le_bytes().to_vec(), entries.collect(), text(cluster)].concat())
 }
 
 /// A delta: keys, values and versions of one node, and optionally the highest version.
@@ -28,16 +28,16 @@ pub(super) fn ack(node: &Id, values: &[(&str, &str, u64)], version: Option<u64>)
     if let Some(version) = version {
         operations.extend([vec![2], version.to_le_bytes().to_vec()].concat());
     }
-    [header(2), blocks(&operations)].concat()
+    message(2, &blocks(&operations))
 }
 
 /// A thousand small blocks. Compressed ones could decompress to 64 KiB each.
 pub(super) fn too_many_blocks() -> Vec<u8> {
-    [header(2), [2, 1, 0, 2].repeat(1000), vec![0]].concat()
+    message(2, &[[2, 1, 0, 2].repeat(1000), vec![0]].concat())
 }
 
-fn header(kind: u8) -> Vec<u8> {
-    vec![0x53, 0xb0, 1, kind]
+pub(super) fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+    zstd::bulk::compress(&[&[0x53, 0xb0, 0, kind], body].concat(), 0).expect("there is memory")
 }
 
 fn blocks(bytes: &[u8]) -> Vec<u8> {
