@@ -26,7 +26,9 @@ impl World {
         let count = inputs.len();
         if count > 0 {
             let local = self.local(index);
-            inputs.iter().for_each(|input| self.trace.input(self.now, index, input));
+            for input in &inputs {
+                self.trace.input(self.now, index, input);
+            }
             self.daemon_mut(index).core.handle_all(inputs, local);
             self.carry_out_all(index, count);
         }

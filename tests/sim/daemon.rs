@@ -140,7 +140,9 @@ impl Daemon {
             match report {
                 Report::Started => {
                     let orders: Vec<_> = Supervisor::first_orders(&self.core).collect();
-                    orders.into_iter().for_each(|(vip, order)| self.order(vip, order, local));
+                    for (vip, order) in orders {
+                        self.order(vip, order, local);
+                    }
                 }
                 Report::Vip(vip, VipReport::NotDraining) => self.set_draining(vip, None),
                 _ => {}

@@ -298,7 +298,7 @@ impl Faults {
                     _ => (Fault::Link { machine, up: false }, Fault::Link { machine, up: true }),
                 };
                 for fault in [begin, end] {
-                    at = at + random.up_to(Duration::from_secs(1));
+                    at += random.up_to(Duration::from_secs(1));
                     self.events.push((at, fault));
                 }
             }

@@ -113,7 +113,9 @@ impl GuardProcess {
 
     fn read_orders(&mut self, event: guard::Event, local: Time) {
         if let guard::Event::Orders(orders) = &event {
-            orders.iter().for_each(|(vip, order)| self.record_order(*vip, order));
+            for (vip, order) in orders {
+                self.record_order(*vip, order);
+            }
         }
         self.guard.handle(event, local);
     }
@@ -334,7 +336,9 @@ impl World {
                         .reports
                         .push(Report::Refused { error: String::new(), hint: String::new() });
                 }
-                vips.iter().for_each(|vip| kernel.set(*vip, Entry::Address, None, now));
+                for vip in vips {
+                    kernel.set(vip, Entry::Address, None, now);
+                }
                 all.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
             }
             Action::AddAddresses(vips) => {
@@ -345,7 +349,7 @@ impl World {
             Action::RemoveFromLoopback(vips) => self.remove(index, process, vips, Entry::LoopbackAddress),
             Action::Renew(vips) => self.renew(index, process, &vips, decided_at),
             Action::UpdateMoveRules if process.waits_for_kernel(&action) => {
-                self.write_move_rules(index, process)
+                self.write_move_rules(index, process);
             }
 
             Action::InstallFence if self.common.fenced => {
@@ -365,10 +369,14 @@ impl World {
                 }
             }
             Action::CloseFence(vips) if process.has_fence => {
-                vips.iter().for_each(|vip| kernel.set(*vip, Entry::FenceOpen, None, now));
+                for vip in vips {
+                    kernel.set(vip, Entry::FenceOpen, None, now);
+                }
             }
             Action::RemoveFence(vips) => {
-                vips.iter().for_each(|vip| kernel.set(*vip, Entry::Fenced, None, now))
+                for vip in vips {
+                    kernel.set(vip, Entry::Fenced, None, now);
+                }
             }
             Action::UninstallFence(blocked) => {
                 all.for_each(|vip| kernel.set(vip, Entry::Fenced, None, now));

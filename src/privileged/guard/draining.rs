@@ -133,7 +133,7 @@ impl Moves {
         }
     }
 
-    /// Whether it does harm if the kernel refuses the table. A kernel without a family also refuses the removal of its table, and the
+    /// Whether the moves need the table of this family. A kernel without a family also refuses the removal of its table, and the
     /// [`example`](Self::example) has to pass on a kernel without IPv6.
     fn needs_table(&self, family: Family) -> bool {
         if family == Family::Ipv6 {

@@ -2,6 +2,7 @@
 //!
 //! The guard undoes what other programs do to them: a reload of the host's firewall removes them, or loads a saved copy.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -209,9 +210,12 @@ impl Firewall {
     /// After such a change the guard does not wait for the kernel: it is still busy with that program, and holds would end meanwhile.
     pub(super) async fn maintain(&mut self, rules_changed: bool, guard: &mut Guard, interfaces: &Interfaces) {
         let own_ports = self.fence.iter().map(Fence::port).chain(self.move_rules.iter().map(MoveRules::port));
-        let changes = self.changes.as_ref().filter(|_| rules_changed);
-        let changed = changes.map(|changes| changes.get_ref().read(&self.table, &Vec::from_iter(own_ports)));
-        let changed = changed.unwrap_or_default();
+        let changed = match &self.changes {
+            Some(socket) if rules_changed => {
+                socket.get_ref().read(&self.table, &own_ports.collect::<Vec<_>>())
+            }
+            _ => BTreeSet::new(),
+        };
         if changed.contains(&Family::Inet) {
             self.remove_unused_forwarding();
         }
