@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -27,8 +27,8 @@ const BACKLOG: i32 = 1024;
 /// enough.
 const PAUSE: Duration = Duration::from_millis(20);
 const FEW: u32 = 500;
-/// The numbers that a download gets at once.
-const BLOCK: u32 = 64;
+/// A download gets each number this many times at once. Handling them one by one, thousands of downloads would need a whole core.
+const BLOCK: usize = 64;
 /// A connection on which an expected answer does not arrive within this time is lost.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The size of a download's buffers in bytes. Large ones would hide a short stall.
@@ -133,9 +133,7 @@ async fn use_all(streams: Vec<BlockingStream>, shared: Arc<Shared>) -> Vec<io::R
 async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared>) -> io::Result<Duration> {
     let kind = KINDS[index % KINDS.len()];
     stream.set_nonblocking(true)?;
-    // With a system call for each number, thousands of downloads would need a whole core.
-    let mut stream =
-        BufReader::with_capacity(BLOCK as usize * size_of::<u32>(), TcpStream::from_std(stream)?);
+    let mut stream = TcpStream::from_std(stream)?;
     let pause = PAUSE * (shared.progress.len() as u32).div_ceil(FEW);
     stream.write_u8(kind as u8).await?;
     stream.write_u32(pause.as_millis() as u32).await?;
@@ -147,12 +145,13 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
             Traffic::Idle if !is_last => {}
             Traffic::Echo | Traffic::Idle => {
                 stream.write_u32(number).await?;
-                check(answer(&mut stream).await?, number)?;
+                expect(&mut stream, number, 1).await?;
             }
-            Traffic::Download | Traffic::Push => check(answer(&mut stream).await?, number)?,
+            Traffic::Download => expect(&mut stream, number, BLOCK).await?,
+            Traffic::Push => expect(&mut stream, number, 1).await?,
             Traffic::Upload if is_last => {
                 stream.write_u32(u32::MAX).await?;
-                check(answer(&mut stream).await?, number)?;
+                expect(&mut stream, number, 1).await?;
             }
             Traffic::Upload => stream.write_u32(number).await?,
         }
@@ -171,15 +170,15 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
     Ok(longest)
 }
 
-async fn answer(stream: &mut BufReader<TcpStream>) -> io::Result<u32> {
-    timeout(ANSWER_TIMEOUT, stream.read_u32()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
-fn check(number: u32, expected: u32) -> io::Result<()> {
-    if number == expected {
+/// Reads `count` copies of a number.
+async fn expect(stream: &mut TcpStream, number: u32, count: usize) -> io::Result<()> {
+    let expected = number.to_be_bytes().repeat(count);
+    let mut received = vec![0; expected.len()];
+    timeout(ANSWER_TIMEOUT, stream.read_exact(&mut received)).await??;
+    if received == expected {
         Ok(())
     } else {
-        Err(io::Error::other(format!("received {number} instead of {expected}")))
+        Err(io::Error::other(format!("received {received:?} instead of {number}")))
     }
 }
 
@@ -204,16 +203,18 @@ async fn serve_one(mut stream: TcpStream) -> io::Result<()> {
     let pause = Duration::from_millis(stream.read_u32().await?.into());
     if kind == Traffic::Download as u8 || kind == Traffic::Push as u8 {
         let count = if kind == Traffic::Push as u8 { 1 } else { BLOCK };
-        for first in (0..).step_by(count as usize) {
-            let numbers: Vec<u8> = (first..first + count).flat_map(u32::to_be_bytes).collect();
-            stream.write_all(&numbers).await?;
+        for number in 0_u32.. {
+            stream.write_all(&number.to_be_bytes().repeat(count)).await?;
             sleep(pause).await;
         }
     }
     for number in 0.. {
         match (stream.read_u32().await?, kind == Traffic::Upload as u8) {
             (u32::MAX, true) => return stream.write_u32(number).await,
-            (received, true) => check(received, number)?,
+            (received, true) if received == number => {}
+            (received, true) => {
+                return Err(io::Error::other(format!("received {received} instead of {number}")));
+            }
             (received, false) => stream.write_u32(received).await?,
         }
     }
