@@ -6,6 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use serde_json::Value;
@@ -18,7 +19,7 @@ use crate::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("prometheus::one_active_node_of_five_before_and_after_a_failover", one_active_node_of_five),
     Test::inside("prometheus::promtool_accepts_the_metrics", promtool_is_content),
-    Test::outside("prometheus::the_rules_pass_their_own_tests", rules_pass),
+    Test::outside("prometheus::the_rules_pass_their_own_tests", rules_pass).within(Duration::from_secs(180)),
 ];
 
 /// The address of Prometheus on the loopback interface of the lab's hub.
