@@ -10,7 +10,7 @@ use chitchat::{ChitchatId, NodeState};
 
 use chinthe_config as config;
 
-/// The key of a node's state. A node has the value [`LEFT`] before it stops, and another value while it runs.
+/// The key of a node's state. A node has the value `left` before it stops, and another value while it runs.
 pub const STATE: &str = "st";
 pub(super) const LEFT: &str = "left";
 

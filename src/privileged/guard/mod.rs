@@ -16,7 +16,7 @@
 //!   takes over at once.
 //! * The daemon hangs: it does not renew its holds. The guard does the same at their deadlines.
 //! * The guard dies or hangs: the daemon gets no answer. It lets the launcher start another guard, which continues the holds.
-//! * Both die or hang: no beacons leave this node any more, and so the [`fence`] in the kernel blocks the VIPs after about
+//! * Both die or hang: no beacons leave this node any more, and so the fence in the kernel blocks the VIPs after about
 //!   three intervals. The addresses also have a lifetime of two seconds, the *lease*. As no guard renews it, the kernel
 //!   removes them.
 

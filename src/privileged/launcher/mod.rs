@@ -192,7 +192,7 @@ impl Launcher {
         self.send(&Request::Kill(role), None)
     }
 
-    /// Binds the socket of a service and makes it [transparent](make_transparent). Without the permission, the launcher does it.
+    /// Binds the socket of a service and sets `IP_TRANSPARENT`. Without the permission, the launcher does it.
     pub fn bind(&self, socket: BorrowedFd<'_>, address: SocketAddr) -> io::Result<()> {
         let bind = || Ok(rustix::net::bind(socket, &address)?);
         match make_transparent(socket).and_then(|()| bind()) {
