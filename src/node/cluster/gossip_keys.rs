@@ -347,6 +347,8 @@ pub(crate) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use super::*;
     use chinthe_core::AdminState;
     use chinthe_report::status::ProblemKind;
@@ -470,14 +472,16 @@ mod tests {
         assert!(read[1].message.starts_with("\"??\"??"), "{}", read[1].message);
     }
 
+    static EXAMPLE: LazyLock<Config> =
+        LazyLock::new(|| chinthe_config::parse(&chinthe_config::example(), "example").unwrap().0);
+
     proptest! {
         #[test]
         fn parsing_never_panics(value in "[ -~]{0,80}", values in prop::collection::btree_map("[a-z/0-9]{0,20}", "[ -~]{0,20}", 0..4)) {
             let _ = parse_override(&value, CLOCKS);
             let _ = overrides(&values, CLOCKS).count();
-            let (config, _) = chinthe_config::parse(&chinthe_config::example(), "example").unwrap();
-            let _ = health_view(&values, &config.services[0], "");
-            let _ = failovers(&values, &config).count();
+            let _ = health_view(&values, &EXAMPLE.services[0], "");
+            let _ = failovers(&values, &EXAMPLE).count();
             let _ = problems(&values);
         }
     }
