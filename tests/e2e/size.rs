@@ -20,13 +20,14 @@ pub(crate) const TESTS: &[Test] = &[
     )
     .alone()
     .long(),
-    Test::inside("size::300_vips_are_taken_over_and_handed_back_with_one_move_each", many_vips)
+    Test::inside("size::many_vips_are_taken_over_and_handed_back_with_one_move_each", many_vips)
         .alone()
         .long(),
     Test::inside("size::two_daemons_on_one_machine_have_a_fence_each", two_daemons_on_one_machine),
 ];
 
-const MANY: usize = 300;
+/// The number of VIPs. An unoptimized daemon is too slow for 300: `cargo test --release --test e2e -- size:: --ignored` tests those.
+const MANY: usize = if cfg!(debug_assertions) { 60 } else { 300 };
 
 /// The configuration of a second daemon on a machine, with an address, ports and a socket of its own.
 const SECOND: &str = r#"
