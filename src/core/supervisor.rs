@@ -34,6 +34,8 @@ pub struct Supervisor {
     answer_timeout: Duration,
     /// When the guard counts as hung, unless it sends a report before.
     answer_due: Option<Time>,
+    /// Orders that need an answer are recorded, but not sent yet.
+    has_unsent_orders: bool,
     /// When the guard was started; `None` unless it follows one that was lost.
     restarted_at: Option<Time>,
     /// The configuration has changed since the latest guard was started.
@@ -64,7 +66,14 @@ impl Supervisor {
             // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard removes its addresses.
             (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
             (State::Missing { .. }, _) | (_, VipOrder::Announce { .. }) => {}
-            _ => _ = self.answer_due.get_or_insert(now + self.answer_timeout),
+            _ => self.has_unsent_orders = true,
+        }
+    }
+
+    /// Starts the time for the guard's answer. The daemon may have stalled since it recorded the orders.
+    pub fn record_orders_sent(&mut self, now: Time) {
+        if std::mem::take(&mut self.has_unsent_orders) {
+            self.answer_due.get_or_insert(now + self.answer_timeout);
         }
     }
 
@@ -131,7 +140,7 @@ impl Supervisor {
     /// The guard has ended. The next one starts at once, except after one that was lost right after its start.
     pub fn lose(&mut self, now: Time) {
         let at_once = self.restarted_at.is_none_or(|at| now.since(at) >= RESTART_INTERVAL);
-        self.answer_due = None;
+        (self.answer_due, self.has_unsent_orders) = (None, false);
         self.state = State::Missing {
             restart_at: if at_once { now } else { now + RESTART_INTERVAL },
             holds_end_at: at_once.then(|| now + HOLD_WITHOUT_GUARD),

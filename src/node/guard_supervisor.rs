@@ -172,6 +172,7 @@ impl GuardSupervisor {
     /// Sends the orders since the last call. Those that the guard has no room for follow with the next call.
     pub(super) fn send_orders(&mut self) {
         self.with_guard(|guard| guard.send_orders());
+        self.supervisor.record_orders_sent(clock::now());
     }
 
     /// The next reports, if some have arrived.
@@ -399,9 +400,11 @@ mod tests {
             None,
             "it owes no answer"
         );
-        supervisor.record_order(&order, now);
-        supervisor.record_order(&order, now + timeout / 2);
-        assert_eq!(supervisor.next_deadline(), Some(now + timeout), "the first order counts");
+        for sent_at in [now, now + timeout / 2] {
+            supervisor.record_order(&order, Time::ZERO);
+            supervisor.record_orders_sent(sent_at);
+        }
+        assert_eq!(supervisor.next_deadline(), Some(now + timeout), "the sending of the first order counts");
         supervisor.extend_answer_time(now + timeout);
         let end = now + timeout * 2;
         assert_eq!(supervisor.next_action(&mut core, now + timeout, end), None);

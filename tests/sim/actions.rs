@@ -147,7 +147,9 @@ impl World {
     }
 
     fn send_orders(&mut self, index: usize) {
+        let local = self.local(index);
         let daemon = self.daemon_mut(index);
+        daemon.supervisor.record_orders_sent(local);
         let orders = std::mem::take(&mut daemon.orders);
         let Some(guard) = daemon.guard.filter(|_| !orders.is_empty()) else { return };
         let at = (self.now + self.random.up_to(CHANNEL_DELAY)).max(self.machines[index].last_order_at);

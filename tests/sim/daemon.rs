@@ -26,7 +26,7 @@ pub(crate) struct Daemon {
     /// Increases with every start.
     pub(crate) incarnation: u64,
     pub(crate) core: Core,
-    supervisor: Supervisor,
+    pub(crate) supervisor: Supervisor,
     pacing: Pacing,
     shutdown: Option<Shutdown>,
     /// SIGSTOP: all that arrives has to wait.
