@@ -258,8 +258,10 @@ fn output_chain(sandbox: Sandbox) -> Outcome {
     let is_reported_by = |node: &Node| {
         node.status().is_ok_and(|status| status["problems"].to_string().contains("draining_blocked"))
     };
+    // Half of the connections have IPv4. Their packets pass, and must not hide the others.
     let strict = "add chain inet firewall output { type filter hook output priority filter; policy drop; }; \
-                  add rule inet firewall output ct state new,established,related accept";
+                  add rule inet firewall output ct state new,established,related accept; \
+                  add rule inet firewall output meta nfproto ipv4 ct state untracked accept";
     nft(ha2.machine(), &[strict])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;

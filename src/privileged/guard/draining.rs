@@ -162,9 +162,9 @@ pub(super) struct MoveRules {
     /// The answers to renewals that the kernel has not finished, or that were not read yet.
     renewals: Vec<PendingAnswer>,
     /// The requests for the sets `copied` and `sent` that were not read yet.
-    listings: Vec<[PendingAnswer; 2]>,
-    /// The number of renewals that found copies, since the last one that found a sent copy.
-    misses: u32,
+    listings: Vec<(Family, [PendingAnswer; 2])>,
+    /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a sent copy.
+    misses: [u32; 2],
     /// False if [`try_out`](Self::try_out) has failed.
     is_supported: bool,
 }
@@ -180,7 +180,7 @@ impl MoveRules {
             installed: None,
             renewals: Vec::new(),
             listings: Vec::new(),
-            misses: 0,
+            misses: [0; 2],
             is_supported: true,
         })
     }
@@ -233,7 +233,7 @@ impl MoveRules {
             // The renewal empties both sets.
             if moves.addresses_in(family).any(|moved| moved.old_holders.macs().next().is_some()) {
                 let list = |set| self.requests.send(list_elements(family, &self.table, set));
-                self.listings.push(["copied", "sent"].map(list));
+                self.listings.push((family, ["copied", "sent"].map(list)));
             }
         }
         let answer = self.send(&moves);
@@ -256,18 +256,19 @@ impl MoveRules {
         let has_elements = |answer: io::Result<Answer>| {
             Some(answer.and_then(Answer::accepted).ok()?.iter().any(|part| keys(part).next().is_some()))
         };
-        self.listings.retain_mut(|[copied, sent]| {
+        self.listings.retain_mut(|(family, [copied, sent])| {
+            let misses = &mut self.misses[usize::from(*family == Family::Ipv6)];
             // The kernel answers in the order of the requests.
             let Some(sent) = sent.take() else { return true };
             match (copied.take().and_then(has_elements), has_elements(sent)) {
-                (_, Some(true)) => self.misses = 0,
-                (Some(true), Some(false)) => self.misses = self.misses.saturating_add(1),
+                (_, Some(true)) => *misses = 0,
+                (Some(true), Some(false)) => *misses = misses.saturating_add(1),
                 _ => {}
             }
             false
         });
         // One miss can be a copy that was on its way while the sets were emptied.
-        self.misses > before.max(1)
+        self.misses.into_iter().zip(before).any(|(misses, before)| misses > before.max(1))
     }
 
     /// Lets the next change write all tables, because the kernel may have other ones.
