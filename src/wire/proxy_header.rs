@@ -12,6 +12,12 @@ const PROXY: u8 = 0x21;
 const LONGEST_LINE: usize = 107;
 /// The longest accepted header of version 2, as in haproxy.
 pub const LONGEST: usize = 16 * 1024;
+/// The bytes of a header of version 2 in front of the addresses.
+const FIXED_PART: usize = 16;
+/// The types of further fields whose length has a limit (section 2.2).
+const AUTHORITY: u8 = 0x02;
+const CHECKSUM: u8 = 0x03;
+const UNIQUE_ID: u8 = 0x05;
 
 /// The text header of version 1 for a connection from `client` to `target`. `None`: the connection is no client's.
 pub fn version_1(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
@@ -87,17 +93,17 @@ fn read_version_1(bytes: &[u8]) -> Option<Header> {
 }
 
 fn read_version_2(bytes: &[u8]) -> Option<Header> {
-    let Some((start @ &[.., command, family, high, low], _)) = bytes.split_first_chunk::<16>() else {
+    let Some((start @ &[.., command, family, high, low], _)) = bytes.split_first_chunk::<FIXED_PART>() else {
         return Some(Header::Incomplete);
     };
     let length = start.len() + usize::from(u16::from_be_bytes([high, low]));
     if length > LONGEST || !matches!(command, LOCAL | PROXY) {
         return None;
     }
-    let Some(body) = bytes.get(start.len()..length) else { return Some(Header::Incomplete) };
+    let Some(header) = bytes.get(..length) else { return Some(Header::Incomplete) };
     let addresses = match (command, family) {
-        (PROXY, 0x11) => Some(read_addresses::<4>(body)?),
-        (PROXY, 0x21) => Some(read_addresses::<16>(body)?),
+        (PROXY, 0x11) => Some(read_addresses::<4>(header)?),
+        (PROXY, 0x21) => Some(read_addresses::<16>(header)?),
         // The sender's own connection, an unknown protocol, UDP, or a Unix socket.
         (LOCAL, _) | (_, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => None,
         _ => return None,
@@ -105,16 +111,45 @@ fn read_version_2(bytes: &[u8]) -> Option<Header> {
     Some(Header::Complete { length, addresses })
 }
 
-/// Ignores the further fields (TLVs) behind the ports.
-fn read_addresses<const LENGTH: usize>(body: &[u8]) -> Option<(SocketAddr, SocketAddr)>
+/// `None` if the header is too short, or a field behind the ports is malformed.
+fn read_addresses<const LENGTH: usize>(header: &[u8]) -> Option<(SocketAddr, SocketAddr)>
 where
     IpAddr: From<[u8; LENGTH]>,
 {
-    let (client, rest) = body.split_first_chunk::<LENGTH>()?;
+    let (client, rest) = header.get(FIXED_PART..)?.split_first_chunk::<LENGTH>()?;
     let (target, rest) = rest.split_first_chunk::<LENGTH>()?;
     let (client_port, rest) = rest.split_first_chunk()?;
+    let (target_port, fields) = rest.split_first_chunk()?;
+    check_fields(header, fields)?;
     let address = |ip: [u8; LENGTH], port| SocketAddr::new(ip.into(), u16::from_be_bytes(port));
-    Some((address(*client, *client_port), address(*target, *rest.first_chunk()?)))
+    Some((address(*client, *client_port), address(*target, *target_port)))
+}
+
+/// Checks the `fields` (TLVs) with which `header` ends: their lengths, and the checksum if there is one.
+fn check_fields(header: &[u8], mut fields: &[u8]) -> Option<()> {
+    let mut has_checksum = false;
+    while !fields.is_empty() {
+        let (&[kind, high, low], rest) = fields.split_first_chunk()?;
+        let (value, next) = rest.split_at_checked(u16::from_be_bytes([high, low]).into())?;
+        let is_valid = match kind {
+            AUTHORITY => value.len() <= 255,
+            UNIQUE_ID => value.len() <= 128,
+            // A second one is refused, because each costs a pass over the whole header.
+            CHECKSUM => {
+                let parts = [&header[..header.len() - rest.len()], &[0; 4], next];
+                !std::mem::replace(&mut has_checksum, true) && value == crc32c(&parts.concat()).to_be_bytes()
+            }
+            _ => true,
+        };
+        fields = is_valid.then_some(next)?;
+    }
+    Some(())
+}
+
+/// The checksum of RFC 4960 appendix B.
+fn crc32c(bytes: &[u8]) -> u32 {
+    let shift = |sum: u32, _| (sum >> 1) ^ ((sum & 1) * 0x82f6_3b78);
+    !bytes.iter().fold(u32::MAX, |sum, byte| (0..8).fold(sum ^ u32::from(*byte), shift))
 }
 
 #[cfg(test)]
@@ -184,5 +219,27 @@ mod tests {
         let ipv6 = version_2(Some(addresses("[2001:db8::1]:258", "[2001:db8::69]:80")));
         assert_eq!((ipv6.len(), &ipv6[12..18]), (52, &[0x21, 0x21, 0, 36, 0x20, 0x01][..]));
         assert_eq!(version_2(None)[12..], [0x20, 0, 0, 0]);
+    }
+
+    #[test]
+    fn further_fields_must_fill_the_header_exactly_and_its_checksum_must_be_right() {
+        let with = |fields: &[u8]| {
+            let mut header = version_2(Some(addresses("192.0.2.1:1", "192.0.2.69:80")));
+            header[15] += fields.len() as u8;
+            [&header, fields].concat()
+        };
+        assert_eq!(crc32c(b"123456789"), 0xe306_9283);
+        let sum = crc32c(&with(&[CHECKSUM, 0, 4, 0, 0, 0, 0, 4, 0, 0])).to_be_bytes();
+        for (fields, is_valid) in [
+            (&[AUTHORITY, 0, 1, b'a', 0xe0, 0, 0][..], true),
+            (&[AUTHORITY, 0, 2, b'a'], false),
+            (&[AUTHORITY, 0, 1, b'a', 0xe0, 0], false),
+            (&[&[UNIQUE_ID, 0, 129][..], &[7; 129]].concat(), false),
+            (&[&[CHECKSUM, 0, 4][..], &sum, &[4, 0, 0]].concat(), true),
+            (&[&[CHECKSUM, 0, 4][..], &sum, &[0xe0, 0, 0]].concat(), false),
+            (&[CHECKSUM, 0, 0], false),
+        ] {
+            assert_eq!(read(&with(fields)) != Header::Malformed, is_valid, "{fields:?}");
+        }
     }
 }
