@@ -58,7 +58,7 @@ pub struct Target {
     pub address: SocketAddr,
     /// Relative share of the new connections.
     pub weight: u16,
-    /// How many connections the backend may have at once, over all workers. `None` means no limit.
+    /// How many connections this address may have at once, over all workers. `None` means no limit.
     pub max_connections: Option<usize>,
     /// The header with the client's address, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
@@ -90,8 +90,6 @@ struct BalancedPool {
     targets: Vec<(Target, Arc<Load>)>,
     /// How many of the targets are from `fallback`.
     fallback: usize,
-    /// The weight of each target's whole backend, which can have several addresses.
-    backend_weights: Vec<usize>,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
     has_unchecked: bool,
@@ -118,8 +116,9 @@ impl PoolTable {
     /// Also updates since when the `services` are unserved.
     pub(super) fn new(mut pools: Pools, services: &mut ServiceTable) -> Self {
         let ids: Vec<ServiceId> = services.ids().collect();
+        services.remove_unused_loads();
         let pool = |id: &ServiceId| {
-            BalancedPool::new(pools.remove(id).unwrap_or_default(), |backend| services.load(backend))
+            BalancedPool::new(pools.remove(id).unwrap_or_default(), |target| services.load(target))
         };
         let mut pools: Vec<BalancedPool> = ids.iter().map(pool).collect();
         let now = now();
@@ -215,7 +214,7 @@ impl PoolTable {
     }
 }
 
-/// A possible target: its index, and how many connections its backend has.
+/// A possible target: its index, and how many connections it has.
 #[derive(Debug, Clone, Copy)]
 struct Choice {
     index: usize,
@@ -223,17 +222,12 @@ struct Choice {
 }
 
 impl BalancedPool {
-    fn new(pool: Pool, mut load_of: impl FnMut(BackendId) -> Arc<Load>) -> Self {
+    fn new(pool: Pool, mut load_of: impl FnMut(&Target) -> Arc<Load>) -> Self {
         let cycle = pool.cycle();
         let targets = pool.targets.iter().chain(&pool.fallback);
-        let weight_of = |backend: BackendId| {
-            let targets = pool.targets.iter().filter(|target| target.backend == backend);
-            targets.map(|target| usize::from(target.weight)).sum()
-        };
         Self {
-            backend_weights: pool.targets.iter().map(|target| weight_of(target.backend)).collect(),
             balance: pool.balance,
-            targets: targets.map(|target| (*target, load_of(target.backend))).collect(),
+            targets: targets.map(|target| (*target, load_of(target))).collect(),
             fallback: pool.fallback.len(),
             cycle,
             has_unchecked: pool.has_unchecked,
@@ -283,9 +277,9 @@ impl BalancedPool {
         chosen.or_else(|| (main..self.targets.len()).find_map(usable))
     }
 
-    /// Compares the connections of two targets' backends, relative to their weights, as they would be with another one.
+    /// Compares the connections of two targets, relative to their weights, as they would be with another one.
     fn compare_connections(&self, a: Choice, b: Choice) -> Ordering {
-        let weight = |choice: Choice| self.backend_weights[choice.index];
+        let weight = |choice: Choice| usize::from(self.targets[choice.index].0.weight);
         ((a.open + 1) * weight(b)).cmp(&((b.open + 1) * weight(a)))
     }
 }
@@ -311,7 +305,7 @@ fn mix(number: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The open connections to a backend, over all workers.
+/// The open connections to one address of a backend, over all workers.
 #[derive(Debug, Default)]
 pub(super) struct Load(AtomicUsize);
 
@@ -334,14 +328,19 @@ impl Load {
     }
 }
 
-/// Counts a connection towards the limit of its backend until it is dropped.
+/// Counts a connection towards the limit of its target until it is dropped.
 #[derive(Debug)]
 pub(super) struct BackendPermit(Option<Arc<Load>>);
 
 impl BackendPermit {
+    /// The open connections of the target, this one included.
+    pub(super) fn open(&self) -> usize {
+        self.0.as_ref().map_or(0, |load| load.open())
+    }
+
     /// Leaves the connection counted. [`Load::remove_one`] has to follow.
-    pub(super) fn keep(mut self) {
-        self.0 = None;
+    pub(super) fn keep(mut self) -> Arc<Load> {
+        self.0.take().unwrap_or_default()
     }
 }
 
@@ -440,8 +439,8 @@ mod tests {
     }
 
     fn table(pool: Pool) -> PoolTable {
-        let mut loads = BTreeMap::<BackendId, Arc<Load>>::new();
-        let load_of = |backend| Arc::clone(loads.entry(backend).or_default());
+        let mut services = ServiceTable::default();
+        let load_of = |target: &Target| services.load(target);
         PoolTable { services: vec![BalancedPool::new(pool, load_of)], has_limits: false }
     }
 
@@ -508,6 +507,24 @@ mod tests {
         let at = |port| Target { address: (Ipv4Addr::LOCALHOST, port).into(), ..target(1, 1) };
         let chosen = chosen(Balance::LeastConnections, vec![target(0, 2), at(80), at(81)], 300);
         assert_eq!([0, 1].map(|backend| count(&chosen, backend)), [150, 150]);
+    }
+
+    #[test]
+    fn leastconn_and_max_connections_count_each_address_of_a_backend() {
+        let at = |port| Target {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            max_connections: Some(3),
+            ..target(1, 1)
+        };
+        let targets = vec![at(80), at(81)];
+        let pools = table(Pool { balance: Balance::LeastConnections, targets, ..Pool::default() });
+        let connect = |turn| BackendSelection::new(SERVICE, turn, None).next(&pools);
+        let mut open: Vec<_> = (0..9).map_while(connect).collect();
+        assert_eq!(open.len(), 6);
+        open.retain(|(target, _)| target.address.port() == 80);
+        open.pop();
+        let next: Vec<_> = (0..2).map_while(connect).collect();
+        assert_eq!(next.iter().map(|(target, _)| target.address.port()).collect::<Vec<_>>(), [81, 81]);
     }
 
     #[test]

@@ -529,13 +529,7 @@ impl Connection {
         let counters = context.counters(self.service);
         counters.count_connect(duration);
         context.retry_waiting |= counters.waiting.get() > 0;
-        let counters = context.backend_counters(target.backend).cloned();
-        if let Some(counters) = &counters {
-            counters.connections.add(1);
-            counters.active.add(1);
-            // `Relay::close` gives the permit back through these counters.
-            permit.keep();
-        }
+        let counters = context.count_connection(&target, permit);
         self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
     }
 

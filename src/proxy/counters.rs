@@ -210,22 +210,23 @@ pub(super) struct WorkerBackendCounters {
     connect_failures: [Count; ConnectFailure::VARIANTS.len()],
     pub(super) received: Count,
     pub(super) sent: Count,
+}
+
+/// Where one worker counts its connections to one address of a backend. They share this, which keeps each of them small.
+#[derive(Debug)]
+pub(super) struct TargetCounters {
+    pub(super) backend: Arc<WorkerBackendCounters>,
     /// The open connections over all workers.
     pub(super) load: Arc<Load>,
 }
 
 impl WorkerCounters {
     /// The counters for the next plan. `services` are ordered by [`ServiceIndex`].
-    pub(super) fn for_services(
-        &self,
-        services: &[ServicePlan],
-        mut load_of: impl FnMut(BackendId) -> Arc<Load>,
-    ) -> Self {
+    pub(super) fn for_services(&self, services: &[ServicePlan]) -> Self {
         let mut next = Self { services: self.services.clone(), backends: BTreeMap::new() };
         next.services.resize_with(services.len(), Arc::default);
         for id in services.iter().flat_map(|service| &service.backends) {
-            let new = || Arc::new(WorkerBackendCounters { load: load_of(*id), ..Default::default() });
-            next.backends.insert(*id, self.backends.get(id).cloned().unwrap_or_else(new));
+            next.backends.insert(*id, self.backends.get(id).cloned().unwrap_or_default());
         }
         next
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::connection::Outcome;
 use super::connection_record::End;
-use super::counters::{Bytes, WorkerBackendCounters};
+use super::counters::{Bytes, TargetCounters};
 use super::flow::{Flow, Progress};
 use super::side::Side;
 use super::worker_context::WorkerContext;
@@ -16,7 +16,7 @@ use chinthe_core::Time;
 #[derive(Debug)]
 pub(super) struct Relay {
     /// Still counts after the backend was removed from the plan.
-    counters: Option<Arc<WorkerBackendCounters>>,
+    counters: Arc<TargetCounters>,
     pub(super) backend: Side,
     /// From the client to the backend.
     upload: Flow,
@@ -26,7 +26,7 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) fn new(backend: Side, counters: Option<Arc<WorkerBackendCounters>>, now: Time) -> Self {
+    pub(super) fn new(backend: Side, counters: Arc<TargetCounters>, now: Time) -> Self {
         let (upload, download) = Default::default();
         Self { counters, backend, upload, download, last_activity: now }
     }
@@ -54,10 +54,8 @@ impl Relay {
         }
         if up.is_active || down.is_active {
             self.last_activity = context.now;
-            if let Some(counters) = &self.counters {
-                counters.received.add(up.written);
-                counters.sent.add(down.written);
-            }
+            self.counters.backend.received.add(up.written);
+            self.counters.backend.sent.add(down.written);
         }
         let outcome = if self.upload.is_done() && self.download.is_done() {
             Outcome::Close(End::Closed)
@@ -114,17 +112,15 @@ impl Relay {
         }
     }
 
-    /// The open connections to the backend, this one included. 0 after its removal from the plan.
+    /// The open connections to the backend's address, this one included.
     pub(super) fn backend_connections(&self) -> usize {
-        self.counters.as_ref().map_or(0, |counters| counters.load.open())
+        self.counters.load.open()
     }
 
     /// Closes both sides. A reset is passed on.
     pub(super) fn close(self, client: Side) {
-        if let Some(counters) = &self.counters {
-            counters.active.subtract_one();
-            counters.load.remove_one();
-        }
+        self.counters.backend.active.subtract_one();
+        self.counters.load.remove_one();
         match (client.is_reset, self.backend.is_reset) {
             (true, true) => {}
             (true, false) => self.backend.close_and_free_port(),

@@ -1,10 +1,11 @@
 //! The services of the current plan and of earlier ones, with what must survive a reload: counters, turns and sources.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::backend_selection::Load;
+use super::backend_selection::{Load, Target};
 use super::counters::WorkerCounters;
 use super::sources::SourceCounts;
 use super::{Plan, ServicePlan};
@@ -18,8 +19,8 @@ pub(super) struct ServiceTable {
     services: Vec<ServicePlan>,
     shared: Vec<Arc<SharedCounts>>,
     sources: Vec<Arc<SourceCounts>>,
-    /// The open connections to each backend, also to removed ones.
-    loads: BTreeMap<BackendId, Arc<Load>>,
+    /// The open connections to each address of a backend, also to removed ones.
+    loads: BTreeMap<(BackendId, SocketAddr), Arc<Load>>,
     /// Since when each service has had neither a usable nor an unchecked backend.
     pub(super) unserved_since: Vec<Option<Time>>,
     /// One entry per worker.
@@ -79,8 +80,7 @@ impl ServiceTable {
         self.sources.resize_with(self.services.len(), Arc::default);
         self.unserved_since.resize(self.services.len(), None);
         for counters in &mut self.counters {
-            let load_of = |backend| Arc::clone(self.loads.entry(backend).or_default());
-            *counters = Arc::new(counters.for_services(&self.services, load_of));
+            *counters = Arc::new(counters.for_services(&self.services));
         }
         let worker_plan = |counters: &Arc<WorkerCounters>| WorkerPlan {
             services: self.services.clone(),
@@ -100,8 +100,13 @@ impl ServiceTable {
         entries.into_iter().filter_map(|(id, entry)| Some((self.index_of(id)?, entry))).collect()
     }
 
-    pub(super) fn load(&mut self, backend: BackendId) -> Arc<Load> {
-        Arc::clone(self.loads.entry(backend).or_default())
+    pub(super) fn load(&mut self, target: &Target) -> Arc<Load> {
+        Arc::clone(self.loads.entry((target.backend, target.address)).or_default())
+    }
+
+    /// Removes the loads that neither pools nor connections refer to. The addresses of a name can change without end.
+    pub(super) fn remove_unused_loads(&mut self) {
+        self.loads.retain(|_, load| Arc::strong_count(load) > 1);
     }
 
     /// Ids of all services, ordered by [`ServiceIndex`].

@@ -59,7 +59,7 @@ struct Backend {
     target: Target,
     socket: UdpSocket,
     counters: Arc<WorkerBackendCounters>,
-    _permit: BackendPermit,
+    permit: BackendPermit,
 }
 
 /// Each session needs a local port. A quarter of them stays free for health checks and name lookups.
@@ -99,7 +99,7 @@ impl Backend {
                     let counters = context.backend_counters(target.backend).cloned().unwrap_or_default();
                     counters.connections.add(1);
                     counters.active.add(1);
-                    return Ok(Self { target, socket, counters, _permit: permit });
+                    return Ok(Self { target, socket, counters, permit });
                 }
                 // Unlike with TCP, another backend would get no port either.
                 Err(StartError::Resources | StartError::Failed(ConnectFailure::NoPort)) => {
@@ -235,7 +235,7 @@ impl Session {
             record.served = Some(Served { backend: target.backend, address, waited, connected_after });
             (record.end, record.duration) = (end, duration);
             (record.service_connections, record.node_connections) = context.open_connections(self.service);
-            record.backend_connections = self.backend.counters.load.open();
+            record.backend_connections = self.backend.permit.open();
             (context.config.log)(record);
         }
         context.counters(self.service).count_closed(duration);

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use mio::Registry;
 
-use super::backend_selection::{BackendSelection, PoolTable, Target};
+use super::backend_selection::{BackendPermit, BackendSelection, PoolTable, Target};
 use super::connect_attempt::ConnectTime;
 use super::connection_record::ConnectionRecord;
-use super::counters::{WorkerBackendCounters, WorkerServiceCounters};
+use super::counters::{TargetCounters, WorkerBackendCounters, WorkerServiceCounters};
 use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::{Source, SourceLimits, SourcePermit};
@@ -29,6 +29,8 @@ pub(super) struct WorkerContext {
     pub(super) retry_waiting: bool,
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
+    /// Emptied when plan or pools change.
+    target_counters: BTreeMap<(BackendId, SocketAddr), Arc<TargetCounters>>,
     pub(super) buffers: TransferBuffers,
     /// This host has run out of file descriptors, memory or ports. The worker then pauses accepting.
     pub(super) out_of_resources: bool,
@@ -55,6 +57,7 @@ impl WorkerContext {
             retry_waiting: false,
             plan,
             connect_times: BTreeMap::new(),
+            target_counters: BTreeMap::new(),
             out_of_resources: false,
             next_tag: 0,
             source_limit_reports: ReportLimiter::default(),
@@ -66,6 +69,7 @@ impl WorkerContext {
     pub(super) fn set_pools(&mut self, pools: Arc<PoolTable>) -> Vec<(ServiceIndex, SocketAddr)> {
         let closed = pools.closed_since(&self.pools);
         self.pools = pools;
+        self.target_counters.clear();
         self.pools_version += 1;
         self.retry_waiting |= self.plan.counters.has_waiting_clients();
         closed
@@ -73,6 +77,7 @@ impl WorkerContext {
 
     pub(super) fn set_plan(&mut self, plan: WorkerPlan) {
         self.connect_times.retain(|id, _| plan.counters.backend(*id).is_some());
+        self.target_counters.clear();
         self.plan = plan;
     }
 
@@ -221,6 +226,18 @@ impl WorkerContext {
     /// `None` if the plan does not have this backend any more.
     pub(super) fn backend_counters(&self, backend: BackendId) -> Option<&Arc<WorkerBackendCounters>> {
         self.plan.counters.backend(backend)
+    }
+
+    /// Counts an established connection. `Relay::close` gives the permit back through the result.
+    pub(super) fn count_connection(&mut self, target: &Target, permit: BackendPermit) -> Arc<TargetCounters> {
+        let load = permit.keep();
+        let counters = self.target_counters.entry((target.backend, target.address)).or_insert_with(|| {
+            let backend = self.plan.counters.backend(target.backend).cloned().unwrap_or_default();
+            Arc::new(TargetCounters { backend, load })
+        });
+        counters.backend.connections.add(1);
+        counters.backend.active.add(1);
+        Arc::clone(counters)
     }
 
     pub(super) fn count_retry(&self, service: ServiceIndex, record: Option<&mut ConnectionRecord>) {
