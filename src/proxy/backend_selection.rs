@@ -62,12 +62,15 @@ pub struct Target {
     pub max_connections: Option<usize>,
     /// The header with the client's address, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
+    /// The first health check has no result yet. The target gets no connection, and the clients that belong to it wait. An
+    /// unspecified address stands for a name that is not resolved yet.
+    pub is_unchecked: bool,
 }
 
 impl Target {
     /// A target without a limit.
     pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
-        Self { backend, address, weight, max_connections: None, proxy_header: None }
+        Self { backend, address, weight, max_connections: None, proxy_header: None, is_unchecked: false }
     }
 
     fn is_in(&self, tried: &[Tried]) -> bool {
@@ -110,6 +113,8 @@ struct Client {
     turn: usize,
     /// The client's address, if the service needs it.
     address: Option<IpAddr>,
+    /// Whether the client waits if its best target is unchecked.
+    waits_for_check: bool,
 }
 
 impl PoolTable {
@@ -145,6 +150,11 @@ impl PoolTable {
     /// Whether the health checks have marked all backends of the service as down.
     pub(super) fn is_down(&self, service: ServiceIndex) -> bool {
         self.services.get(service.position()).is_some_and(|service| service.is_down)
+    }
+
+    /// Whether a backend of the service has not been checked yet.
+    pub(super) fn has_unchecked(&self, service: ServiceIndex) -> bool {
+        self.services.get(service.position()).is_some_and(|service| service.has_unchecked)
     }
 
     /// Whether UDP sessions may stay at this address.
@@ -247,7 +257,8 @@ impl BalancedPool {
             let (target, load) = &self.targets[index];
             let open = load.open();
             let is_full = target.max_connections.is_some_and(|limit| open >= limit);
-            (!is_full && !target.is_in(tried)).then_some(Choice { index, open })
+            let is_skipped = target.is_unchecked && !client.waits_for_check;
+            (!is_full && !is_skipped && !target.is_in(tried)).then_some(Choice { index, open })
         };
         let in_turn = |turn: usize| {
             let start = turn.checked_rem(self.cycle.len()).unwrap_or(0);
@@ -274,7 +285,8 @@ impl BalancedPool {
                 choices.max_by(|a, b| score(a).total_cmp(&score(b)))
             }
         };
-        chosen.or_else(|| (main..self.targets.len()).find_map(usable))
+        let chosen = chosen.or_else(|| (main..self.targets.len()).find_map(usable));
+        chosen.filter(|choice| !self.targets[choice.index].0.is_unchecked)
     }
 
     /// Compares the connections of two targets, relative to their weights, as they would be with another one.
@@ -287,6 +299,10 @@ impl BalancedPool {
 /// How well a client and a target fit (rendezvous hashing). The client gets the target with the highest score. If that one is lost,
 /// only its own clients change. The result is the same on every node.
 fn score(client: IpAddr, target: &Target) -> f64 {
+    if target.address.ip().is_unspecified() {
+        // Each client may belong to one of the addresses that the lookup finds.
+        return f64::INFINITY;
+    }
     let parts = [client, target.address.ip()]
         .map(|ip| to_ipv6(ip).to_bits())
         .into_iter()
@@ -367,8 +383,13 @@ pub(super) struct BackendSelection {
 impl BackendSelection {
     /// `address` is that of the client, if [`PoolTable::needs_address`].
     pub(super) fn new(service: ServiceIndex, turn: usize, address: Option<IpAddr>) -> Self {
-        let client = Client { turn, address };
+        let client = Client { turn, address, waits_for_check: true };
         Self { service, client, tried: Vec::new(), slow: Vec::new(), is_second_chance: false }
+    }
+
+    /// Lets the client have the next best target instead of an unchecked one.
+    pub(super) fn skip_unchecked(&mut self) {
+        self.client.waits_for_check = false;
     }
 
     /// The next backend to try.
@@ -383,7 +404,7 @@ impl BackendSelection {
         pools.take(self.service, self.client, &self.tried)
     }
 
-    /// After [`next`](Self::next) has found none: whether a backend is left that has reached its limit of connections.
+    /// After [`next`](Self::next) has found none: whether a backend is left that is unchecked or has reached its limit of connections.
     pub(super) fn awaits_permit(&self, pools: &PoolTable) -> bool {
         let service = pools.services.get(self.service.position());
         service.is_some_and(|service| service.targets.iter().any(|(target, _)| !target.is_in(&self.tried)))
@@ -555,6 +576,26 @@ mod tests {
         for backend in [0, 1, 2, 3] {
             let count = count(&before, backend);
             assert!(count.abs_diff(1000) < 150, "{count} clients for one of four backends");
+        }
+    }
+
+    #[test]
+    fn clients_that_belong_to_an_unchecked_backend_wait_and_the_others_get_their_own() {
+        let at =
+            |backend: u64| Target { address: ([192, 0, 2, backend as u8], 80).into(), ..target(backend, 1) };
+        for balance in [Balance::First, Balance::Source] {
+            for unchecked in [0, 1] {
+                let targets = [0, 1].map(|id| Target { is_unchecked: id == unchecked, ..at(id) }).into();
+                let pools = table(Pool { balance, targets, ..Pool::default() });
+                for (client, own) in (0..).zip(chosen(balance, vec![at(0), at(1)], 50)) {
+                    let mut selection =
+                        BackendSelection::new(SERVICE, 0, Some(Ipv4Addr::from_bits(client).into()));
+                    let backend = |next: Option<(Target, _)>| next.map(|(target, _)| target.backend.0);
+                    assert_eq!(backend(selection.next(&pools)), (own != unchecked).then_some(own));
+                    selection.skip_unchecked();
+                    assert_eq!(backend(selection.next(&pools)), Some(1 - unchecked));
+                }
+            }
         }
     }
 }

@@ -65,7 +65,7 @@ enum Stage {
 enum Awaited {
     /// A backend that becomes usable.
     Backend,
-    /// A free permit at a backend that has reached its limit.
+    /// A free permit at a backend that has reached its limit, or the first check of the client's own backend.
     Permit,
     /// The next attempts, because all backends have failed.
     Retry,
@@ -302,6 +302,12 @@ impl Connection {
             {
                 self.connect_again(slot, context)
             }
+            // A slow check must not keep the client from the other backends.
+            Stage::Waiting { until, awaited: Awaited::Permit }
+                if now >= *until && context.pools.has_unchecked(self.service) =>
+            {
+                self.connect_again(slot, context)
+            }
             Stage::Waiting { until, .. } if now >= *until => self.reject_without_backend(context),
             Stage::Waiting { .. } => Outcome::Wait,
             Stage::Relaying(relay) => {
@@ -427,7 +433,7 @@ impl Connection {
     }
 
     fn begin_selection(&mut self, context: &WorkerContext) {
-        let selection = context.select_backend(self.service, || self.client_address());
+        let selection = context.select_backend(self.service, self.accepted_at, || self.client_address());
         let pools_version = context.pools_version;
         self.stage = Stage::Connecting(Box::new(Connecting { selection, attempt: None, pools_version }));
     }

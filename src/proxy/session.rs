@@ -129,7 +129,7 @@ impl Session {
         context: &mut WorkerContext,
     ) -> Result<Self, Rejection> {
         let source = context.take_permit(service, client.address.ip())?;
-        let mut selection = context.select_backend(service, || Some(client.address));
+        let mut selection = context.select_backend(service, context.now, || Some(client.address));
         let backend = Backend::open(&mut selection, service, client, token, context)?;
         context.counters(service).active.add(1);
         Ok(Self {

@@ -163,15 +163,20 @@ impl WorkerContext {
         self.next_tag
     }
 
-    /// Starts the selection of a backend for a new connection.
+    /// Starts the selection of a backend for a client that has arrived at `since`.
     pub(super) fn select_backend(
         &self,
         service: ServiceIndex,
+        since: Time,
         client: impl FnOnce() -> Option<SocketAddr>,
     ) -> BackendSelection {
         let address = if self.pools.needs_address(service) { client() } else { None };
         let turn = self.plan.shared[service.position()].take_turn();
-        BackendSelection::new(service, turn, address.map(|address| address.ip()))
+        let mut selection = BackendSelection::new(service, turn, address.map(|address| address.ip()));
+        if self.now >= since + self.timeouts(service).queue {
+            selection.skip_unchecked();
+        }
+        selection
     }
 
     /// `None` for services without a connection log.

@@ -1,6 +1,8 @@
 //! Where the proxy sends new connections. That follows from the state of the core and the configured weights.
 
-use chinthe_config::{self as config, Config};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use chinthe_config::{self as config, Balance, Config};
 use chinthe_core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
 use chinthe_proxy::{Pool, Pools, Target};
 
@@ -17,7 +19,7 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let groups = std::iter::once(&others[..]).chain(backups.chunks(1));
     let (mut chosen, mut fallback) = (Pool::default(), Vec::new());
     for group in groups {
-        let mut pool = pool_of(group);
+        let mut pool = pool_of(group, configured.balance);
         fallback.append(&mut pool.fallback);
         // Backends that have not been checked yet are worth the wait.
         if !pool.targets.is_empty() || pool.has_unchecked {
@@ -42,23 +44,45 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     }
 }
 
-fn pool_of(backends: &[(&Backend, &config::Backend)]) -> Pool {
+fn pool_of(backends: &[(&Backend, &config::Backend)], balance: Balance) -> Pool {
     let (mut targets, mut fallback, mut has_unchecked) = (Vec::new(), Vec::new(), false);
     for (backend, configured) in backends {
         let (id, weight) = (backend.id(), backend.weight().unwrap_or(configured.weight));
         if weight > 0 {
             has_unchecked |= backend.is_unchecked();
-            let parts = backend.targets().into_iter();
             let target = |address| Target {
                 max_connections: configured.max_connections,
                 proxy_header: configured.proxy_header,
                 ..Target::new(id, address, weight)
             };
-            targets.extend(parts.map(|(address, part)| (target(address), part * f64::from(weight))));
+            for (address, part, is_unchecked) in parts(backend, balance) {
+                has_unchecked |= is_unchecked;
+                targets.push((Target { is_unchecked, ..target(address) }, part * f64::from(weight)));
+            }
             fallback.extend(backend.last_resorts().into_iter().map(target));
         }
     }
     Pool { targets: with_whole_weights(&targets), fallback, has_unchecked, ..Pool::default() }
+}
+
+/// The addresses of a backend, each with its part of the weight and whether it is unchecked.
+///
+/// With `first` and `source` each client belongs to one address. Unchecked addresses keep their places there, so that the order of
+/// the checks' results changes nothing.
+fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
+    let keeps_places =
+        matches!(balance, Balance::First | Balance::Source) && backend.admin() == AdminState::Ready;
+    let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
+    let (checked, endpoints) = (backend.targets(), backend.endpoints().iter());
+    let all = (checked.len() + endpoints.clone().filter(|endpoint| is_unchecked(endpoint)).count()) as f64;
+    let part = |endpoint: &Endpoint| {
+        let address = endpoint.address().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+        match checked.iter().find(|(known, _)| *known == address) {
+            Some((_, part)) => Some((address, part * (checked.len() as f64 / all), false)),
+            None => is_unchecked(endpoint).then_some((address, 1.0 / all, true)),
+        }
+    };
+    endpoints.filter_map(part).collect()
 }
 
 /// The proxy distributes connections by whole numbers.
@@ -77,7 +101,6 @@ fn with_whole_weights(targets: &[(Target, f64)]) -> Vec<Target> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::SocketAddr;
     use std::time::Duration;
 
     use super::*;
@@ -147,6 +170,23 @@ mod tests {
             }
             let pools = pools(&core, &config);
             assert_eq!(pools.into_values().next().map(|pool| pool.closed), Some(closed), "{option}");
+        }
+    }
+
+    #[test]
+    fn with_first_and_source_unchecked_backends_keep_their_places() {
+        for (balance, expected) in
+            [("first", &[true, true, false][..]), ("source", &[true, true, false]), ("leastconn", &[false])]
+        {
+            let (config, _, mut core) = example::started(&format!(
+                "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+                 balance = '{balance}'\nbackend = [{{ name = 'one', address = '192.0.2.1:80' }}, \
+                 {{ name = 'two', address = 'two.example:80' }}, {{ name = 'three', address = '192.0.2.3:80' }}]"
+            ));
+            let (backend, address) = (core.services()[0].backends()[2].id(), Some(address(3)));
+            core.handle(Input::HealthChecked { backend, address, success: true }, Time::ZERO);
+            let targets = pools(&core, &config).into_values().flat_map(|pool| pool.targets);
+            assert_eq!(targets.map(|target| target.is_unchecked).collect::<Vec<_>>(), expected, "{balance}");
         }
     }
 
