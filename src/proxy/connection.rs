@@ -45,6 +45,8 @@ pub(super) struct Connection {
     record: Option<Box<ConnectionRecord>>,
     /// Whether the connection is in the worker's queue of connections that can continue immediately.
     pub(super) is_queued: bool,
+    /// Whether TCP keepalive is switched on for both sides.
+    has_keepalive: bool,
 }
 
 #[derive(Debug)]
@@ -99,6 +101,10 @@ const CLIENT_GONE: Outcome = Outcome::Close(End::Rejected(Rejection::ClientGone)
 /// A proxy sends its header at once. This time allows for retransmissions.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Keepalive costs eight system calls, so only connections of this age get it. No `keepalive` is shorter, and the kernel counts its
+/// time from the last packet.
+const KEEPALIVE_AGE: Duration = Duration::from_secs(1);
+
 const NO_HEADER: Outcome = Outcome::Close(End::Rejected(Rejection::ProxyHeader));
 
 /// Where a connection comes from.
@@ -149,8 +155,16 @@ impl Connection {
         };
         context.counters(service).active.add(1);
         let (stage, accepted_at) = (Stage::Accepted, context.now);
-        let mut connection =
-            Self { service, client, stage, accepted_at, origin, record: None, is_queued: false };
+        let mut connection = Self {
+            service,
+            client,
+            stage,
+            accepted_at,
+            origin,
+            record: None,
+            is_queued: false,
+            has_keepalive: false,
+        };
         if !needs_header && let Outcome::Close(end) = connection.admit(slot, context) {
             connection.close(end, context);
             return None;
@@ -311,6 +325,13 @@ impl Connection {
             Stage::Waiting { until, .. } if now >= *until => self.reject_without_backend(context),
             Stage::Waiting { .. } => Outcome::Wait,
             Stage::Relaying(relay) => {
+                if let Some(time) = context.keepalive(self.service)
+                    && now >= self.accepted_at + KEEPALIVE_AGE
+                    && !std::mem::replace(&mut self.has_keepalive, true)
+                {
+                    self.client.send_keepalives(time);
+                    relay.backend.send_keepalives(time);
+                }
                 let outcome = relay.check_timeouts(context.timeouts(self.service), now);
                 if let (Outcome::Continue, Some(record)) = (outcome, &mut self.record) {
                     record.end = End::ClientTimeout;
@@ -329,7 +350,11 @@ impl Connection {
             }
             Stage::Accepted => Some(self.header_deadline(context)),
             Stage::Waiting { until, .. } => Some(*until),
-            Stage::Relaying(relay) => Some(relay.deadline(context.timeouts(self.service))),
+            Stage::Relaying(relay) => {
+                let timeout = relay.deadline(context.timeouts(self.service));
+                let needs_keepalive = !self.has_keepalive && context.keepalive(self.service).is_some();
+                Some(if needs_keepalive { timeout.min(self.accepted_at + KEEPALIVE_AGE) } else { timeout })
+            }
         }
     }
 
@@ -518,10 +543,6 @@ impl Connection {
         };
         if let Some(header) = target.proxy_header {
             connect_attempt::send_header(header, self.addresses(), &mut side);
-        }
-        if let Some(time) = context.keepalive(self.service) {
-            self.client.send_keepalives(time);
-            side.send_keepalives(time);
         }
         let duration = context.now.since(started);
         if let Some(record) = &mut self.record {

@@ -244,7 +244,7 @@ fn haproxy(
         lines(backends.iter().enumerate().map(|(i, backend)| format!("    server web{i} {backend}")));
     let text = format!(
         "global\n    nbthread {threads}\n    maxconn 9800\n    maxpipes 64\n\
-         defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 50s\n    timeout server 50s\n{options}\
+         defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{options}\
          listen web\n    bind {address}\n    balance roundrobin\n{servers}"
     );
     let file = folder.join("haproxy.cfg");
@@ -268,7 +268,7 @@ fn nginx(threads: usize, address: SocketAddr, backends: &[SocketAddr], folder: &
          pid {folder}/pid;\nerror_log {folder}/errors;\n\
          events {{\n    worker_connections 20000;\n}}\n\
          stream {{\n    upstream web {{\n{servers}    }}\n    server {{\n        listen {address} reuseport;\n\
-         \x20       proxy_pass web;\n        tcp_nodelay on;\n        proxy_timeout 50s;\n    }}\n}}\n"
+         \x20       proxy_pass web;\n        tcp_nodelay on;\n        proxy_timeout 5m;\n    }}\n}}\n"
     );
     let file = format!("{folder}/nginx.conf");
     fs::write(&file, text)?;
@@ -308,7 +308,8 @@ fn chinthe(
          [cluster.nodes]\nbench = \"127.77.{run}.{number}\"\n\
          [admin]\nlisten = \"\"\nsocket = \"\"\n\
          [proxy]\nworkers = {threads}\n{option}\n\
-         [[service]]\nname = \"web\"\nlisten = [\"{address}\"]\n{service_option}\n{servers}",
+         [[service]]\nname = \"web\"\nlisten = [\"{address}\"]\n\
+         timeout = {{ client = \"5m\", server = \"5m\" }}\n{service_option}\n{servers}",
         secret.display()
     );
     let file = folder.join("chinthe.toml");

@@ -144,6 +144,12 @@ fn main() -> Result<()> {
         std::fs::write(path, picture::draw(&report)).with_context(|| path.display().to_string())?;
         println!("picture: {}", path.display());
     }
+    // The fraction is the share of the event loop and of the other threads. A smoke test counts too few connections.
+    let calls = report.calls_per_connection().filter(|_| !options.smoke).unwrap_or(0.0);
+    ensure!(
+        calls.round() <= MOST_CALLS,
+        "a connection needs {calls:.2} system calls, more than {MOST_CALLS}"
+    );
     Ok(())
 }
 
@@ -308,3 +314,5 @@ mod tempdir {
 const BACKENDS: usize = 2;
 /// The number of exchanges for counting system calls.
 const COUNTED: u64 = 2_000;
+/// The limit of system calls for a connection with one request, with timeouts of 5 minutes.
+const MOST_CALLS: f64 = 13.0;

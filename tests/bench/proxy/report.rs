@@ -159,6 +159,12 @@ impl Report {
         self.calls.push(Calls { mode: mode.name, contender, all, by_name });
     }
 
+    /// The system calls of chinthe for a connection with one request, if they were counted.
+    pub(crate) fn calls_per_connection(&self) -> Option<f64> {
+        let is_meant = |calls: &&Calls| calls.mode == "connections" && calls.contender == Contender::Chinthe;
+        self.calls.iter().find(is_meant).map(|calls| calls.all)
+    }
+
     /// The median over all rounds of the ratio to haproxy.
     pub(crate) fn ratio(
         &self,
