@@ -11,7 +11,7 @@ use chinthe_core::{Placement, ProbeMethod};
 use ipnet::IpNet;
 
 use super::ports::Ports;
-use super::words::{CheckType, QuorumKind, VrrpMode, WhenBackendDown, Word};
+use super::words::{CheckType, OpenConnections, QuorumKind, VrrpMode, Word};
 use super::{
     Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport, VipAddress,
 };
@@ -402,10 +402,14 @@ settings! {
         "The number of these connections that one client address may have, or one IPv6 network of 64 bits. Further ones are reset. Default: no limit.";
     SERVICE_MAX_RATE_PER_SOURCE: Option<usize> = "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
         "The number of new client connections per second from one IPv4 address or one IPv6 /64 network. Further ones are refused.";
-    SERVICE_WHEN_BACKEND_DOWN: WhenBackendDown = "service.when_backend_down", Kind::Word(WhenBackendDown::WORDS, &[]), Default("\"keep\""), Reload,
+    SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
         "What happens to open connections when their backend goes down. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
+    SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
+        "What happens to open connections to a `backup` when another backend replaces it again. keep: they continue. close: they are closed, so that a database has one writer.";
     SERVICE_ALLOW: Vec<IpNet> = "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
+    SERVICE_DENY: Vec<IpNet> = "service.deny", Kind::NonEmpty(&Kind::Network), Commented("[\"10.9.0.0/16\"]"), Reload,
+        "The addresses and networks of clients that are refused, also if `allow` has them.";
     SERVICE_ACCEPT_PROXY: Vec<IpNet> = "service.accept_proxy", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.5\"]"), Reload,
         "The addresses and networks of proxies in front of this service. Their connections must begin with a header of the PROXY protocol, v1 or v2. The client's address in the header counts for all other options. Headers of other senders are not read.";
     SERVICE_SEND_PROXY: Option<ProxyHeader> = "service.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v2\""), Reload,

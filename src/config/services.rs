@@ -14,7 +14,7 @@ use super::options::{self as key, Setting};
 use super::report::{Findings, shown};
 use super::resolve::Unique;
 use super::vips::positioned_addresses;
-use super::words::{WhenBackendDown, Word};
+use super::words::{OpenConnections, Word};
 use super::{Admin, Backend, Endpoint};
 
 /// `[[service]]`
@@ -42,8 +42,12 @@ pub struct Service {
     pub max_rate_per_source: Option<usize>,
     /// Whether open connections are closed when their backend goes down.
     pub close_when_backend_down: bool,
+    /// Whether open connections to a backup are closed when another backend replaces it.
+    pub close_when_backend_returns: bool,
     /// Clients from other networks are refused; empty for none.
     pub allow: Vec<IpNet>,
+    /// Clients from these networks are refused.
+    pub deny: Vec<IpNet>,
     /// Clients from these networks must send a PROXY header.
     pub accept_proxy: Vec<IpNet>,
     /// Time without data until TCP looks for the other side.
@@ -171,8 +175,10 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         max_connections: section.get(key::SERVICE_MAX_CONNECTIONS),
         max_connections_per_source: section.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE),
         max_rate_per_source: section.get(key::SERVICE_MAX_RATE_PER_SOURCE),
-        close_when_backend_down: section.get(key::SERVICE_WHEN_BACKEND_DOWN) == WhenBackendDown::Close,
+        close_when_backend_down: section.get(key::SERVICE_WHEN_BACKEND_DOWN) == OpenConnections::Close,
+        close_when_backend_returns: section.get(key::SERVICE_WHEN_BACKEND_RETURNS) == OpenConnections::Close,
         allow: section.get(key::SERVICE_ALLOW),
+        deny: section.get(key::SERVICE_DENY),
         accept_proxy: section.get(key::SERVICE_ACCEPT_PROXY),
         keepalive: section.get(key::SERVICE_KEEPALIVE),
         drain_timeout: section.get(key::SERVICE_DRAIN_TIMEOUT),
@@ -206,6 +212,7 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (key::SERVICE_MAX_CONNECTIONS_PER_SOURCE.setting, NOT_COUNTED),
     (key::SERVICE_MAX_RATE_PER_SOURCE.setting, NOT_COUNTED),
     (key::SERVICE_ALLOW.setting, "use the host's firewall"),
+    (key::SERVICE_DENY.setting, "use the host's firewall"),
     (key::SERVICE_ACCEPT_PROXY.setting, "the kernel removes nothing from connections"),
     (key::SERVICE_SEND_PROXY.setting, "the kernel adds nothing to connections"),
     (key::SERVICE_KEEPALIVE.setting, "the kernel adds nothing to connections"),
@@ -274,9 +281,14 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
             );
             findings.problem(&span, message, "write a service for each port, or use `forward = \"proxy\"`");
         }
-        if service.get(key::SERVICE_WHEN_BACKEND_DOWN) == WhenBackendDown::Close {
-            let message = "`when_backend_down = \"close\"` excludes `forward = \"kernel\"`: the kernel can't close connections";
-            findings.problem(&service.span_of(key::SERVICE_WHEN_BACKEND_DOWN), message, REMOVE_ONE);
+        for key in [key::SERVICE_WHEN_BACKEND_DOWN, key::SERVICE_WHEN_BACKEND_RETURNS] {
+            if service.get(key) == OpenConnections::Close {
+                let message = format!(
+                    "`{} = \"close\"` excludes `forward = \"kernel\"`: the kernel can't close connections",
+                    key.setting
+                );
+                findings.problem(&service.span_of(key), message, REMOVE_ONE);
+            }
         }
         if service.get(key::SERVICE_BALANCE) != Balance::RoundRobin {
             let message =

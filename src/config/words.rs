@@ -42,7 +42,7 @@ words! {
     Transport: "tcp" => Tcp, "udp" => Udp;
     Forward: "proxy" => Proxy, "kernel" => Kernel;
     Balance: "roundrobin" => RoundRobin, "leastconn" => LeastConnections, "source" => Source, "first" => First, "random" => Random;
-    WhenBackendDown: "keep" => Keep, "close" => Close;
+    OpenConnections: "keep" => Keep, "close" => Close;
     ProxyHeader: "v1" => V1, "v2" => V2;
     ConnectionLog: "none" => None, "connections" => Connections, "tcplog" => Tcplog;
     CheckType: "tcp" => Tcp, "udp" => Udp, "http" => Http, "tls" => Tls, "redis" => Redis, "smtp" => Smtp, "mysql" => Mysql,
@@ -63,9 +63,9 @@ pub enum VrrpMode {
     Unicast,
 }
 
-/// `service.when_backend_down`
+/// `service.when_backend_down` and `service.when_backend_returns`
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WhenBackendDown {
+pub enum OpenConnections {
     Keep,
     Close,
 }

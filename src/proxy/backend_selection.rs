@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::service_table::{ServiceIndex, ServiceTable};
-use super::{balance, now};
+use super::{End, balance, now};
 use chinthe_config::{Balance, ProxyHeader};
 use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_wire::to_ipv6;
@@ -30,7 +30,7 @@ pub struct Pool {
     pub has_unchecked: bool,
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
-    /// Open connections to these addresses are closed, because the backend is down.
+    /// Open connections to these addresses are closed, because the backend is down or a replaced backup.
     pub closed: Vec<SocketAddr>,
     /// UDP sessions may stay at these addresses: they are neither down nor in maintenance.
     pub alive: Vec<SocketAddr>,
@@ -157,9 +157,12 @@ impl PoolTable {
         self.services.get(service.position()).is_some_and(|service| service.has_unchecked)
     }
 
-    /// Whether UDP sessions may stay at this address.
-    pub(super) fn is_alive(&self, service: ServiceIndex, address: SocketAddr) -> bool {
-        self.services.get(service.position()).is_some_and(|service| service.alive.contains(&address))
+    /// Why UDP sessions can't stay at this address. `None` if they can.
+    pub(super) fn reason_to_leave(&self, service: ServiceIndex, address: SocketAddr) -> Option<End> {
+        match self.services.get(service.position()).filter(|service| service.alive.contains(&address)) {
+            Some(service) => service.closed.contains(&address).then_some(End::BackendReturned),
+            None => Some(End::BackendDown),
+        }
     }
 
     /// Whether the choice of a backend depends on the client's address.

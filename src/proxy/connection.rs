@@ -378,10 +378,12 @@ impl Connection {
         addresses.iter().any(|(service, address)| *service == self.service && is_own(*address))
     }
 
-    /// Ends the connection to a backend that is down. A client that is not connected to it yet gets another one.
+    /// Ends the connection to a backend that the pools close. A client that is not connected to it yet gets another one.
     pub(super) fn leave_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let Stage::Connecting(connecting) = &mut self.stage else {
-            return Outcome::Close(End::BackendDown);
+            let Stage::Relaying(relay) = &self.stage else { return Outcome::Wait };
+            let end = relay.backend_address().and_then(|at| context.pools.reason_to_leave(self.service, at));
+            return Outcome::Close(end.unwrap_or(End::BackendDown));
         };
         if let Some(attempt) = connecting.attempt.take() {
             attempt.abandon();

@@ -78,6 +78,8 @@ pub enum End {
     ServerTimeout,
     /// The backend went down, and the service closes connections then.
     BackendDown,
+    /// The backend is a backup that another one has replaced, and the service closes connections then.
+    BackendReturned,
     /// This node has cut it: the proxy stops, the VIP has moved away, or no memory was left.
     Cut,
     /// No backend was connected.
@@ -94,6 +96,7 @@ impl End {
             Self::ClientTimeout => "client_timeout",
             Self::ServerTimeout => "server_timeout",
             Self::BackendDown => "backend_down",
+            Self::BackendReturned => "backend_returned",
             Self::Cut => "cut",
             Self::Rejected(reason) => reason.as_str(),
         }

@@ -97,6 +97,8 @@ pub struct ServicePlan {
     pub source_limits: SourceLimits,
     /// Clients from other networks are refused; empty for none.
     pub allow: Arc<[IpNet]>,
+    /// Clients from these networks are refused, also if `allow` has them.
+    pub deny: Arc<[IpNet]>,
     /// Clients from these networks must send a PROXY header.
     pub accept_proxy: Arc<[IpNet]>,
     /// Whether backends get each client at the port that it has used.
@@ -122,6 +124,7 @@ impl Plan {
                 rate: service.max_rate_per_source,
             },
             allow: service.allow.clone().into(),
+            deny: service.deny.clone().into(),
             accept_proxy: service.accept_proxy.clone().into(),
             keep_port: service.keep_port,
             keepalive: Some(service.keepalive)

@@ -220,9 +220,9 @@ impl Session {
         self.last_activity + timeouts.client.min(timeouts.server)
     }
 
-    /// Whether the session's backend is down, in maintenance or removed.
-    pub(super) fn has_lost_backend(&self, context: &WorkerContext) -> bool {
-        !context.pools.is_alive(self.service, self.backend.target.address)
+    /// Why the session can't stay at its backend. `None` if it can.
+    pub(super) fn reason_to_leave(&self, context: &WorkerContext) -> Option<End> {
+        context.pools.reason_to_leave(self.service, self.backend.target.address)
     }
 
     /// Updates the counters and the log.

@@ -548,7 +548,7 @@ impl Worker {
         self.connections.len() == 0
     }
 
-    /// Ends the connections to backends that are down.
+    /// Ends the connections to backends that are down, or are replaced backups.
     fn leave_backends(&mut self, closed: &[(ServiceIndex, SocketAddr)]) {
         if closed.is_empty() {
             return;

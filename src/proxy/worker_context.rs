@@ -14,8 +14,8 @@ use super::counters::{TargetCounters, WorkerBackendCounters, WorkerServiceCounte
 use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::{Source, SourceLimits, SourcePermit};
-use super::{ConnectFailure, ProxyReport, Rejection, WorkerConfig, WorkerShared, now};
-use chinthe_config::Timeouts;
+use super::{ConnectFailure, ProxyReport, Rejection, ServicePlan, WorkerConfig, WorkerShared, now};
+use chinthe_config::{IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId, Time};
 
 pub(super) struct WorkerContext {
@@ -119,8 +119,9 @@ impl WorkerContext {
         service: ServiceIndex,
         address: IpAddr,
     ) -> Result<Option<SourcePermit>, Rejection> {
-        let allow = &self.plan.services[service.position()].allow;
-        if !allow.is_empty() && !allow.iter().any(|network| network.contains(&address)) {
+        let ServicePlan { allow, deny, .. } = &self.plan.services[service.position()];
+        let is_in = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&address));
+        if !allow.is_empty() && !is_in(allow) || is_in(deny) {
             return Err(Rejection::NotAllowed);
         }
         let source = address.into();
@@ -140,7 +141,8 @@ impl WorkerContext {
     /// Whether the service has an option that depends on the client's address.
     pub(super) fn has_rules_for_addresses(&self, service: ServiceIndex) -> bool {
         let plan = &self.plan.services[service.position()];
-        self.limits_sources(service) || !plan.allow.is_empty() || !plan.accept_proxy.is_empty()
+        self.limits_sources(service)
+            || [&plan.allow, &plan.deny, &plan.accept_proxy].iter().any(|list| !list.is_empty())
     }
 
     /// Whether connections from this address must begin with a PROXY header.

@@ -157,6 +157,7 @@ fn termination(record: &ConnectionRecord) -> &'static str {
         End::ClientTimeout => "cD",
         End::ServerTimeout => "sD",
         End::BackendDown => "DD",
+        End::BackendReturned => "UD",
         End::Cut if record.served.is_some() => "KD",
         End::Cut => "KC",
         End::Rejected(Rejection::ClientGone) => "CC",

@@ -16,9 +16,9 @@ pub(crate) fn pools(core: &Core, config: &Config) -> Pools {
 fn pool(service: &Service, configured: &config::Service) -> Pool {
     let backends = service.backends().iter().zip(&configured.backends);
     let (backups, others): (Vec<_>, Vec<_>) = backends.partition(|(_, configured)| configured.backup);
-    let groups = std::iter::once(&others[..]).chain(backups.chunks(1));
+    let mut groups = std::iter::once(&others[..]).chain(backups.chunks(1));
     let (mut chosen, mut fallback) = (Pool::default(), Vec::new());
-    for group in groups {
+    for group in groups.by_ref() {
         let mut pool = pool_of(group, configured.balance);
         fallback.append(&mut pool.fallback);
         // Backends that have not been checked yet are worth the wait.
@@ -27,6 +27,13 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
             break;
         }
     }
+    let has_returned =
+        configured.close_when_backend_returns && chosen.targets.iter().any(|target| !target.is_unchecked);
+    let replaced = groups.flatten().filter(|_| has_returned).flat_map(|(backup, _)| backup.endpoints());
+    // One server can be both a backup and another backend, with different checks.
+    let replaced = replaced
+        .filter_map(Endpoint::address)
+        .filter(|address| chosen.targets.iter().all(|target| target.address != *address));
     let is_closed =
         |endpoint: &&Endpoint| configured.close_when_backend_down && endpoint.verdict() == Verdict::Down;
     let endpoints = service.backends().iter().flat_map(Backend::endpoints);
@@ -38,7 +45,7 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
         balance: configured.balance,
         alive: alive.filter_map(Endpoint::address).collect(),
         is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
-        closed: endpoints.filter(is_closed).filter_map(Endpoint::address).collect(),
+        closed: endpoints.filter(is_closed).filter_map(Endpoint::address).chain(replaced).collect(),
         fallback,
         ..chosen
     }
@@ -170,6 +177,30 @@ mod tests {
             }
             let pools = pools(&core, &config);
             assert_eq!(pools.into_values().next().map(|pool| pool.closed), Some(closed), "{option}");
+        }
+    }
+
+    #[test]
+    fn connections_to_a_backup_are_closed_when_a_backend_before_it_returns() {
+        let (config, _, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'db'\nlisten = ['127.0.0.1:80']\n\
+             when_backend_returns = 'close'\ncheck = { rise = 1, fall = 1 }\n\
+             backend = [{ name = 'one', address = '192.0.2.1:80' }, \
+             { name = 'two', address = '192.0.2.2:80', backup = true }, \
+             { name = 'three', address = '192.0.2.3:80', backup = true }]",
+        );
+        for (host, success, closed) in [
+            (3, true, &[][..]),
+            (2, false, &[]),
+            (1, false, &[]),
+            (2, true, &[3]),
+            (1, true, &[2, 3]),
+            (1, false, &[3]),
+        ] {
+            let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+            core.handle(Input::HealthChecked { backend, address: Some(address(host)), success }, Time::ZERO);
+            let found: Vec<_> = pools(&core, &config).into_values().flat_map(|pool| pool.closed).collect();
+            assert_eq!(found, closed.iter().copied().map(address).collect::<Vec<_>>(), "{host} {success}");
         }
     }
 

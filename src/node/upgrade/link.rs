@@ -53,7 +53,7 @@ pub(crate) enum Message {
     },
     /// The open connections of an old daemon, counted by service and backend.
     Connections(Vec<(ServiceId, BackendId, u64)>),
-    /// For an old daemon: close the connections to these backends, which are down. Each has the id of its service.
+    /// For an old daemon: close the connections to these backends, which are down or replaced. Each has the id of its service.
     Close(Vec<(ServiceId, SocketAddr)>),
     /// For an old daemon: cut the connections through these addresses, which this machine no longer has.
     Abandon(Vec<IpAddr>),

@@ -77,7 +77,7 @@ impl OldDaemons {
         counts
     }
 
-    /// Applies `when_backend_down = "close"` to their connections.
+    /// Applies `when_backend_down` and `when_backend_returns` to their connections.
     pub(crate) fn set_pools(&self, pools: &Pools) {
         let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
         self.send(&Message::Close(closed.collect()));

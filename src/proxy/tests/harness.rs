@@ -44,6 +44,7 @@ pub(super) struct Setup {
     pub(super) service_max_connections: Option<usize>,
     pub(super) max_connections_per_source: Option<usize>,
     pub(super) allow: Vec<IpNet>,
+    pub(super) deny: Vec<IpNet>,
     pub(super) accept_proxy: Vec<IpNet>,
     pub(super) logged: Option<Arc<config::Service>>,
 }
@@ -57,6 +58,7 @@ impl Default for Setup {
             service_max_connections: None,
             max_connections_per_source: None,
             allow: Vec::new(),
+            deny: Vec::new(),
             accept_proxy: Vec::new(),
             logged: None,
         }
@@ -91,6 +93,7 @@ impl Setup {
             max_connections: self.service_max_connections,
             source_limits: SourceLimits { open: self.max_connections_per_source, rate: None },
             allow: self.allow.into(),
+            deny: self.deny.into(),
             accept_proxy: self.accept_proxy.into(),
             keep_port: false,
             keepalive: None,

@@ -30,6 +30,7 @@ fn plan(
         max_connections,
         source_limits: SourceLimits::default(),
         allow: [].into(),
+        deny: [].into(),
         accept_proxy: [].into(),
         keep_port: false,
         keepalive: None,

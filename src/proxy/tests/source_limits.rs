@@ -79,15 +79,21 @@ fn a_full_service_reports_the_client_that_has_most_of_its_connections() {
 }
 
 #[test]
-fn only_clients_of_the_allowed_networks_are_served() {
+fn only_clients_that_are_allowed_and_not_denied_are_served() {
     let echo = Backend::echo();
-    let allow = vec![IpNet::new_assert(Ipv4Addr::new(127, 0, 7, 0).into(), 24)];
-    let service = Setup { allow, ..Setup::default() }.start(&[(echo.address, 1)]);
-    assert!(is_served(&mut connect(Ipv4Addr::new(127, 0, 7, 200), &service)));
-    assert!(
-        !try_connect(Ipv4Addr::new(127, 0, 8, 200), &service).is_ok_and(|mut client| is_served(&mut client))
-    );
-    assert_eq!(service.service_counters().rejected[Rejection::NotAllowed as usize], 1);
+    let network = |last, prefix| vec![IpNet::new_assert(Ipv4Addr::new(127, 0, 7, last).into(), prefix)];
+    for (allow, deny, expected) in [
+        (network(0, 24), vec![], [true, true, false]),
+        (vec![], network(0, 25), [false, true, true]),
+        (network(0, 24), network(0, 25), [false, true, false]),
+    ] {
+        let service = Setup { allow, deny, ..Setup::default() }.start(&[(echo.address, 1)]);
+        let served = [[127, 0, 7, 100], [127, 0, 7, 200], [127, 0, 8, 200]]
+            .map(|from| try_connect(from.into(), &service).is_ok_and(|mut client| is_served(&mut client)));
+        assert_eq!(served, expected);
+        let refused = expected.iter().filter(|is_served| !**is_served).count();
+        assert_eq!(service.service_counters().rejected[Rejection::NotAllowed as usize], refused as u64);
+    }
 }
 
 #[test]

@@ -171,7 +171,9 @@ impl Sessions {
 
     /// Ends the sessions of lost backends. The client's next datagram begins a session at another one.
     pub(super) fn follow_pools(&mut self, context: &WorkerContext) {
-        self.end_all(End::BackendDown, context, |session| session.has_lost_backend(context));
+        for end in [End::BackendDown, End::BackendReturned] {
+            self.end_all(end, context, |session| session.reason_to_leave(context) == Some(end));
+        }
     }
 
     #[inline(never)]

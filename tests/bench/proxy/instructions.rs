@@ -192,6 +192,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
             id: SERVICE,
             max_connections: None,
             allow: [].into(),
+            deny: [].into(),
             accept_proxy: [].into(),
             keep_port: false,
             keepalive: None,
