@@ -179,6 +179,15 @@ impl PoolTable {
             .any(|(target, load)| target.max_connections.is_some_and(|limit| load.open() < limit))
     }
 
+    /// Whether the service has targets, and each has reached its limit of connections.
+    pub(super) fn are_all_full(&self, service: ServiceIndex) -> bool {
+        let Some(service) = self.services.get(service.position()) else { return false };
+        let is_full = |(target, load): &(Target, Arc<Load>)| {
+            target.max_connections.is_some_and(|limit| load.open() >= limit)
+        };
+        !service.targets.is_empty() && service.targets.iter().all(is_full)
+    }
+
     /// The addresses that this table closes, and `before` does not.
     pub(super) fn closed_since(&self, before: &Self) -> Vec<(ServiceIndex, SocketAddr)> {
         let mut closed = Vec::new();

@@ -80,6 +80,8 @@ pub enum End {
     BackendDown,
     /// The backend is a backup that another one has replaced, and the service closes connections then.
     BackendReturned,
+    /// A limit was reached, and a new UDP client has replaced this session, which had been idle longest.
+    Evicted,
     /// This node has cut it: the proxy stops, the VIP has moved away, or no memory was left.
     Cut,
     /// No backend was connected.
@@ -97,6 +99,7 @@ impl End {
             Self::ServerTimeout => "server_timeout",
             Self::BackendDown => "backend_down",
             Self::BackendReturned => "backend_returned",
+            Self::Evicted => "evicted",
             Self::Cut => "cut",
             Self::Rejected(reason) => reason.as_str(),
         }

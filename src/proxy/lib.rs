@@ -234,6 +234,12 @@ impl Proxy {
         self.notify_all(|inbox| inbox.close_all_listeners = true);
     }
 
+    /// Leaves all new clients to a new daemon, which has copies of the listeners. Open connections continue. UDP sessions pass on
+    /// the backends' answers, until [`close_listeners`](Self::close_listeners) at the latest.
+    pub fn pass_listeners_on(&self) {
+        self.notify_all(|inbox| inbox.pass_listeners_on = true);
+    }
+
     /// Copies of all listeners, for a new daemon. The channel closes when all workers have answered.
     pub fn copy_listeners(&self) -> mpsc::Receiver<io::Result<Socket>> {
         let (sender, copies) = mpsc::channel();
@@ -258,7 +264,7 @@ impl Proxy {
         self.notify_all(|inbox| inbox.cut_services.extend(index));
     }
 
-    /// Counts the connections of clients that connected to one of `addresses`.
+    /// Counts the connections of clients that connected to one of `addresses`, and the UDP sessions that expect an answer soon.
     pub fn count_connections(&self, addresses: &[IpAddr]) -> ConnectionCount {
         let count = |worker: &WorkerHandle| {
             let count = Arc::default();
@@ -389,6 +395,7 @@ struct WorkerInbox {
     opened: Vec<(ServiceIndex, Socket)>,
     closed: Vec<(ServiceIndex, SocketAddr)>,
     close_all_listeners: bool,
+    pass_listeners_on: bool,
     cut_services: Vec<ServiceIndex>,
     /// See [`Proxy::copy_listeners`].
     copy_listeners_to: Option<mpsc::Sender<io::Result<Socket>>>,

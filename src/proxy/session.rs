@@ -28,6 +28,9 @@ pub(super) const DATAGRAMS_PER_TURN: usize = 64;
 /// The longest datagram that a session keeps for the next backend, in bytes.
 const LONGEST_KEPT: usize = 1500;
 
+/// For so long after its last datagram, a session is worth the wait of a node that hands its clients over. Resolvers give up after it.
+const ANSWER_TIME: Duration = Duration::from_secs(5);
+
 /// What identifies a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Client {
@@ -47,8 +50,12 @@ pub(super) struct Session {
     backend: Backend,
     /// The latest datagram, until an answer arrives. The next backend gets it if this one refuses it.
     unanswered: Option<Vec<u8>>,
+    /// How many more datagrams the client has sent than the backend.
+    missing_answers: u32,
     begun_at: Time,
-    last_activity: Time,
+    pub(super) last_activity: Time,
+    /// The `last_activity` by which the worker has sorted the session.
+    pub(super) listed_at: Time,
     record: Option<Box<ConnectionRecord>>,
     _source: Option<SourcePermit>,
 }
@@ -97,7 +104,6 @@ impl Backend {
                     );
                     registered.map_err(|_| Rejection::Resources)?;
                     let counters = context.backend_counters(target.backend).cloned().unwrap_or_default();
-                    counters.connections.add(1);
                     counters.active.add(1);
                     return Ok(Self { target, socket, counters, permit });
                 }
@@ -121,17 +127,16 @@ impl Drop for Backend {
 }
 
 impl Session {
-    /// Chooses the backend of a new client. [`WorkerContext::add_connection`] has counted it.
-    pub(super) fn begin(
+    /// Chooses the backend of a client that has arrived at `since`.
+    pub(super) fn open(
         service: ServiceIndex,
         client: Client,
+        since: Time,
         token: Token,
-        context: &mut WorkerContext,
+        context: &WorkerContext,
     ) -> Result<Self, Rejection> {
-        let source = context.take_permit(service, client.address.ip())?;
-        let mut selection = context.select_backend(service, context.now, || Some(client.address));
+        let mut selection = context.select_backend(service, since, || Some(client.address));
         let backend = Backend::open(&mut selection, service, client, token, context)?;
-        context.counters(service).active.add(1);
         Ok(Self {
             service,
             client,
@@ -139,16 +144,27 @@ impl Session {
             selection,
             backend,
             unanswered: None,
-            begun_at: context.now,
+            missing_answers: 0,
+            begun_at: since,
             last_activity: context.now,
+            listed_at: context.now,
             record: context.begin_record(service, || Some(client.address)),
-            _source: source,
+            _source: None,
         })
+    }
+
+    /// Counts the session, after [`WorkerContext::add_connection`] has found room for it. [`end`](Self::end) has to follow.
+    pub(super) fn start(self, source: Option<SourcePermit>, context: &WorkerContext) -> Self {
+        context.counters(self.service).connections.add(1);
+        context.counters(self.service).active.add(1);
+        self.backend.counters.connections.add(1);
+        Self { _source: source, ..self }
     }
 
     /// Passes a datagram of the client on. Fails if no backend is left.
     pub(super) fn send(&mut self, bytes: &[u8], context: &WorkerContext) -> Result<(), Rejection> {
         self.unanswered = (bytes.len() <= LONGEST_KEPT).then(|| bytes.to_vec());
+        self.missing_answers = self.missing_answers.saturating_add(1);
         self.count(Bytes { received: bytes.len() as u64, sent: 0 }, context);
         match self.backend.socket.send(bytes) {
             Ok(_) => Ok(()),
@@ -168,6 +184,7 @@ impl Session {
             match self.backend.socket.recv(buffer) {
                 Ok(length) => {
                     self.unanswered = None;
+                    self.missing_answers = self.missing_answers.saturating_sub(1);
                     self.selection.forget_failures();
                     let sent =
                         datagram::send(listener, &buffer[..length], frontend.ip(), address).unwrap_or(0);
@@ -194,6 +211,7 @@ impl Session {
         context.report_connect_failure(self.service, self.backend.target, reason);
         self.selection.exclude(self.backend.target);
         self.backend = Backend::open(&mut self.selection, self.service, self.client, self.token, context)?;
+        self.backend.counters.connections.add(1);
         context.count_retry(self.service, self.record.as_deref_mut());
         if let Some(bytes) = &self.unanswered {
             // A refusal arrives as an event.
@@ -214,10 +232,14 @@ impl Session {
         }
     }
 
-    /// When the session ends without a further datagram.
-    pub(super) fn deadline(&self, context: &WorkerContext) -> Time {
-        let timeouts = context.timeouts(self.service);
-        self.last_activity + timeouts.client.min(timeouts.server)
+    /// Whether the client has sent more datagrams than the backend.
+    pub(super) fn lacks_answer(&self) -> bool {
+        self.missing_answers > 0
+    }
+
+    /// Whether a datagram has passed so recently that another one of the backend is likely.
+    pub(super) fn is_recent(&self, now: Time) -> bool {
+        now.since(self.last_activity) < ANSWER_TIME
     }
 
     /// Why the session can't stay at its backend. `None` if it can.

@@ -37,11 +37,6 @@ struct Link {
 const NO_LINK: Link = Link { previous: NO_SLOT, next: NO_SLOT, tick: NO_TICK };
 
 impl Timers {
-    /// For a first use long after the start of the clock. A timer would otherwise expire early many times.
-    pub(super) fn starting_at(now: Time) -> Self {
-        Self { past: now.as_nanos() / TICK_NANOSECONDS, ..Self::new() }
-    }
-
     pub(super) fn new() -> Self {
         Self {
             past: 0,

@@ -135,8 +135,19 @@ impl Worker {
             let _ = self.poll.registry().deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
         }
         if let Some(sessions) = &mut self.sessions {
-            let is_closed = |number| datagrams::find_listener(&self.listeners, number).is_none();
-            sessions.end_all(End::Cut, &self.context, |session| is_closed(session.client.listener));
+            sessions.follow_listeners(&self.listeners, &self.context);
+        }
+    }
+
+    /// Leaves all new clients to a new daemon, which has copies of the listeners. UDP listeners stay open for the backends' answers.
+    fn pass_listeners_on(&mut self) {
+        self.close_listeners(|listener| listener.udp_port.is_none());
+        for listener in &mut self.listeners {
+            listener.is_ready = false;
+            let _ = self.poll.registry().deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
+        }
+        if let Some(sessions) = &mut self.sessions {
+            sessions.finish(self.context.now);
         }
     }
 
@@ -192,7 +203,7 @@ impl Worker {
             }
             self.check_timeouts();
             if let Some(sessions) = &mut self.sessions {
-                sessions.check_timeouts(&self.context);
+                sessions.check_timeouts(&mut self.context);
             }
             if std::mem::take(&mut self.context.retry_waiting) {
                 self.retry_waiting_clients(|_| true);
@@ -261,7 +272,7 @@ impl Worker {
         limit_to(self.timers.next());
         limit_to(self.accept_paused_until);
         limit_to(self.stop_at);
-        limit_to(self.sessions.as_ref().and_then(|sessions| sessions.next_timeout()));
+        limit_to(self.sessions.as_ref().and_then(|sessions| sessions.next_timeout(&self.context)));
         until.since(now)
     }
 
@@ -292,7 +303,7 @@ impl Worker {
                 continue;
             }
             if let Some(port) = self.listeners[index].udp_port {
-                let sessions = self.sessions.get_or_insert_with(|| Box::new(Sessions::new(self.context.now)));
+                let sessions = self.sessions.get_or_insert_default();
                 sessions.receive_datagrams(
                     &mut self.listeners[index],
                     port,
@@ -416,6 +427,7 @@ impl Worker {
         let (opened, closed) = (std::mem::take(&mut inbox.opened), std::mem::take(&mut inbox.closed));
         let (abandoned, counts) = (std::mem::take(&mut inbox.abandoned), std::mem::take(&mut inbox.counts));
         let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
+        let pass_listeners_on = std::mem::take(&mut inbox.pass_listeners_on);
         let copy_listeners_to = inbox.copy_listeners_to.take();
         let cut_services = std::mem::take(&mut inbox.cut_services);
         drop(inbox);
@@ -457,18 +469,29 @@ impl Worker {
             });
         }
         for service in cut_services {
+            if let Some(sessions) = &mut self.sessions {
+                sessions.end_all(End::Cut, &self.context, |session| session.service == service);
+            }
             self.cut_connections(|connection| connection.service == service);
         }
         for (addresses, count) in counts {
             let connections =
                 self.connections.iter().filter(|connection| connection.is_to(&addresses)).count();
+            let sessions = self.sessions.iter().flat_map(|sessions| sessions.iter()).filter(|session| {
+                session.lacks_answer()
+                    && session.is_recent(self.context.now)
+                    && addresses.contains(&session.client.frontend.ip())
+            });
             // Nothing else sets it.
-            let _ = count.set(connections as u64);
+            let _ = count.set((connections + sessions.count()) as u64);
         }
         if let Some(recipient) = copy_listeners_to {
             // Fails if the recipient has given up.
             let _ =
                 self.listeners.iter().try_for_each(|listener| recipient.send(listener.socket.try_clone()));
+        }
+        if pass_listeners_on {
+            self.pass_listeners_on();
         }
         if close_all_listeners {
             self.close_listeners(|_| true);

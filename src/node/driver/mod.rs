@@ -789,7 +789,7 @@ impl Driver {
         self.admin.pause.send_replace(true);
         drop(self.network.gossip);
         let running = link.receive(clock::now() + PREPARE_TIMEOUT);
-        self.services.proxy.close_listeners();
+        self.services.proxy.pass_listeners_on();
         self.services.proxy.set_forwarded(Forwarded::default());
         if let Ok((Message::Running { has_forwarder: false }, _)) = running {
             self.services.forwarding.stop();
@@ -863,6 +863,9 @@ impl Driver {
         self.services.old_daemons.add(link);
         while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
             self.services.old_daemons.add(Link::new(socket));
+        }
+        if sockets.iter().any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _))) {
+            self.services.old_daemons.close_udp_listeners();
         }
         if state.reload_again {
             request_reload();

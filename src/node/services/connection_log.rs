@@ -158,6 +158,7 @@ fn termination(record: &ConnectionRecord) -> &'static str {
         End::ServerTimeout => "sD",
         End::BackendDown => "DD",
         End::BackendReturned => "UD",
+        End::Evicted => "RD",
         End::Cut if record.served.is_some() => "KD",
         End::Cut => "KC",
         End::Rejected(Rejection::ClientGone) => "CC",

@@ -19,7 +19,7 @@ use self::worker_watch::WorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, Opened};
 use crate::upgrade::OldDaemons;
-use chinthe_config::{Failure, Forward};
+use chinthe_config::{Failure, Forward, Transport};
 use chinthe_core::{Core, Input, Time};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{Plan, Proxy};
@@ -70,7 +70,11 @@ impl Services {
                 .any(|service| service.forward == Forward::Kernel && service.id == listener.service)
         };
         let keep = |listener: &Listener| self.overlap_until.is_some() && is_forwarded(listener);
+        let before = self.listeners.in_use();
         let listeners = self.listeners.reconcile(opened, self.proxy.loop_counts().len(), keep);
+        if before.difference(&self.listeners.in_use()).any(|closed| closed.transport == Transport::Udp) {
+            self.old_daemons.close_udp_listeners();
+        }
         self.proxy.replan(Plan::new(services), pools(core, &node.config), listeners);
     }
 

@@ -57,6 +57,8 @@ pub(crate) enum Message {
     Close(Vec<(ServiceId, SocketAddr)>),
     /// For an old daemon: cut the connections through these addresses, which this machine no longer has.
     Abandon(Vec<IpAddr>),
+    /// For an old daemon: close the UDP listeners, which it keeps for answers.
+    CloseUdpListeners,
 }
 
 /// One end of the connection.

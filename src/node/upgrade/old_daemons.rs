@@ -88,6 +88,11 @@ impl OldDaemons {
         self.send(&Message::Abandon(addresses.to_vec()));
     }
 
+    /// For a daemon that closes a UDP listener, or stops. Their copies would keep the port and take datagrams that no process reads.
+    pub(crate) fn close_udp_listeners(&self) {
+        self.send(&Message::CloseUdpListeners);
+    }
+
     fn send(&self, message: &Message) {
         for daemon in &self.daemons {
             // Fails if it has ended or hangs.
@@ -132,6 +137,7 @@ impl Replaced {
             let _ = self.link.send(&Message::Connections(connections));
             match self.link.receive(now + REPORT_INTERVAL) {
                 Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
+                Ok((Message::CloseUdpListeners, _)) => proxy.close_listeners(),
                 Ok((Message::Close(closed), _)) => {
                     for (id, pool) in &mut self.pools {
                         let of_service = closed.iter().filter(|(service, _)| service == id);

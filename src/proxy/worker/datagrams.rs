@@ -1,12 +1,15 @@
 //! The UDP sessions of one worker, within the limits of connections.
+//!
+//! UDP has no end of a session, so most sessions are over long before their timeout. When a limit is reached, a new client therefore
+//! replaces the session that has been idle longest. A limit that all services share costs the service with the most sessions one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::time::Duration;
 
 use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
-use super::{End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, Timers, WorkerContext};
+use super::{End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, WorkerContext};
 use chinthe_core::Time;
 
 /// No datagram is longer.
@@ -15,15 +18,41 @@ const LONGEST: usize = 65_536;
 /// A service counts as full for this time after it has dropped a datagram of a new client.
 const FULL_TIME: Duration = Duration::from_secs(5);
 
+/// How many datagrams may wait for the first check of a backend, and how many bytes they may have together.
+const MOST_WAITING: usize = 4096;
+const MOST_WAITING_BYTES: usize = 1 << 20;
+
+/// How often an old daemon looks for sessions that expect no more answers.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
 pub(super) struct Sessions {
     slots: Vec<Option<Session>>,
     free: Vec<usize>,
     by_client: HashMap<Client, usize>,
-    timers: Timers,
+    /// For each service the slots of its sessions, by [`Session::listed_at`]. A datagram doesn't move an entry. The first entry is
+    /// corrected when it is needed.
+    by_activity: Vec<BTreeSet<(Time, usize)>>,
+    /// How many sessions the worker may have.
+    limit: usize,
+    waiting: Vec<Waiting>,
+    waiting_bytes: usize,
+    /// When the waiting datagrams get their next attempt.
+    retry_at: Option<Time>,
+    /// Set after a new daemon has got the listeners.
+    sweep_at: Option<Time>,
     /// The services that count as full, and until when.
     full: Vec<(ServiceIndex, Time)>,
     reports: ReportLimiter,
     buffer: Vec<u8>,
+}
+
+/// A datagram that waits for the first check of a backend.
+struct Waiting {
+    service: ServiceIndex,
+    client: Client,
+    since: Time,
+    bytes: Vec<u8>,
 }
 
 pub(super) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Listener> {
@@ -31,22 +60,12 @@ pub(super) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Li
 }
 
 impl Sessions {
-    #[cold]
-    pub(super) fn new(now: Time) -> Self {
-        let (slots, free, by_client, full, reports) = Default::default();
-        Self {
-            slots,
-            free,
-            by_client,
-            timers: Timers::starting_at(now),
-            full,
-            reports,
-            buffer: vec![0; LONGEST],
-        }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.by_client.len()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Session> {
+        self.slots.iter().flatten()
     }
 
     /// Passes up to [`DATAGRAMS_PER_TURN`] datagrams of the listener at `port` on.
@@ -60,25 +79,60 @@ impl Sessions {
     ) {
         // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
         let max_connections = context.config.max_connections;
-        let limit = max_connections
+        self.limit = max_connections
             .div_ceil(2)
             .min(max_connections.saturating_sub(tcp_connections))
             .min(context.config.max_sessions);
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.resize(LONGEST, 0);
         for _ in 0..DATAGRAMS_PER_TURN {
-            let (length, address, target) = match datagram::receive(&listener.socket, &mut self.buffer) {
-                Ok(received) => received,
+            match datagram::receive(&listener.socket, &mut buffer) {
+                Ok((length, address, target)) => {
+                    let client =
+                        Client { address, frontend: (target, port).into(), listener: listener.number };
+                    self.pass_on(listener.service, client, context.now, &buffer[..length], context);
+                }
                 Err(error) => {
                     listener.is_ready = error.kind() == io::ErrorKind::Interrupted;
-                    return;
+                    break;
                 }
-            };
-            let client = Client { address, frontend: (target, port).into(), listener: listener.number };
-            let known = self.by_client.get(&client).copied();
-            if let Some(slot) = known.or_else(|| self.begin(listener.service, client, limit, context))
-                && let Some(session) = &mut self.slots[slot]
-                && let Err(rejection) = session.send(&self.buffer[..length], context)
+            }
+        }
+        self.buffer = buffer;
+    }
+
+    /// Passes on a datagram that has arrived at `since`, lets it wait, or drops it.
+    fn pass_on(
+        &mut self,
+        service: ServiceIndex,
+        client: Client,
+        since: Time,
+        bytes: &[u8],
+        context: &mut WorkerContext,
+    ) {
+        let known = self.by_client.get(&client).copied();
+        let until = since + context.timeouts(service).queue;
+        match known.map_or_else(|| self.begin(service, client, since, context), Ok) {
+            Ok(slot) => {
+                if let Some(session) = &mut self.slots[slot]
+                    && let Err(rejection) = session.send(bytes, context)
+                {
+                    self.end(slot, End::Rejected(rejection), context);
+                }
+            }
+            Err(Rejection::NoBackend)
+                if context.pools.has_unchecked(service)
+                    && context.now < until
+                    && self.waiting.len() < MOST_WAITING
+                    && self.waiting_bytes + bytes.len() <= MOST_WAITING_BYTES =>
             {
-                self.end(slot, End::Rejected(rejection), context);
+                self.waiting.push(Waiting { service, client, since, bytes: bytes.to_vec() });
+                self.waiting_bytes += bytes.len();
+                self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
+            }
+            Err(rejection) => {
+                context.counters(service).connections.add(1);
+                self.count_rejection(service, rejection, context);
             }
         }
     }
@@ -94,41 +148,94 @@ impl Sessions {
         }
     }
 
-    /// Returns the slot of the new session, unless the client is refused.
+    /// Returns the slot of the new session. A client that is refused ends no other session.
     fn begin(
         &mut self,
         service: ServiceIndex,
         client: Client,
-        limit: usize,
+        since: Time,
         context: &mut WorkerContext,
-    ) -> Option<usize> {
-        context.counters(service).connections.add(1);
-        if self.len() >= limit || !context.add_connection(service) {
-            self.mark_full(service, context);
-            return None;
-        }
+    ) -> Result<usize, Rejection> {
+        let source = context.take_permit(service, client.address.ip())?;
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
-        match Session::begin(service, client, EventSource::Session(slot).token(), context) {
-            Ok(session) => {
-                self.timers.set(slot, session.deadline(context));
-                self.slots[slot] = Some(session);
-                self.by_client.insert(client, slot);
-                Some(slot)
+        let session = self.open(service, client, since, slot, context).inspect_err(|_| self.free.push(slot));
+        self.slots[slot] = Some(session?.start(source, context));
+        self.by_client.insert(client, slot);
+        if self.by_activity.len() <= service.position() {
+            self.by_activity.resize_with(service.position() + 1, BTreeSet::new);
+        }
+        self.by_activity[service.position()].insert((context.now, slot));
+        Ok(slot)
+    }
+
+    /// Opens a session, and makes room for it within all limits.
+    fn open(
+        &mut self,
+        service: ServiceIndex,
+        client: Client,
+        since: Time,
+        slot: usize,
+        context: &WorkerContext,
+    ) -> Result<Session, Rejection> {
+        if context.pools.are_all_full(service) {
+            self.evict(service, context);
+        }
+        let open = || Session::open(service, client, since, EventSource::Session(slot).token(), context);
+        let session = match open() {
+            // Other programs or an old daemon have the remaining ports.
+            Err(Rejection::Resources) if self.evict(self.largest(service), context) => open(),
+            session => session,
+        };
+        let session = session.inspect_err(|rejection| {
+            context.shared.shortages.add((*rejection == Rejection::Resources).into())
+        })?;
+        // Another worker can take the place that an eviction has freed.
+        while !context.add_connection(service) {
+            if !self.evict(service, context) {
+                self.mark_full(service, context);
+                return Err(Rejection::Resources);
             }
-            Err(rejection) => {
-                self.free.push(slot);
-                context.remove_connection(service);
-                self.count_rejection(service, rejection, context);
-                None
+        }
+        if self.len() >= self.limit && !self.evict(self.largest(service), context) {
+            context.remove_connection(service);
+            self.mark_full(service, context);
+            return Err(Rejection::Resources);
+        }
+        Ok(session)
+    }
+
+    /// The service with the most sessions. Of equal ones, `own`.
+    fn largest(&self, own: ServiceIndex) -> ServiceIndex {
+        let services = self.by_activity.iter().enumerate();
+        let largest = services.max_by_key(|(at, sessions)| (sessions.len(), *at == own.position()));
+        largest.map_or(own, |(at, _)| ServiceIndex::at(at))
+    }
+
+    /// The slot of the service's session that has been idle longest, if the time of its last datagram `is_old`.
+    fn idle_longest(&mut self, service: ServiceIndex, is_old: impl Fn(Time) -> bool) -> Option<usize> {
+        let sessions = self.by_activity.get_mut(service.position())?;
+        loop {
+            let (listed_at, slot) = sessions.first().copied().filter(|(at, _)| is_old(*at))?;
+            let session = self.slots[slot].as_mut()?;
+            if session.last_activity == listed_at {
+                return Some(slot);
             }
+            session.listed_at = session.last_activity;
+            sessions.pop_first();
+            sessions.insert((session.listed_at, slot));
         }
     }
 
+    /// Ends the service's session that has been idle longest. False if it has none.
+    fn evict(&mut self, service: ServiceIndex, context: &WorkerContext) -> bool {
+        let slot = self.idle_longest(service, |_| true);
+        slot.inspect(|slot| self.end(*slot, End::Evicted, context)).is_some()
+    }
+
     fn mark_full(&mut self, service: ServiceIndex, context: &WorkerContext) {
-        context.counters(service).count_rejection(Rejection::Resources);
         context.counters(service).set_full(true);
         self.full.retain(|(other, _)| *other != service);
         self.full.push((service, context.now + FULL_TIME));
@@ -139,7 +246,6 @@ impl Sessions {
 
     fn count_rejection(&mut self, service: ServiceIndex, rejection: Rejection, context: &WorkerContext) {
         context.counters(service).count_rejection(rejection);
-        context.shared.shortages.add((rejection == Rejection::Resources).into());
         if rejection == Rejection::NoBackend && self.reports.is_due(context.now) {
             context.report(ProxyReport::NoBackend { service: context.service_id(service) });
         }
@@ -148,9 +254,10 @@ impl Sessions {
     fn end(&mut self, slot: usize, end: End, context: &WorkerContext) {
         let Some(session) = self.slots[slot].take() else { return };
         self.by_client.remove(&session.client);
-        self.timers.remove(slot);
+        self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
         self.free.push(slot);
         if let End::Rejected(rejection) = end {
+            context.shared.shortages.add((rejection == Rejection::Resources).into());
             self.count_rejection(session.service, rejection, context);
         }
         session.end(end, context);
@@ -169,29 +276,62 @@ impl Sessions {
         }
     }
 
+    /// Ends the sessions of the listeners that are not among `listeners` any more.
+    pub(super) fn follow_listeners(&mut self, listeners: &[Listener], context: &WorkerContext) {
+        let is_closed = |client: Client| find_listener(listeners, client.listener).is_none();
+        self.waiting.retain(|waiting| !is_closed(waiting.client));
+        self.end_all(End::Cut, context, |session| is_closed(session.client));
+    }
+
     /// Ends the sessions of lost backends. The client's next datagram begins a session at another one.
     pub(super) fn follow_pools(&mut self, context: &WorkerContext) {
         for end in [End::BackendDown, End::BackendReturned] {
             self.end_all(end, context, |session| session.reason_to_leave(context) == Some(end));
         }
+        self.retry_at = self.retry_at.and(Some(context.now));
+    }
+
+    /// A new daemon gets the clients' datagrams from now on. The sessions stay only for the backends' answers.
+    pub(super) fn finish(&mut self, now: Time) {
+        self.sweep_at = Some(now);
     }
 
     #[inline(never)]
-    pub(super) fn check_timeouts(&mut self, context: &WorkerContext) {
-        while let Some(slot) = self.timers.take_expired(context.now) {
-            match self.slots[slot].as_ref().map(|session| session.deadline(context)) {
-                Some(deadline) if deadline > context.now => self.timers.set(slot, deadline),
+    pub(super) fn check_timeouts(&mut self, context: &mut WorkerContext) {
+        let now = context.now;
+        for service in (0..self.by_activity.len()).map(ServiceIndex::at) {
+            let timeout = idle_timeout(service, context);
+            while let Some(slot) = self.idle_longest(service, |at| at + timeout <= now) {
                 // UDP has no other orderly end.
-                Some(_) | None => self.end(slot, End::Closed, context),
+                self.end(slot, End::Closed, context);
             }
         }
-        for (service, _) in self.full.extract_if(.., |(_, until)| *until <= context.now) {
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.waiting_bytes = 0;
+            for Waiting { service, client, since, bytes } in std::mem::take(&mut self.waiting) {
+                self.pass_on(service, client, since, &bytes, context);
+            }
+        }
+        if self.sweep_at.is_some_and(|at| at <= now) {
+            self.sweep_at = Some(now + SWEEP_INTERVAL);
+            self.end_all(End::Closed, context, |session| !session.lacks_answer() && !session.is_recent(now));
+        }
+        for (service, _) in self.full.extract_if(.., |(_, until)| *until <= now) {
             context.counters(service).set_full(false);
         }
     }
 
     #[inline(never)]
-    pub(super) fn next_timeout(&self) -> Option<Time> {
-        self.timers.next()
+    pub(super) fn next_timeout(&self, context: &WorkerContext) -> Option<Time> {
+        let idle = self.by_activity.iter().enumerate().filter_map(|(at, sessions)| {
+            Some(sessions.first()?.0 + idle_timeout(ServiceIndex::at(at), context))
+        });
+        idle.chain(self.retry_at).chain(self.sweep_at).min()
     }
+}
+
+/// After this time without a datagram a session ends.
+fn idle_timeout(service: ServiceIndex, context: &WorkerContext) -> Duration {
+    let timeouts = context.timeouts(service);
+    timeouts.client.min(timeouts.server)
 }
