@@ -9,6 +9,7 @@ use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::closed_ports::ClosedPorts;
 use super::conversation::Conversation;
 use super::names::{Addresses, Known};
 use super::{
@@ -64,6 +65,7 @@ pub(super) struct BackendCheck {
     target: Target,
     addresses: Addresses,
     requested: watch::Sender<()>,
+    pub(super) closed_ports: ClosedPorts,
     /// `None` while paused.
     task: Option<Task>,
 }
@@ -76,7 +78,13 @@ impl BackendCheck {
             Some(before) => before.addresses,
             None => Addresses::of(&target.endpoint, target.id, report),
         };
-        let mut check = Self { target, addresses, requested: watch::Sender::new(()), task: None };
+        let mut check = Self {
+            target,
+            addresses,
+            requested: watch::Sender::new(()),
+            closed_ports: ClosedPorts::default(),
+            task: None,
+        };
         check.set_paused(false, report);
         check
     }
@@ -98,6 +106,7 @@ impl BackendCheck {
                 address: None,
                 known: self.addresses.watch(),
                 requested: self.requested.subscribe(),
+                closed_ports: self.closed_ports.clone(),
                 report: Arc::clone(report),
             };
             self.task = Some(Task::spawn(check_all_addresses(check)));
@@ -137,6 +146,7 @@ struct AddressCheck {
     address: Option<SocketAddr>,
     known: watch::Receiver<Known>,
     requested: watch::Receiver<()>,
+    closed_ports: ClosedPorts,
     report: Reporter,
 }
 
@@ -173,6 +183,9 @@ impl AddressCheck {
     }
 
     async fn run(&mut self) -> Result<Duration, HealthCheckFailure> {
+        if let Some(address) = self.address {
+            self.closed_ports.check(address).await?;
+        }
         let (begun_at, target) = (Instant::now(), &self.target);
         let deadline = begun_at + target.check.timeout;
         let Some(address) = self.address else {

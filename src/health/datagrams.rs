@@ -22,9 +22,7 @@ pub(super) async fn exchange(
     steps: &[Step],
     limit: Duration,
 ) -> Result<(), HealthCheckFailure> {
-    let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    socket.connect(address).await?;
+    let socket = connect(address).await?;
     // A UDP server sends nothing before a first datagram, and only a datagram shows a closed port.
     if !matches!(steps.first(), Some(Step::Send(_))) {
         socket.send(&[]).await?;
@@ -55,6 +53,20 @@ pub(super) async fn exchange(
         return Err(failure);
     }
     Ok(())
+}
+
+/// Sends an empty datagram. Returns whether an answer arrives within `time`. Fails if the host refuses the datagram.
+pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, HealthCheckFailure> {
+    let socket = connect(address).await?;
+    socket.send(&[]).await?;
+    timeout(time, receive(&socket)).await.map_or(Ok(false), |answer| answer.map(|_| true))
+}
+
+async fn connect(address: SocketAddr) -> Result<UdpSocket, HealthCheckFailure> {
+    let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    socket.connect(address).await?;
+    Ok(socket)
 }
 
 async fn receive(socket: &UdpSocket) -> Result<Vec<u8>, HealthCheckFailure> {

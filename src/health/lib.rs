@@ -13,6 +13,7 @@
 
 mod agent;
 mod backends;
+mod closed_ports;
 mod commands;
 mod connection;
 mod conversation;
@@ -28,6 +29,7 @@ mod tracked;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -87,6 +89,7 @@ pub struct HealthChecks {
 enum Order {
     Replace { backends: Vec<Target>, commands: Vec<Check> },
     CheckNow(BackendId),
+    PortClosed(BackendId, SocketAddr),
     Pause { backend: BackendId, pause: bool },
     Notify(Arc<StateChange>),
 }
@@ -114,6 +117,11 @@ impl HealthChecks {
     /// paused or unknown.
     pub fn check_now(&self, backend: BackendId) {
         self.order(Order::CheckNow(backend));
+    }
+
+    /// Reports that the UDP port of a backend has refused a client. Its checks fail until the port is open again.
+    pub fn report_closed_port(&self, backend: BackendId, address: SocketAddr) {
+        self.order(Order::PortClosed(backend, address));
     }
 
     /// Pauses a backend's health checks, or resumes them at once. A check that is interrupted is not reported.
@@ -175,6 +183,11 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
             Order::CheckNow(backend) => {
                 if let Some(check) = backends.get(&backend) {
                     check.check_now();
+                }
+            }
+            Order::PortClosed(backend, address) => {
+                if let Some(check) = backends.get(&backend) {
+                    check.closed_ports.add(address);
                 }
             }
             Order::Pause { backend, pause } => {

@@ -32,7 +32,7 @@ pub struct Pool {
     pub is_down: bool,
     /// Open connections to these addresses are closed, because the backend is down or a replaced backup.
     pub closed: Vec<SocketAddr>,
-    /// UDP sessions may stay at these addresses: they are neither down nor in maintenance.
+    /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected beside a usable one.
     pub alive: Vec<SocketAddr>,
 }
 

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use crate::report::Reporter;
 use crate::setup::Node;
-use chinthe_config::{self as config, Config};
+use chinthe_config::{self as config, Config, Transport};
 use chinthe_core::{AdminState, Cause, CheckId, Core, Input, Service, Time, Transition, Verdict, VipId};
 use chinthe_health::{
     AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, HealthChecks, LookupResult,
     StateChange,
 };
 use chinthe_privileged::guard::clock;
+use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::telemetry::Event;
 
 /// The thread "health", as the control loop uses it.
@@ -34,6 +35,20 @@ impl Health {
             if backend.admin() == AdminState::Maint {
                 self.checks.pause(backend.id(), true);
             }
+        }
+    }
+
+    /// Passes on to the health checks that a UDP backend has refused a client.
+    pub(super) fn record_closed_port(&self, report: ProxyReport, config: &Config) {
+        let udp = config.services.iter().filter(|service| service.transport == Transport::Udp);
+        if let ProxyReport::ConnectFailed {
+            backend,
+            address,
+            reason: ConnectFailure::Refused | ConnectFailure::Unreachable,
+        } = report
+            && udp.flat_map(|service| &service.backends).any(|known| known.id == backend)
+        {
+            self.checks.report_closed_port(backend, address);
         }
     }
 

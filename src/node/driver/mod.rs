@@ -355,6 +355,7 @@ impl Driver {
             match notification {
                 Notification::Health(result) => self.handle_health(result),
                 Notification::Proxy(report) => {
+                    self.health.record_closed_port(report, &self.node.config);
                     let input = self.report.handle_proxy_report(report, &self.core);
                     self.handle_all(Vec::from_iter(input));
                 }

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use chinthe_config::{self as config, Balance, Config};
+use chinthe_config::{self as config, Balance, Config, Transport};
 use chinthe_core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
 use chinthe_proxy::{Pool, Pools, Target};
 
@@ -40,7 +40,12 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let mut ready =
         service.backends().iter().filter(|backend| backend.admin() == AdminState::Ready).peekable();
     let checked = service.backends().iter().filter(|backend| backend.admin() != AdminState::Maint);
-    let alive = checked.flat_map(Backend::endpoints).filter(|endpoint| endpoint.verdict() != Verdict::Down);
+    // Only one session per second learns of a closed port. The others leave an ejected address too, if there is another one.
+    let is_ejected = |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
+    let leaves_ejected = configured.transport == Transport::Udp && !chosen.targets.is_empty();
+    let is_lost =
+        |endpoint: &Endpoint| endpoint.verdict() == Verdict::Down || leaves_ejected && is_ejected(endpoint);
+    let alive = checked.flat_map(Backend::endpoints).filter(|endpoint| !is_lost(endpoint));
     Pool {
         balance: configured.balance,
         alive: alive.filter_map(Endpoint::address).collect(),
