@@ -219,6 +219,7 @@ from_scalar! {
     Scalar::Ip(ip) => Some(*ip), for IpAddr;
     Scalar::Vip(address) => Some(*address), for VipAddress;
     Scalar::Network(network) => Some(*network), for IpNet;
+    Scalar::Destination(to) => Some(*to), for super::routes::Destination;
     Scalar::Socket(address) => *address, for SocketAddr;
     Scalar::Ports(ports) => Some(*ports), for Ports;
     Scalar::Endpoint(endpoint) => Some(endpoint.clone()), for Endpoint;

@@ -11,6 +11,7 @@ use chinthe_core::{Placement, ProbeMethod};
 use ipnet::IpNet;
 
 use super::ports::Ports;
+use super::routes::Destination;
 use super::words::{CheckType, OpenConnections, QuorumKind, VrrpMode, Word};
 use super::{
     Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport, VipAddress,
@@ -121,6 +122,8 @@ pub enum Kind {
     VipAddress,
     /// An IP address, or a network with its prefix length.
     Network,
+    /// Such a network, or `"default"`.
+    Destination,
     /// An address to listen on, with a port or a range of ports.
     Listen,
     /// An address and port to listen on, or `""` for none.
@@ -349,6 +352,14 @@ settings! {
         "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
     VIP_TRACK_REVERSE: bool = "vip.track.reverse", Kind::Flag, Default("false"), Reload,
         "Swap healthy and not healthy.";
+    VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,
+        "Routes that a node has while it has the virtual IP. An IPv4 route has the virtual IP as its source address. keepalived: `virtual_routes`.";
+    VIP_ROUTES_TO: Destination = "vip.routes.to", Kind::Destination, Required("\"default\""), Reload,
+        "The destination: a network, an address, or \"default\".";
+    VIP_ROUTES_VIA: Option<IpAddr> = "vip.routes.via", Kind::Address, Optional("\"192.168.56.1\""), Reload,
+        "The gateway. Default: none; the destination is on the `interface` of the virtual IP.";
+    VIP_ROUTES_METRIC: Option<u32> = "vip.routes.metric", Kind::Integer(1, u32::MAX as i64), Commented("100"), Reload,
+        "Of several routes to the same destination, the kernel uses that with the lowest metric. Default: 0 for IPv4, 1024 for IPv6.";
     VIP_NOTIFY: Vec<String> = "vip.notify", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-change\"]"), Reload,
         "A program with its arguments that runs when the state of the virtual IP changes on this node. It gets four more arguments, as from keepalived: INSTANCE, the name, MASTER or BACKUP or FAULT, and the priority.";
     VIP_NOTIFY_MASTER: Vec<String> = "vip.notify_master", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/attach-address\"]"), Reload,

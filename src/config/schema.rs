@@ -60,6 +60,7 @@ fn values(kind: Kind, path: &str) -> Value {
         | Kind::Address
         | Kind::VipAddress
         | Kind::Network
+        | Kind::Destination
         | Kind::Listen
         | Kind::ListenOrNone
         | Kind::Syslog

@@ -10,6 +10,7 @@ use toml::de::DeValue;
 use super::options::{Kind, NEVER};
 use super::ports::{Ports, listen, ports};
 use super::report::{did_you_mean, shown};
+use super::routes::Destination;
 use super::{Endpoint, Failure, VipAddress};
 
 /// The longest name: as long as a DNS label (RFC 1035).
@@ -29,6 +30,7 @@ pub(super) enum Scalar {
     Ip(IpAddr),
     Vip(VipAddress),
     Network(IpNet),
+    Destination(Destination),
     Socket(Option<SocketAddr>),
     Ports(Ports),
     Endpoint(Endpoint),
@@ -44,7 +46,8 @@ impl Display for Scalar {
             Self::Ip(ip) => ip.fmt(f),
             Self::Vip(VipAddress { ip, prefix: Some(prefix) }) => write!(f, "{ip}/{prefix}"),
             Self::Vip(VipAddress { ip, prefix: None }) => ip.fmt(f),
-            Self::Network(network) => network.fmt(f),
+            Self::Network(network) | Self::Destination(Destination::Network(network)) => network.fmt(f),
+            Self::Destination(Destination::Default) => f.write_str("default"),
             Self::Socket(Some(address)) => address.fmt(f),
             Self::Ports(ports) => ports.fmt(f),
             Self::Socket(None) => Ok(()),
@@ -68,6 +71,10 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure>
         Kind::Address => address(text(kind, value)?).map(Scalar::Ip),
         Kind::VipAddress => vip_address(text(kind, value)?).map(Scalar::Vip),
         Kind::Network => network(text(kind, value)?).map(Scalar::Network),
+        Kind::Destination => match text(kind, value)? {
+            "default" => Ok(Scalar::Destination(Destination::Default)),
+            to => network(to).map(|network| Scalar::Destination(Destination::Network(network))),
+        },
         Kind::Listen => ports(text(kind, value)?).map(Scalar::Ports),
         Kind::ListenOrNone => match text(kind, value)? {
             "" => Ok(Scalar::Socket(None)),
@@ -129,6 +136,7 @@ pub(super) fn expects(kind: Kind) -> String {
         Kind::OrOff(kind) => format!("{}, or \"off\"", expects(*kind)),
         Kind::Address | Kind::VipAddress => "an address in quotes".into(),
         Kind::Network => "an address or a network in quotes".into(),
+        Kind::Destination => "an address or a network in quotes, or \"default\"".into(),
         Kind::Listen | Kind::ListenOrNone => "an address with its port in quotes".into(),
         Kind::Syslog => "\"udp://ADDRESS\"".into(),
         Kind::Endpoint(_) => "a host in quotes".into(),

@@ -11,6 +11,7 @@ use super::file::{At, Section};
 use super::options as key;
 use super::report::{Findings, did_you_mean, shown};
 use super::resolve::Unique;
+use super::routes::{Route, not_too_many_routes, routes};
 use super::services::enabled_services;
 use super::vrrp::vrrp;
 use super::words::QuorumKind;
@@ -47,6 +48,8 @@ pub struct Vip {
     pub track: Vec<Track>,
     /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without a group.
     pub leader: Option<String>,
+    /// The routes that come and go with the addresses.
+    pub routes: Vec<Route>,
     /// The commands that run when its state changes.
     pub notify: Notify,
     /// keepalived's virtual router for the same addresses.
@@ -144,6 +147,7 @@ pub(super) fn vips(file: &Section, findings: &mut Findings<'_>) -> Vec<Vip> {
     join_groups(&mut vips, sections, findings);
     no_vrrp_by_majority(file, findings);
     not_too_many_vips(file, findings);
+    not_too_many_routes(file, findings);
     unique_vip_addresses(file, findings);
     no_node_as_vip(file, findings);
     vips
@@ -166,6 +170,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         probe: section.get(key::VIP_PROBE),
         track: tracks(section, known, findings),
         leader: None,
+        routes: routes(section, findings),
         notify: Notify {
             always: section.get(key::VIP_NOTIFY),
             master: section.get(key::VIP_NOTIFY_MASTER),

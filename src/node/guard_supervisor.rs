@@ -6,12 +6,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_config::{ADDRESS_OWNER, Config, Identity, Secret, VipAddress};
-use chinthe_core::guard::{GuardVip, InheritedHold, Report, VipOrder, VipReport};
+use chinthe_config::{ADDRESS_OWNER, Config, Identity, MAX_ROUTES, Route, Secret, VipAddress};
+use chinthe_core::guard::{GuardVip, InheritedHold, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId};
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Instance, Order, SpareOwner, clock};
 use chinthe_privileged::launcher::Launcher;
+use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Metrics};
 use chinthe_wire::seal::{Channel, Keyring, Sealer};
 use chinthe_wire::{member_id, random};
@@ -27,6 +28,11 @@ pub(super) struct GuardSupervisor {
     guard: Option<Guard>,
     /// A witness has none.
     vips: Vec<GuardVip>,
+    pub(super) routes: Vec<(VipId, Route)>,
+    /// The routes that the next guard has to remove.
+    former_routes: BTreeSet<Route>,
+    /// What the kernel refuses, and why.
+    rejected: BTreeMap<Part, String>,
     /// The addresses that the next guard has to remove from where they were.
     former_addresses: BTreeSet<IpAddr>,
     foreign_addresses: BTreeMap<VipId, ForeignAddress>,
@@ -74,6 +80,9 @@ impl GuardSupervisor {
             launcher,
             guard: None,
             vips: guard_vips(config, interfaces, node),
+            routes: routes(config),
+            former_routes: BTreeSet::new(),
+            rejected: BTreeMap::new(),
             former_addresses: BTreeSet::new(),
             foreign_addresses: BTreeMap::new(),
             unknown_subnets: BTreeSet::new(),
@@ -104,6 +113,8 @@ impl GuardSupervisor {
             self.vips.iter().map(|vip| GuardVip { inherited: holds.get(&vip.id).copied(), ..vip.clone() });
         let config = GuardConfig {
             vips: vips.collect(),
+            routes: self.routes.clone(),
+            former_routes: self.former_routes.iter().copied().take(MAX_ROUTES).collect(),
             former_addresses: self.former_addresses.iter().copied().collect(),
             address: self.node.address,
             instance: self.instance.number(),
@@ -111,6 +122,7 @@ impl GuardSupervisor {
             sealer: self.new_sealer(core),
         };
         (self.nodes, self.members_revision, self.has_forwarder) = Default::default();
+        self.rejected.clear();
         Ok(self.guard.insert(Guard::start(Arc::clone(&self.launcher), config, self.spare_owner.as_ref())?))
     }
 
@@ -210,6 +222,7 @@ impl GuardSupervisor {
                 }
                 if self.supervisor.is_at_rest() {
                     self.former_addresses.clear();
+                    self.former_routes.clear();
                 }
                 Supervisor::first_orders(core).for_each(|(vip, order)| self.order_vip(vip, order));
             }
@@ -238,6 +251,11 @@ impl GuardSupervisor {
                 }
                 .emit();
                 self.foreign_addresses.entry(vip).or_default().record(&address, &interface, removed);
+            }
+            Report::Rejected(part, None) => _ = self.rejected.remove(&part),
+            Report::Rejected(part, Some(reason)) => {
+                Event::GuardTrouble { error: &format!("the kernel refuses {reason}") }.emit();
+                self.rejected.insert(part, reason);
             }
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
             Report::Vip(..)
@@ -270,7 +288,10 @@ impl GuardSupervisor {
         let locations = self.places();
         let before = std::mem::replace(&mut self.vips, guard_vips(config, interfaces, &self.node));
         let is_kept = |vip: &GuardVip| before.contains(vip);
-        let is_same = before.len() == self.vips.len() && self.vips.iter().all(is_kept);
+        let mut is_same = before.len() == self.vips.len() && self.vips.iter().all(is_kept);
+        let routes = std::mem::replace(&mut self.routes, routes(config));
+        is_same &= routes == self.routes;
+        self.record_former_routes(&routes);
         self.foreign_addresses.retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
         self.supervisor.reload(core, !is_same || self.fence_timeout != core.fence_time());
         self.fence_timeout = core.fence_time();
@@ -287,6 +308,22 @@ impl GuardSupervisor {
         self.fence_missing = fence_missing;
         self.record_former_addresses(locations);
         self.supervisor.take_over(core, clock::now());
+    }
+
+    /// Lets the next guard remove those of the routes `before` that the configuration no longer has.
+    pub(super) fn record_former_routes(&mut self, before: &[(VipId, Route)]) {
+        let former = before.iter().filter(|route| !self.routes.contains(route));
+        self.former_routes.extend(former.map(|(_, route)| route));
+    }
+
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem<'_>> {
+        self.rejected.iter().map(|(part, reason)| {
+            let hint = match part {
+                Part::Routes => "the gateway has to be in the subnet of the VIP, written with its prefix length, or of another address",
+                Part::SharedPorts => "it needs the module nft_tproxy; `share_port = false` works without it",
+            };
+            Problem::KernelRefuses { reason, hint }
+        })
     }
 
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {
@@ -337,6 +374,10 @@ impl ForeignAddress {
         let is_recent = clock::now().since(self.found_at?) < FOREIGN_ADDRESS_VALID;
         (self.is_problem && is_recent).then_some(&self.location)
     }
+}
+
+fn routes(config: &Config) -> Vec<(VipId, Route)> {
+    config.vips.iter().flat_map(|vip| vip.routes.iter().map(|route| (vip.id, *route))).collect()
 }
 
 fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<GuardVip> {

@@ -16,7 +16,7 @@ use crate::{Mac, Resignation, Time, VipId};
 
 use self::vip::Hold;
 
-pub use self::protocol::{GuardVip, InheritedHold, OldHolders, Report, VipOrder, VipReport};
+pub use self::protocol::{GuardVip, InheritedHold, OldHolders, Part, Report, VipOrder, VipReport};
 pub use self::vip::{GuardedVip, count_recent};
 
 /// The resignations of a dead daemon are repeated after these pauses, in case a datagram is lost.

@@ -107,6 +107,8 @@ pub enum Report {
     },
     /// The host's firewall drops the packets that this node passes on to the old holder of a VIP.
     CopiesDropped,
+    /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.
+    Rejected(Part, Option<String>),
     /// The guard works, but is busy or waits for the kernel.
     Waiting,
     /// The kernel refused something.
@@ -114,6 +116,15 @@ pub enum Report {
         /// What failed, and why.
         text: String,
     },
+}
+
+/// A part of the configuration that the guard puts into the kernel, and without which a node still holds its VIPs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Part {
+    /// `vip.routes`
+    Routes,
+    /// The rules for `service.share_port`.
+    SharedPorts,
 }
 
 /// A report about one VIP.

@@ -771,6 +771,7 @@ impl Driver {
             core,
             envelopes: self.network.peers.save(),
             locations: self.guard.places(),
+            routes: self.guard.routes.clone(),
             fence_missing: self.guard.fence_missing.clone(),
             changed_at: vips().map(|vip| (vip, self.report.failovers.state_since(vip))).collect(),
             draining_since: vips()
@@ -887,6 +888,7 @@ impl Driver {
         for (vip, since) in &state.changed_at {
             self.report.failovers.restore(*vip, *since, self.core.holder(*vip, now));
         }
+        self.guard.record_former_routes(&state.routes);
         self.guard.restore(&state.locations, state.fence_missing.clone(), &self.core);
         for (&vip, &since) in &state.draining_since {
             if self.core.vip(vip).is_some() {

@@ -24,6 +24,7 @@ pub(super) struct State {
     pub(super) overrides: Vec<(String, Option<Time>)>,
     /// The addresses of all VIPs, each with its interface.
     pub(super) locations: BTreeSet<(IpAddr, String)>,
+    pub(super) routes: Vec<(VipId, chinthe_config::Route)>,
     pub(super) fence_missing: Option<String>,
     pub(super) changed_at: BTreeMap<VipId, Timestamp>,
     pub(super) draining_since: BTreeMap<VipId, Time>,

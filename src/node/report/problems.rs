@@ -28,6 +28,7 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
     let mut found =
         source.incidents.problems(|address| source.cluster.expected_nodes.peer(address, config), now);
     found.extend(source.services.problems(core));
+    found.extend(source.guard.problems());
     found.extend(missing_nodes(status, &found));
     found.extend(in_status(status, config));
     let knows_cluster = status.ready && status.vips.iter().all(|vip| vip.holder.is_some());

@@ -9,6 +9,7 @@
 //! If the interface has no other address in the subnet of a VIP, the VIP brings a route to this subnet.
 
 mod batch;
+mod routes;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,6 +34,7 @@ use chinthe_core::Mac;
 use chinthe_core::timing::LEASE;
 
 pub(super) use self::batch::Batch;
+pub(super) use self::routes::{ANY_ROUTE, Routes};
 
 const LEASE_SECONDS: u32 = LEASE.as_secs() as u32;
 /// The kernel's number of the loopback interface.

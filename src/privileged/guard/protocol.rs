@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use chinthe_config::Route;
 use chinthe_core::guard::{GuardVip, VipOrder};
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::seal::Sealer;
@@ -17,6 +18,10 @@ use chinthe_wire::seal::Sealer;
 pub struct GuardConfig {
     /// The VIPs of this node.
     pub vips: Vec<GuardVip>,
+    /// The routes that come and go with the VIPs.
+    pub routes: Vec<(VipId, Route)>,
+    /// Routes that the guard before may have added, and that the configuration no longer has.
+    pub former_routes: Vec<Route>,
     /// Addresses that the guard before had on another interface, or for a VIP that is gone.
     pub former_addresses: Vec<IpAddr>,
     /// The node's own address: the source of ARP probes and resignations.
@@ -73,9 +78,13 @@ mod tests {
                 old_holders: OldHolders::new(&[Mac::default(); 4]),
             }),
         };
+        let route =
+            Route { to: address, prefix: 128, via: Some(address), metric: Some(u32::MAX), source: address };
         let keyring = Keyring::new(&[7; 32], "c");
         let config = GuardConfig {
             vips: vec![vip; vips],
+            routes: vec![(VipId(u64::MAX), route); config::MAX_ROUTES],
+            former_routes: vec![route; config::MAX_ROUTES],
             former_addresses: vec![address; addresses],
             address,
             instance: 1,

@@ -168,6 +168,8 @@ problems! {
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
         "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
+    KernelRefuses(reason: &'a str, hint: &'a str) "kernel_refuses" Degraded Node after 1 s:
+        "The kernel of a node refuses one of the `routes` of a VIP, or the rules for `share_port`.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: &'a str, main_source: Option<String>) "connection_limit" Degraded Node after 1 s:
@@ -316,6 +318,9 @@ impl Problem<'_> {
             }
             Self::ForwardingMissing { reason, hint } => {
                 text(node, format!("the kernel of `{node}` does not forward connections: {reason}"), hint)
+            }
+            Self::KernelRefuses { reason, hint } => {
+                text(node, format!("the kernel of `{node}` refuses {reason}"), hint)
             }
             Self::DrainingBlocked {} => text(
                 node,

@@ -18,15 +18,16 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL, Refusals};
+use super::{ANY_ROUTE, InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL, Refusals};
 use crate::guard::requests::Requests;
+use chinthe_config::Route;
 use chinthe_core::Mac;
 
 /// The number of changes per request. The kernel reports each change to all programs that watch the network, and drops
 /// reports if too many wait.
 const MAX_CHANGES: usize = 100;
 /// How long a route to the subnet of an IPv6 VIP lasts without renewal. The kernel removes an IPv4 route with its address.
-const ROUTE_SECONDS: u32 = LEASE_SECONDS + 1;
+pub(super) const ROUTE_SECONDS: u32 = LEASE_SECONDS + 1;
 
 /// Changes that the kernel makes in this order. One that it refuses does not stop the others.
 #[derive(Default)]
@@ -35,10 +36,21 @@ pub(in crate::guard) struct Batch(Vec<Change>);
 struct Change {
     /// The address that the change is for.
     address: IpAddr,
+    /// Set for one of the `routes` of a VIP.
+    route: Option<Route>,
     message: RouteNetlinkMessage,
     flags: u16,
     /// The errors that mean that nothing had to be changed.
     harmless: &'static [i32],
+}
+
+impl Change {
+    fn refusal(&self, error: io::Error) -> (IpAddr, io::Error) {
+        match self.route {
+            Some(route) => (self.address, io::Error::other(format!("the route `{route}`: {error}"))),
+            None => (self.address, error),
+        }
+    }
 }
 
 impl Batch {
@@ -118,6 +130,24 @@ impl Batch {
         self.push(address, message, 0, &[libc::ESRCH, libc::ENODEV]);
     }
 
+    /// Adds one of the `routes` of a VIP, or renews it. It replaces no route of the host. With IPv4 it comes before an equal one.
+    pub(super) fn add_route(&mut self, route: Route, message: RouteMessage) {
+        let message = RouteNetlinkMessage::NewRoute(message);
+        let harmless = &[libc::EEXIST];
+        self.0.push(Change {
+            address: ANY_ROUTE,
+            route: Some(route),
+            message,
+            flags: NLM_F_CREATE,
+            harmless,
+        });
+    }
+
+    pub(super) fn remove_route(&mut self, route: Route, message: RouteMessage) {
+        let (message, harmless) = (RouteNetlinkMessage::DelRoute(message), &[libc::ESRCH, libc::EOPNOTSUPP]);
+        self.0.push(Change { address: ANY_ROUTE, route: Some(route), message, flags: 0, harmless });
+    }
+
     /// Removes an address of a VIP.
     pub(in crate::guard) fn remove(&mut self, interface: u32, address: IpAddr) {
         self.remove_with_prefix(interface, address, host_prefix(address));
@@ -159,7 +189,7 @@ impl Batch {
     }
 
     fn push(&mut self, address: IpAddr, message: RouteNetlinkMessage, flags: u16, harmless: &'static [i32]) {
-        self.0.push(Change { address, message, flags, harmless });
+        self.0.push(Change { address, route: None, message, flags, harmless });
     }
 
     /// Sends the changes, and returns the errors by address.
@@ -171,13 +201,12 @@ impl Batch {
                     for (sequence, code) in answer.refused {
                         let change =
                             changes.get(sequence as usize).filter(|change| !change.harmless.contains(&code));
-                        refused.extend(
-                            change.map(|change| (change.address, io::Error::from_raw_os_error(code))),
-                        );
+                        refused
+                            .extend(change.map(|change| change.refusal(io::Error::from_raw_os_error(code))));
                     }
                 }
                 Err(error) => {
-                    let error = |change: &Change| (change.address, io::Error::other(error.to_string()));
+                    let error = |change: &Change| change.refusal(io::Error::other(error.to_string()));
                     refused.extend(changes.iter().map(error));
                 }
             }
@@ -220,7 +249,7 @@ fn address_message(interface: u32, address: IpAddr, prefix: u8) -> AddressMessag
     message
 }
 
-fn route_message(interface: u32, address: IpAddr, prefix: u8) -> RouteMessage {
+pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family(address);
     message.header.destination_prefix_length = prefix;

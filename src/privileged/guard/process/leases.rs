@@ -6,10 +6,10 @@ use tokio::task::JoinHandle;
 
 use super::interfaces::{Interfaces, Update};
 use super::reporter::{KernelError, Reporter};
-use crate::guard::address::{Batch, Kernel, LOOPBACK, Refusals};
+use crate::guard::address::{ANY_ROUTE, Batch, Kernel, LOOPBACK, Refusals, Routes};
 use crate::guard::clock::now;
 use crate::guard::draining::next_hop;
-use chinthe_core::guard::{Event, Guard, OldHolders};
+use chinthe_core::guard::{Event, Guard, OldHolders, Part, Report};
 
 /// Adds, renews and removes addresses, and passes the results to the guard.
 pub(super) struct Leases {
@@ -19,6 +19,9 @@ pub(super) struct Leases {
     vips: Vec<Lease>,
     /// Addresses that the guard before had on another interface, or for a VIP that is gone.
     former_addresses: Vec<IpAddr>,
+    routes: Routes,
+    /// Why the kernel has refused a route at the last renewal.
+    refused_route: Option<String>,
     /// The renewal that the kernel has not finished yet.
     renewal: Option<JoinHandle<Refusals>>,
 }
@@ -38,8 +41,10 @@ impl Leases {
         reporter: Reporter,
         vips: usize,
         former_addresses: Vec<IpAddr>,
+        routes: Routes,
     ) -> Self {
-        Self { kernel, reporter, vips: vec![Lease::default(); vips], former_addresses, renewal: None }
+        let vips = vec![Lease::default(); vips];
+        Self { kernel, reporter, vips, former_addresses, routes, refused_route: None, renewal: None }
     }
 
     pub(super) fn addresses(&self, vip: usize) -> &[IpAddr] {
@@ -53,7 +58,9 @@ impl Leases {
 
     /// Starts a renewal. The loop goes on while the kernel works.
     pub(super) fn renew(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
-        if !vips.is_empty() {
+        if vips.is_empty() {
+            self.report_route(None);
+        } else {
             let batch = self.lease(vips, guard, interfaces);
             self.renewal = Some(tokio::spawn(self.kernel.apply(batch)));
         }
@@ -62,10 +69,18 @@ impl Leases {
     /// Waits for the end of the renewal; forever if there is none.
     pub(super) async fn await_renewal(&mut self, guard: &mut Guard) {
         let Some(renewal) = &mut self.renewal else { return std::future::pending().await };
-        let refused = renewal.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let mut refused = renewal.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         self.renewal = None;
+        self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
         self.reporter.refused_addresses("renew the lease of", &refused);
         guard.handle(Event::Renewed(vips_with(&refused, guard)), now());
+    }
+
+    fn report_route(&mut self, refusal: Option<String>) {
+        if refusal != self.refused_route {
+            self.reporter.add(&Report::Rejected(Part::Routes, refusal.clone()));
+            self.refused_route = refusal;
+        }
     }
 
     /// The changes that add the addresses of VIPs, or renew their leases.
@@ -92,6 +107,8 @@ impl Leases {
                     batch.connect(interface.index(), *address, *prefix);
                 }
             }
+            // A draining VIP keeps its routes, because its open connections need them.
+            self.routes.add(vip.config.id, &addresses, interface.index(), &mut batch);
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
             lease.route_to(vip.old_holders, interface.index(), &mut batch);
@@ -107,6 +124,7 @@ impl Leases {
         for (vip, interface) in
             vips.iter().map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index()))
         {
+            self.routes.remove(vip.id, &mut batch);
             vip.addresses.iter().for_each(|address| batch.remove(interface, *address));
             for (address, prefix) in vip.subnets.iter().filter(|(address, _)| address.is_ipv6()) {
                 batch.disconnect(interface, *address, *prefix);
@@ -117,14 +135,19 @@ impl Leases {
 
     pub(super) async fn remove_from_loopback(&self, vips: &[usize], guard: &mut Guard) {
         let mut batch = Batch::default();
-        for address in vips.iter().flat_map(|vip| &guard.vips()[*vip].config.addresses) {
-            batch.remove(LOOPBACK, *address);
+        for vip in vips.iter().map(|vip| &guard.vips()[*vip]) {
+            if !vip.has_hold() {
+                self.routes.remove(vip.config.id, &mut batch);
+            }
+            vip.config.addresses.iter().for_each(|address| batch.remove(LOOPBACK, *address));
         }
         self.apply("remove", batch, guard).await;
     }
 
     async fn apply(&self, action: &str, batch: Batch, guard: &mut Guard) {
-        let refused = self.reporter.wait_for(self.kernel.apply(batch)).await;
+        let mut refused = self.reporter.wait_for(self.kernel.apply(batch)).await;
+        // The next renewal reports a route that is missing.
+        refused.remove(&ANY_ROUTE);
         self.reporter.refused_addresses(action, &refused);
         guard.handle(Event::Finished(vips_with(&refused, guard)), now());
     }
@@ -138,7 +161,9 @@ impl Leases {
     ) -> Result<(), KernelError> {
         let all = self.kernel.all_addresses().await.map_err(KernelError::during("read the addresses"))?;
         let mut batch = Batch::default();
+        self.routes.remove_former(&mut batch);
         for vip in vips {
+            self.routes.remove(guard.vips()[*vip].config.id, &mut batch);
             let is_foreign = |address: &IpAddr| {
                 all.iter().any(|found| found.ip == *address && found.is_single() && !found.is_lease)
             };
@@ -159,7 +184,9 @@ impl Leases {
                 batch.remove(found.interface, found.ip);
             }
         }
-        let refused = self.kernel.apply(batch).await.into_values().next();
+        let mut refused = self.kernel.apply(batch).await;
+        refused.remove(&ANY_ROUTE);
+        let refused = refused.into_values().next();
         refused.map_or(Ok(()), |error| Err(KernelError { action: "change addresses", error }))
     }
 

@@ -10,7 +10,7 @@ use tokio::io::unix::AsyncFd;
 use super::{
     Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers, ReachabilityWatch, Reporter,
 };
-use crate::guard::address::Kernel;
+use crate::guard::address::{Kernel, Routes};
 use crate::guard::clock::{self, now};
 use crate::guard::protocol::{GuardConfig, Order};
 use crate::launcher::channel::{Channel, Received, async_socket};
@@ -41,7 +41,13 @@ async fn run(socket: OwnedFd) -> io::Result<()> {
         orders,
         interfaces,
         firewall: Firewall::open(&config, spare_owner, reporter.clone()),
-        leases: Leases::new(kernel, reporter.clone(), config.vips.len(), config.former_addresses),
+        leases: Leases::new(
+            kernel,
+            reporter.clone(),
+            config.vips.len(),
+            config.former_addresses,
+            Routes { configured: config.routes, former: config.former_routes },
+        ),
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
         reachability: ReachabilityWatch::default(),
         peers: Peers::open(config.address, config.sealer)?,
