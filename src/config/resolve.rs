@@ -12,7 +12,8 @@ use super::checks::check;
 use super::file::Section;
 use super::options::{self as key, Key};
 use super::report::{Findings, shown};
-use super::services::{check_forwarding, service, unique_listeners};
+use super::services::{check_forwarding, enabled_services, service, unique_listeners};
+use super::shared_ports::share_ports;
 use super::vips::vips;
 use super::words::QuorumKind;
 use super::{Cluster, Config, Metrics, Proxy, Quorum};
@@ -37,9 +38,11 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     unique_names("service", file.sections(key::SERVICE), key::SERVICE_NAME, findings);
     unique_listeners(file, &admin, findings);
     check_forwarding(file, findings);
+    let cluster = cluster(file.section(key::CLUSTER), findings);
+    share_ports(&mut services, enabled_services(file), &cluster, &vips, findings);
     Config {
         user: file.get(key::USER),
-        cluster: cluster(file.section(key::CLUSTER), findings),
+        cluster,
         admin,
         metrics: metrics(file.section(key::METRICS)),
         syslog: file.section(key::LOG).get(key::LOG_SYSLOG),

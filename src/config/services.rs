@@ -15,7 +15,7 @@ use super::report::{Findings, shown};
 use super::resolve::Unique;
 use super::vips::positioned_addresses;
 use super::words::{OpenConnections, Word};
-use super::{Admin, Backend, Endpoint};
+use super::{Admin, Backend, Endpoint, SharedPort};
 
 /// `[[service]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,9 @@ pub struct Service {
     pub name: String,
     /// At least one address with its port.
     pub listen: Vec<SocketAddr>,
+    /// The addresses of `listen` that the proxy serves without a socket there.
+    pub shared_ports: Vec<SharedPort>,
+    pub(super) listeners: Vec<SocketAddr>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
     /// What clients speak.
@@ -63,12 +66,9 @@ pub struct Service {
 }
 
 impl Service {
-    /// The addresses on which the proxy listens.
+    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for [`SharedPort`]s.
     pub fn listeners(&self) -> &[SocketAddr] {
-        match self.forward {
-            Forward::Proxy => &self.listen,
-            Forward::Kernel => &[],
-        }
+        &self.listeners
     }
 }
 
@@ -168,6 +168,8 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         id: service_id(&name),
         name,
         listen: listeners(section).map(|at| at.value).collect(),
+        shared_ports: Vec::new(),
+        listeners: Vec::new(),
         keep_port: section.get(key::SERVICE_KEEP_PORT),
         transport: section.get(key::SERVICE_PROTOCOL),
         forward: section.get(key::SERVICE_FORWARD),
@@ -211,6 +213,7 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (key::SERVICE_MAX_CONNECTIONS.setting, NOT_COUNTED),
     (key::SERVICE_MAX_CONNECTIONS_PER_SOURCE.setting, NOT_COUNTED),
     (key::SERVICE_MAX_RATE_PER_SOURCE.setting, NOT_COUNTED),
+    (key::SERVICE_SHARE_PORT.setting, "the kernel needs no port of its own"),
     (key::SERVICE_ALLOW.setting, "use the host's firewall"),
     (key::SERVICE_DENY.setting, "use the host's firewall"),
     (key::SERVICE_ACCEPT_PROXY.setting, "the kernel removes nothing from connections"),

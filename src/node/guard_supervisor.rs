@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_config::{ADDRESS_OWNER, Config, Identity, MAX_ROUTES, Route, Secret, VipAddress};
+use chinthe_config::{ADDRESS_OWNER, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, VipAddress};
 use chinthe_core::guard::{GuardVip, InheritedHold, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId};
@@ -31,6 +31,7 @@ pub(super) struct GuardSupervisor {
     pub(super) routes: Vec<(VipId, Route)>,
     /// The routes that the next guard has to remove.
     former_routes: BTreeSet<Route>,
+    shared_ports: Vec<SharedPort>,
     /// What the kernel refuses, and why.
     rejected: BTreeMap<Part, String>,
     /// The addresses that the next guard has to remove from where they were.
@@ -82,6 +83,7 @@ impl GuardSupervisor {
             vips: guard_vips(config, interfaces, node),
             routes: routes(config),
             former_routes: BTreeSet::new(),
+            shared_ports: shared_ports(config),
             rejected: BTreeMap::new(),
             former_addresses: BTreeSet::new(),
             foreign_addresses: BTreeMap::new(),
@@ -116,6 +118,7 @@ impl GuardSupervisor {
             routes: self.routes.clone(),
             former_routes: self.former_routes.iter().copied().take(MAX_ROUTES).collect(),
             former_addresses: self.former_addresses.iter().copied().collect(),
+            shared_ports: self.shared_ports.clone(),
             address: self.node.address,
             instance: self.instance.number(),
             fence_timeout: self.fence_timeout,
@@ -292,6 +295,7 @@ impl GuardSupervisor {
         let routes = std::mem::replace(&mut self.routes, routes(config));
         is_same &= routes == self.routes;
         self.record_former_routes(&routes);
+        is_same &= std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
         self.foreign_addresses.retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
         self.supervisor.reload(core, !is_same || self.fence_timeout != core.fence_time());
         self.fence_timeout = core.fence_time();
@@ -378,6 +382,10 @@ impl ForeignAddress {
 
 fn routes(config: &Config) -> Vec<(VipId, Route)> {
     config.vips.iter().flat_map(|vip| vip.routes.iter().map(|route| (vip.id, *route))).collect()
+}
+
+fn shared_ports(config: &Config) -> Vec<SharedPort> {
+    config.services.iter().flat_map(|service| &service.shared_ports).copied().collect()
 }
 
 fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<GuardVip> {

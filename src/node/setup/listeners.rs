@@ -65,7 +65,10 @@ impl Listener {
         match error.kind() {
             io::ErrorKind::AddrInUse => Failure::new(
                 format!("{address} is in use"),
-                format!("`ss -ltnp 'sport = :{}'` shows the program that uses it", address.port()),
+                format!(
+                    "`ss -ltnp 'sport = :{}'` shows the program that uses it; with `share_port = true` it can keep the port beside a VIP",
+                    address.port()
+                ),
             ),
             io::ErrorKind::PermissionDenied => Failure::new(
                 format!("can't listen on {address}: {error}"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_config::Route;
+use chinthe_config::{Route, SharedPort};
 use chinthe_core::guard::{GuardVip, VipOrder};
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::seal::Sealer;
@@ -24,6 +24,8 @@ pub struct GuardConfig {
     pub former_routes: Vec<Route>,
     /// Addresses that the guard before had on another interface, or for a VIP that is gone.
     pub former_addresses: Vec<IpAddr>,
+    /// The ports of all services that need firewall rules.
+    pub shared_ports: Vec<SharedPort>,
     /// The node's own address: the source of ARP probes and resignations.
     pub address: IpAddr,
     /// The number of the daemon in its network namespace.
@@ -86,6 +88,13 @@ mod tests {
             routes: vec![(VipId(u64::MAX), route); config::MAX_ROUTES],
             former_routes: vec![route; config::MAX_ROUTES],
             former_addresses: vec![address; addresses],
+            shared_ports: vec![
+                SharedPort {
+                    transport: config::Transport::Udp,
+                    address: (address, u16::MAX).into()
+                };
+                config::MAX_SHARED_PORTS
+            ],
             address,
             instance: 1,
             fence_timeout: Duration::MAX,

@@ -112,6 +112,11 @@ impl TableName {
         Self { text: format!("{}_spare ", self.text), is_spare: true }
     }
 
+    /// The name of another table of the same daemon.
+    pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
+        Self::new(&format!("{}_{suffix}", self.text))
+    }
+
     pub(crate) fn is_spare(&self) -> bool {
         self.is_spare
     }

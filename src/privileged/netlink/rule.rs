@@ -1,9 +1,10 @@
 //! Firewall rules as `nf_tables` expressions. They run in order, and a comparison that fails ends the rule.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::Attributes;
 use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
+use super::{Attributes, octets};
 
 /// The header that an offset counts from, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,6 +117,8 @@ const NFT_SOCKET_MARK: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 /// Where the IPv4 header has its checksum.
 const IPV4_CHECKSUM: u32 = 10;
+/// Where the UDP header has its checksum.
+const UDP_CHECKSUM: u32 = 6;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 
@@ -193,6 +196,27 @@ impl Rule {
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
         let lookup = Attributes::new().number(1, family).number(3, NFT_REG32_00);
         self.load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
+    }
+
+    /// Gives the packet to its connection, or else to the listener at `address`, if that socket has `IP_TRANSPARENT`. The packet stays as it is.
+    pub(crate) fn deliver_to(self, address: SocketAddr) -> Self {
+        // The register behind the longest address.
+        let port = NFT_REG32_00 + 4;
+        let value = Attributes::new().bytes(1, &address.port().to_be_bytes());
+        let family = if address.is_ipv4() { 2 } else { 10 };
+        self.load_bytes(&octets(address.ip()))
+            .expression("immediate", &Attributes::new().number(1, port).nested(2, &value))
+            .expression(
+                "tproxy",
+                &Attributes::new().number(1, family).number(2, NFT_REG32_00).number(3, port),
+            )
+    }
+
+    /// Replaces the source port of a UDP packet, and corrects the checksum.
+    pub(crate) fn set_udp_source_port(self, port: u16) -> Self {
+        let store = Attributes::new().number(2, Header::Transport as u32).number(3, 0).number(4, 2);
+        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, UDP_CHECKSUM);
+        self.load_bytes(&port.to_be_bytes()).expression("payload", &store)
     }
 
     /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.

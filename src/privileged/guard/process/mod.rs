@@ -10,6 +10,7 @@ mod leases;
 mod network;
 mod reachability;
 mod reporter;
+mod shared_ports;
 mod start;
 
 use std::io;
@@ -32,6 +33,7 @@ use self::leases::Leases;
 use self::network::Peers;
 use self::reachability::ReachabilityWatch;
 use self::reporter::Reporter;
+use self::shared_ports::SharedPorts;
 
 pub(super) use self::start::main;
 
@@ -45,6 +47,7 @@ struct GuardProcess {
     interfaces: Interfaces,
     leases: Leases,
     firewall: Firewall,
+    shared_ports: SharedPorts,
     foreign: ForeignAddresses,
     reachability: ReachabilityWatch,
     peers: Peers,
@@ -69,6 +72,7 @@ impl GuardProcess {
             }
             self.reachability.watch(&self.interfaces, &self.reporter);
             self.foreign.remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket).await;
+            self.shared_ports.maintain(rules_changed);
             self.firewall.maintain(rules_changed, &mut self.guard, &self.interfaces).await;
             self.carry_out_actions().await;
             let due = [
@@ -206,6 +210,7 @@ impl GuardProcess {
             Action::Pause(time) => tokio::time::sleep(time).await,
             Action::Exit => {
                 firewall.finish().await;
+                self.shared_ports.remove().await;
                 self.has_ended = true;
             }
         }

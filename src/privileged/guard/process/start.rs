@@ -9,6 +9,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::{
     Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers, ReachabilityWatch, Reporter,
+    SharedPorts,
 };
 use crate::guard::address::{Kernel, Routes};
 use crate::guard::clock::{self, now};
@@ -41,6 +42,7 @@ async fn run(socket: OwnedFd) -> io::Result<()> {
         orders,
         interfaces,
         firewall: Firewall::open(&config, spare_owner, reporter.clone()),
+        shared_ports: SharedPorts::install(config.shared_ports, config.instance, reporter.clone()),
         leases: Leases::new(
             kernel,
             reporter.clone(),

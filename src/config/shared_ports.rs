@@ -1,0 +1,170 @@
+//! `service.share_port`: a VIP's port that another program on the nodes has at all addresses.
+//!
+//! The kernel lets no second socket have such a port, and that program could not restart beside one. So the proxy listens at another
+//! address and port, and the guard's firewall rules give this listener the packets for the VIP.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::file::Section;
+use super::options as key;
+use super::report::Findings;
+use super::resolve::Unique;
+use super::{Cluster, Endpoint, Forward, Service, Transport, Vip};
+
+/// The largest accepted number of shared ports, each counted once for each address.
+pub const MAX_SHARED_PORTS: usize = 500;
+
+/// The listeners' ports are above the kernel's default range for outgoing connections.
+const FIRST_PORT: u16 = 61_000;
+
+/// A VIP's address with a port that the proxy serves without a socket there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedPort {
+    /// What clients speak.
+    pub transport: Transport,
+    /// Where clients connect.
+    pub address: SocketAddr,
+}
+
+impl SharedPort {
+    /// Where the proxy listens instead. The address is reserved (RFC 1112 section 4, RFC 6666), so no client reaches it directly. The
+    /// result is the same in each daemon, because an upgrade passes the sockets on by their addresses.
+    pub fn listener(self) -> SocketAddr {
+        let hash = chinthe_wire::service_id(&self.address.to_string()).0;
+        let ip: IpAddr = match self.address {
+            SocketAddr::V4(_) => Ipv4Addr::from_bits((240 << 24) | (hash as u32 >> 5)).into(),
+            SocketAddr::V6(_) => Ipv6Addr::from_bits((0x100 << 112) | u128::from(hash)).into(),
+        };
+        SocketAddr::new(ip, FIRST_PORT + self.address.port() % (u16::MAX - FIRST_PORT))
+    }
+}
+
+/// Sets the shared ports and the listeners of `services`. `sections` are their tables.
+pub(super) fn share_ports<'s>(
+    services: &mut [Service],
+    sections: impl Iterator<Item = &'s Section>,
+    cluster: &Cluster,
+    vips: &[Vip],
+    findings: &mut Findings<'_>,
+) {
+    let (mut seen, mut count) = (Unique::new("shared port"), 0);
+    for (service, section) in services.iter_mut().zip(sections) {
+        if service.forward == Forward::Kernel {
+            continue;
+        }
+        let (option, span) = (section.get(key::SERVICE_SHARE_PORT), section.span_of(key::SERVICE_LISTEN));
+        // A datagram does not show the listener at which port it has arrived.
+        let is_possible = !(service.keep_port && service.transport == Transport::Udp);
+        for listen in service.listen.clone() {
+            let is_on_node = |backend: &super::Backend| runs_beside(&backend.address, listen, cluster, vips);
+            let is_shared = is_possible && option.unwrap_or_else(|| service.backends.iter().any(is_on_node));
+            let shared = if is_shared { at_vips(service, listen, vips) } else { Vec::new() };
+            count += shared.len();
+            if count > MAX_SHARED_PORTS {
+                let message =
+                    format!("the virtual IPs have more shared ports than the limit of {MAX_SHARED_PORTS}");
+                return findings.problem(
+                    &span,
+                    message,
+                    "name only the needed addresses and ports in `listen`",
+                );
+            }
+            if shared.is_empty() {
+                service.listeners.push(listen);
+            }
+            for port in shared {
+                // The rules recognize an answer by the VIP and the listener's port.
+                let name = match port.transport {
+                    Transport::Tcp => port.address.to_string(),
+                    Transport::Udp => {
+                        format!("{}/udp", SocketAddr::new(port.address.ip(), port.listener().port()))
+                    }
+                };
+                seen.see(name, &span, findings);
+                service.listeners.push(port.listener());
+                service.shared_ports.push(port);
+            }
+        }
+        if option == Some(true) && service.shared_ports.is_empty() {
+            let (message, hint) = if is_possible {
+                (
+                    "`service.share_port`: `listen` has no virtual IP",
+                    "only the port of a virtual IP can be shared",
+                )
+            } else {
+                (
+                    "with `protocol = \"udp\"`, `share_port` excludes `keep_port`",
+                    "write a service for each port",
+                )
+            };
+            findings.problem(&section.span_of(key::SERVICE_SHARE_PORT), message, hint);
+        }
+    }
+}
+
+/// The VIPs' addresses that `listen` includes. That of a backend is left out, because connections would go in a circle.
+fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPort> {
+    let is_included =
+        |ip: &IpAddr| *ip == listen.ip() || listen.ip().is_unspecified() && ip.is_ipv4() == listen.is_ipv4();
+    let addresses = vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).filter(is_included);
+    addresses
+        .map(|ip| SocketAddr::new(ip, listen.port()))
+        .filter(|address| service.backends.iter().all(|backend| backend.address.known() != Some(*address)))
+        .map(|address| SharedPort { transport: service.transport, address })
+        .collect()
+}
+
+/// Whether the file shows that a backend runs on a node, with the port of `listen`.
+fn runs_beside(backend: &Endpoint, listen: SocketAddr, cluster: &Cluster, vips: &[Vip]) -> bool {
+    match backend {
+        Endpoint::Address(address) => {
+            let ip = address.ip();
+            let seeds = cluster.seeds.iter().filter_map(Endpoint::known).map(|seed| seed.ip());
+            let mut nodes = cluster.nodes.values().copied().chain(seeds);
+            // `0.0.0.0` leaves the port of the other IP version free.
+            let competes = !listen.ip().is_unspecified() || address.is_ipv4() == listen.is_ipv4();
+            address.port() == listen.port() && competes && (ip.is_loopback() || nodes.any(|node| node == ip))
+        }
+        Endpoint::Name(host, port) => {
+            let mut names = cluster.nodes.keys().chain(vips.iter().flat_map(|vip| vip.priority.nodes.keys()));
+            let is_node = names.any(|name| name == host || host.split('.').next() == Some(name));
+            let is_seed =
+                cluster.seeds.iter().any(|seed| matches!(seed, Endpoint::Name(name, _) if name == host));
+            *port == listen.port() && (host == "localhost" || is_node || is_seed)
+        }
+        Endpoint::Service(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_port_is_shared_if_the_file_shows_a_backend_with_it_on_a_node() {
+        for (listen, backend, option, is_shared) in [
+            ("192.0.2.69:6443", "192.0.2.1:6443", "", true),
+            ("192.0.2.69:6443", "192.0.2.2:6443", "", true),
+            ("192.0.2.69:6443", "ha2.example.net:6443", "", true),
+            ("192.0.2.69:6443", "localhost:6443", "", true),
+            ("0.0.0.0:6443", "192.0.2.1:6443", "", true),
+            ("0.0.0.0:6443", "[::1]:6443", "", false),
+            ("192.0.2.69:6443", "192.0.2.1:8443", "", false),
+            ("192.0.2.69:6443", "192.0.2.9:6443", "", false),
+            ("192.0.2.70:6443", "192.0.2.1:6443", "", false),
+            ("192.0.2.69:6443", "192.0.2.9:6443", "share_port = true", true),
+            ("192.0.2.69:6443", "192.0.2.1:6443", "share_port = false", false),
+        ] {
+            let text = format!(
+                "cluster = {{ name = 'a', seeds = ['192.0.2.1'], nodes = {{ ha2 = '192.0.2.2' }} }}\n\
+                 vip = [{{ name = 'v', address = '192.0.2.69', interface = 'eth1' }}]\n\
+                 [[service]]\nname = 'api'\nlisten = ['{listen}']\n{option}\n\
+                 backend = [{{ name = 'b', address = '{backend}' }}]"
+            );
+            let service = crate::parse(&text, "a.toml").unwrap().0.services.remove(0);
+            let shared: Vec<_> = service.shared_ports.iter().map(|port| port.address.to_string()).collect();
+            assert_eq!(shared, Vec::from_iter(is_shared.then_some("192.0.2.69:6443")), "{text}");
+            assert_eq!(service.listeners() == service.listen, !is_shared, "{text}");
+        }
+    }
+}
