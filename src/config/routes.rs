@@ -13,7 +13,7 @@ use super::resolve::Unique;
 use super::vips::positioned_addresses;
 
 /// The largest accepted number of routes in all VIPs together.
-pub const MAX_ROUTES: usize = 500;
+pub const MAX_ROUTES: usize = 100;
 
 /// One entry of `vip.routes`. All its addresses have the same IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

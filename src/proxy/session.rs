@@ -28,7 +28,7 @@ pub(super) const DATAGRAMS_PER_TURN: usize = 64;
 /// The longest datagram that a session keeps for the next backend, in bytes.
 const LONGEST_KEPT: usize = 1500;
 
-/// For so long after its last datagram, a session is worth the wait of a node that hands its clients over. Resolvers give up after it.
+/// How long a node that hands its clients over waits after a session's last datagram. This is the default timeout of resolvers.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
 
 /// What identifies a session.

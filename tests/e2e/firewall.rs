@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::process::Stdio;
 use std::time::Instant;
 
-use chinthe_lab::{ConfigSource, Exchange, ExchangeFailure, Machine, Node, Sandbox, Sessions};
+use chinthe_lab::{ConfigSource, Exchange, ExchangeFailure, Lab, Machine, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;
@@ -57,13 +57,13 @@ fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
 
 /// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept that on the node, and on a machine
 /// where chinthe does not run. Returns the path.
-fn save(scene: &Scene, node: &Node) -> Result<String, Box<dyn Error>> {
+pub(crate) fn save_rules(lab: &Lab, node: &Node) -> Result<String, Box<dyn Error>> {
     serde_json::from_str::<serde_json::Value>(&nft(node.machine(), &["--json", "list", "ruleset"])?)?;
     let listing = nft(node.machine(), &["list", "ruleset"])?;
     let path = node.config().with_extension("nft").display().to_string();
     for text in [listing.clone(), format!("flush ruleset\n{listing}")] {
         fs::write(&path, text)?;
-        for machine in [node.machine(), scene.lab.machine("web1")?] {
+        for machine in [node.machine(), lab.machine("web1")?] {
             nft(machine, &["--check", "--file", &path])?;
         }
     }
@@ -80,7 +80,7 @@ fn await_progress(scene: &Scene, sessions: &Sessions) -> Outcome {
 /// Removes all rules of both nodes, and then loads what they had before.
 fn reload_firewalls(scene: &Scene, sessions: &Sessions) -> Outcome {
     for node in scene.lab.nodes() {
-        let saved = save(scene, node)?;
+        let saved = save_rules(&scene.lab, node)?;
         for words in [&["flush", "ruleset"], &["--file", &saved]] {
             nft(node.machine(), words)?;
             await_progress(scene, sessions)?;
@@ -197,7 +197,7 @@ fn undone_forwarding(sandbox: Sandbox) -> Outcome {
 fn unused_rules(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.node("ha1")?;
-    let saved = save(&scene, ha1)?;
+    let saved = save_rules(&scene.lab, ha1)?;
     let await_removal = || {
         let has_only_fence = || tables(ha1.machine()) == ["table netdev chinthe"];
         scene.lab.wait_for("the removal of the rules", PATIENCE, has_only_fence)
@@ -214,7 +214,7 @@ fn unused_rules(sandbox: Sandbox) -> Outcome {
     await_removal()?;
 
     ha1.kill9_both()?;
-    save(&scene, ha1).and_then(|_| nft(ha1.machine(), &["add", "table", "inet", "chinthe"]))?;
+    save_rules(&scene.lab, ha1).and_then(|_| nft(ha1.machine(), &["add", "table", "inet", "chinthe"]))?;
     ha1.start()?;
     await_removal()?;
     Ok(scene.await_home()?)

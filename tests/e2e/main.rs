@@ -20,6 +20,7 @@ mod connections;
 mod control_loop;
 mod differential;
 mod discovery;
+mod dns;
 mod doctor;
 mod draining;
 mod explain;
@@ -64,9 +65,11 @@ mod refusals;
 mod reload;
 mod reload_vips;
 mod restart;
+mod routes;
 mod scene;
 mod secrets;
 mod session_process;
+mod shared_ports;
 mod size;
 mod sniffer;
 mod spread;
@@ -117,6 +120,9 @@ fn main() -> ExitCode {
             connections::TESTS,
             differential::TESTS,
             udp::TESTS,
+            dns::TESTS,
+            shared_ports::TESTS,
+            routes::TESTS,
             primary::TESTS,
             administration::TESTS,
             admin_access::TESTS,

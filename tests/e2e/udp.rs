@@ -10,16 +10,22 @@ use std::{fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
+use crate::handover::tell;
 use crate::harness::{Outcome, Test};
-use crate::scene::{CHINTHE, PATIENCE, is_ready, sum};
+use crate::program::Program;
+use crate::reload::{file, with};
+use crate::scene::{self, CHINTHE, PATIENCE, POST, VIP, is_ready, sum};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside(
         "udp::each_of_100000_datagrams_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions",
         many,
     ),
-    Test::inside("udp::a_closed_port_costs_no_datagram_and_idle_sessions_free_their_places", limits),
-    Test::inside("udp::sessions_leave_local_ports_for_the_health_checks", few_ports),
+    Test::inside("udp::a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens", closed_port),
+    Test::inside("udp::at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest", limits),
+    Test::inside("udp::sessions_leave_local_ports_for_the_health_checks_and_for_other_services", few_ports),
+    Test::inside("udp::a_datagram_waits_for_the_first_check_of_its_backend", first_check),
+    Test::inside("udp::an_upgrade_and_a_planned_move_lose_no_answer", late_answers),
     Test::inside("udp::a_refused_reload_of_the_cluster_costs_no_datagram", refused_reload),
     Test::inside("udp::a_reload_changes_the_protocol_of_a_port", reload),
 ];
@@ -111,37 +117,120 @@ fn many(sandbox: Sandbox) -> Outcome {
     wait_for_metric(&lab, "chinthe_backend_connections_total", 150)
 }
 
-fn limits(sandbox: Sandbox) -> Outcome {
-    let options = "check = { type = \"none\" }\nmax_connections = 4\ntimeout = { client = \"2s\" }\nlog = \"connections\"";
+fn closed_port(sandbox: Sandbox) -> Outcome {
+    let options = "check = { type = \"none\", interval = \"100ms\" }\ntimeout = { client = \"2s\" }\nlog = \"connections\"";
     let lab = lab(sandbox, options)?;
     let node = lab.node("ha1")?;
     serve(node, 2)?;
     start(&lab, node)?;
-    let clients = (0..5).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
-    assert_eq!(exchange(&clients[..4], "x")?, [2; 4]);
-    clients[4].send(b"one too many")?;
-    wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 1)?;
+    let clients = (0..4).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    assert_eq!(exchange(&clients, "x")?, [2; 4]);
+    wait_for_metric(&lab, "chinthe_backend_up", 1)?;
     wait_for_metric(&lab, "chinthe_backend_connections_active", 0)?;
-    assert_eq!(exchange(&clients[4..], "x")?, [2]);
     let line = "received_bytes=3 sent_bytes=4 retries=1 end=\"closed\"";
-    Ok(lab.wait_for("the log", PATIENCE, || node.log_text().contains(line))?)
+    lab.wait_for("the log", PATIENCE, || node.log_text().contains(line))?;
+    serve(node, 1)?;
+    wait_for_metric(&lab, "chinthe_backend_up", 2)
+}
+
+/// Starts the node with one worker, which then has all sessions, and with both backends.
+fn start_one_worker(lab: &Lab, more: &str) -> Outcome {
+    let node = lab.node("ha1")?;
+    fs::write(node.config(), with(&file(node)?, "workers = 3", "workers = 1") + more)?;
+    serve(node, 1)?;
+    serve(node, 2)?;
+    start(lab, node)
+}
+
+fn limits(sandbox: Sandbox) -> Outcome {
+    let options = "check = { type = 'none' }\nmax_connections = 3\nlog = 'connections'\ndeny = ['127.0.0.9']";
+    let lab = lab(sandbox, options)?;
+    start_one_worker(&lab, "")?;
+    let node = lab.node("ha1")?;
+    let clients = (0..4).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    for index in [0, 1, 2, 0] {
+        exchange(&clients[index..=index], "x")?;
+    }
+    node.machine().namespace().within(|| UdpSocket::bind("127.0.0.9:0")?.send_to(b"x", "127.0.0.1:53"))?;
+    exchange(&clients[3..], "x")?;
+    lab.wait_for("the log", PATIENCE, || node.log_text().contains("evicted"))?;
+    let log = node.log_text();
+    let evicted: Vec<&str> = log.lines().filter(|line| line.contains("evicted")).collect();
+    assert!(evicted.len() == 1 && evicted[0].contains(&clients[1].local_addr()?.to_string()), "{evicted:?}");
+    wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 1)?;
+    wait_for_metric(&lab, "chinthe_service_connections_active", 3)
 }
 
 fn few_ports(sandbox: Sandbox) -> Outcome {
     let lab = lab(sandbox, "check = { type = \"udp\" }")?;
     let node = lab.node("ha1")?;
-    serve(node, 1)?;
-    serve(node, 2)?;
-    let clients = (0..150).map(|_| client(node, ([127, 0, 0, 1], 53))).collect::<io::Result<Vec<_>>>()?;
+    let clients =
+        |port| (0..150).map(|_| client(node, ([127, 0, 0, 1], port))).collect::<io::Result<Vec<_>>>();
+    let (dns, ntp) = (clients(53)?, clients(123)?);
     let namespace = node.machine().namespace();
     namespace.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20039"))?;
-    start(&lab, node)?;
-    for client in &clients {
-        client.send(b"x")?;
+    let second = "[[service]]\nname = 'ntp'\nlisten = ['0.0.0.0:123']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
+                  backend = [{ name = 'one', address = '127.0.0.1:5301' }]";
+    start_one_worker(&lab, second)?;
+    // 30 of the 40 ports are for sessions.
+    for (clients, sessions_of_ntp) in [(&ntp[..5], 5.0), (&dns, 5.0), (&ntp, 15.0)] {
+        clients.chunks(1).try_for_each(|one| exchange(one, "x").map(drop))?;
+        wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 0)?;
+        let active = || sum(node, "chinthe_service_connections_active", &["service=\"ntp\""]).ok();
+        lab.wait_for("the sessions of ntp", PATIENCE, || active() == Some(sessions_of_ntp))?;
     }
-    wait_for_metric(&lab, "chinthe_service_connections_rejected_total", 120)?;
+    wait_for_metric(&lab, "chinthe_service_connections_active", 30)?;
     namespace.within(|| UdpSocket::bind("0.0.0.0:0"))?;
-    wait_for_metric(&lab, "chinthe_backend_up", 2)
+    wait_for_metric(&lab, "chinthe_backend_up", 3)
+}
+
+fn first_check(sandbox: Sandbox) -> Outcome {
+    let check = "check = { type = 'udp', steps = [{ send = 'up?' }, { expect = 'up' }], timeout = '30s' }";
+    let lab = lab(sandbox, &format!("balance = 'first'\ntimeout = {{ queue = '30s' }}\n{check}"))?;
+    let node = lab.node("ha1")?;
+    let first = node.machine().namespace().within(|| UdpSocket::bind("127.0.0.1:5301"))?;
+    first.set_read_timeout(Some(PATIENCE))?;
+    serve(node, 2)?;
+    node.start()?;
+    let (_, checker) = first.recv_from(&mut [0; 9])?;
+    let is_up = || scene::backend(node, "two").is_ok_and(|backend| backend["health"] == "up");
+    lab.wait_for("the second backend to be up", PATIENCE, is_up)?;
+    client(node, ([127, 0, 0, 1], 53))?.send(b"early")?;
+    first.send_to(b"up", checker)?;
+    let mut bytes = [0; 9];
+    let length = first.recv(&mut bytes)?;
+    assert_eq!(&bytes[..length], b"early");
+    Ok(())
+}
+
+fn late_answers(sandbox: Sandbox) -> Outcome {
+    let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
+    let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
+                   backend = [{ name = 'one', address = '192.168.56.11:53' }]";
+    let lab = scene::post(sandbox).config(ConfigSource::Text([cluster, service].concat())).start()?;
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || scene::holder(ha2).as_deref() == Some("ha1"))?;
+    let bind = |machine| {
+        Ok::<_, Box<dyn Error>>(lab.machine(machine)?.namespace().within(|| UdpSocket::bind("0.0.0.0:53"))?)
+    };
+    let (server, client) = (bind("web1")?, bind("client")?);
+    client.connect((VIP, 53))?;
+    [&server, &client].into_iter().try_for_each(|socket| socket.set_read_timeout(Some(PATIENCE)))?;
+    let answer_after = |change: &dyn Fn() -> Outcome| -> Outcome {
+        client.send(b"question")?;
+        let (_, session) = server.recv_from(&mut [0; 9])?;
+        change()?;
+        server.send_to(b"answer", session)?;
+        assert_eq!(client.recv(&mut [0; 9])?, 6);
+        Ok(())
+    };
+    answer_after(&|| {
+        tell(&lab, &["move", "vi_1", "ha2"])?;
+        let kept = || ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}").ok().flatten();
+        Ok(lab.wait_for("ha1 to count the session", PATIENCE, || kept() == Some(1.0))?)
+    })?;
+    answer_after(&|| Ok(ha2.command().arg("upgrade").succeed().map(drop)?))?;
+    Ok(lab.wait_for("the old daemon's end", PATIENCE, || ha2.processes("daemon").len() == 1)?)
 }
 
 fn refused_reload(sandbox: Sandbox) -> Outcome {

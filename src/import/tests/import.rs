@@ -671,6 +671,10 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "vip.preempt_damping",
     "vip.preempt_when_connections_below",
     "vip.probe",
+    "service.share_port",
+    "service.deny",
+    "service.when_backend_returns",
+    "vip.routes",
 ];
 
 /// Adds the paths of all keys in a table, as in the table of options.
