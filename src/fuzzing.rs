@@ -74,7 +74,9 @@ pub fn examples(target: &str) -> Vec<Vec<u8>> {
             let encoded = message::encode(&chinthe_core::Message::Advertisement(advertisement));
             vec![[&[0][..], &encoded].concat(), encoded]
         }
-        "envelope" => vec![example_envelope(1).seal(b"a message", ROUTE)],
+        "envelope" => {
+            [&b"a message"[..], &[0; 2000]].map(|body| example_envelope(1).seal(body, ROUTE)).concat()
+        }
         "proxy_header" => {
             let addresses =
                 ["192.0.2.1:80", "[2001:db8::1]:80"].map(|text| text.parse().ok().map(|at| (at, at)));

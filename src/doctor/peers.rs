@@ -73,7 +73,9 @@ pub(super) fn contact(case: &Case, secret: Option<&Secret>) -> Vec<Peer> {
             next_query += QUERY_INTERVAL;
             for (peer, socket) in peers.iter().zip(&sockets) {
                 let route = Route { from: own, to: peer.address.ip() };
-                let _ = socket.as_ref().map(|socket| socket.send(&envelope.seal(&query, route)));
+                for datagram in envelope.seal(&query, route) {
+                    let _ = socket.as_ref().map(|socket| socket.send(&datagram));
+                }
             }
         }
         for (peer, socket) in peers.iter_mut().zip(&sockets) {
@@ -128,7 +130,7 @@ impl Peer {
             Err(reject @ (Reject::Cluster | Reject::Key | Reject::Forged | Reject::Version)) => {
                 self.rejected = Some(reject);
             }
-            Ok(Opened::Proven(_)) | Err(_) => {}
+            Ok(Opened::Incomplete | Opened::Proven(_)) | Err(_) => {}
         }
         None
     }

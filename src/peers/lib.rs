@@ -95,6 +95,8 @@ pub enum Received {
     Proven,
     /// Another part of the handshake. Nothing is left to do.
     Handshake,
+    /// A part of a message whose other parts have not all arrived.
+    Incomplete,
     /// The datagram from this address was refused.
     Rejected(Channel, Reject, SocketAddr),
     /// A datagram for gossip, still sealed, and its sender's address.
@@ -254,14 +256,15 @@ impl Peers {
     }
 
     /// Sends an advertisement to all addresses, and also as a beacon if this node holds a VIP. Returns the number of
-    /// unicast datagrams and of beacons.
+    /// unicast messages and of beacons.
     pub fn advertise(&mut self, advertisement: Advertisement, holder: bool) -> (u64, u64) {
         let mut beacons = 0;
         if holder {
             // First, because the kernel renews the fence's lease when it sees the beacon leave.
             let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
             let body = message::encode(&Message::Advertisement(beacon));
-            beacons = self.beacons.send(&self.beacon_envelope.seal(&body, Route::BEACON));
+            let datagrams = self.beacon_envelope.seal(&body, Route::BEACON);
+            beacons = datagrams.iter().map(|datagram| self.beacons.send(datagram)).min().unwrap_or(0);
         }
         let body = message::encode(&Message::Advertisement(advertisement));
         for address in self.addresses.keys() {
@@ -273,14 +276,14 @@ impl Peers {
 
     /// Sends a message to one member.
     pub fn send(&mut self, to: IpAddr, message: &Message) {
-        let datagram = self.envelope.seal(&message::encode(message), self.route_to(to));
-        self.unicast.send(&datagram, SocketAddr::new(to, PORT));
+        let datagrams = self.envelope.seal(&message::encode(message), self.route_to(to));
+        self.unicast.send(&datagrams, SocketAddr::new(to, PORT));
     }
 
     /// Sends a message of this node's forwarder to that of the node with this address.
     pub fn send_connections(&mut self, to: IpAddr, message: &[u8]) {
-        let datagram = self.connections_envelope.seal(message, self.route_to(to));
-        self.unicast.send(&datagram, SocketAddr::new(to, PORT));
+        let datagrams = self.connections_envelope.seal(message, self.route_to(to));
+        self.unicast.send(&datagrams, SocketAddr::new(to, PORT));
     }
 
     fn route_to(&self, to: IpAddr) -> Route {
@@ -346,8 +349,9 @@ impl Peers {
                     Err(reject) => Received::Rejected(channel, reject, from),
                 }
             }
+            Ok(Opened::Incomplete) => Received::Incomplete,
             Ok(Opened::Reply(reply)) => {
-                self.unicast.send(&reply, from);
+                self.unicast.send(&[reply], from);
                 Received::Handshake
             }
             Ok(Opened::Proven(_)) => {
@@ -380,7 +384,7 @@ impl Peers {
         let is_due = self.refusal_sent_at.is_none_or(|at| now.since(at) >= REFUSAL_INTERVAL);
         if is_node && is_due && !self.addresses.contains_key(&from) {
             let answer = self.envelope.seal(&message::encode(&Message::Query), self.route_to(from.ip()));
-            if answer.len() < length {
+            if answer.concat().len() < length {
                 self.refusal_sent_at = Some(now);
                 self.unicast.send(&answer, from);
             }

@@ -42,8 +42,10 @@ impl UnicastSocket {
     }
 
     /// Ignores errors: a lost datagram is repeated, or the next one replaces it.
-    pub(super) fn send(&self, datagram: &[u8], to: SocketAddr) {
-        let _ = self.socket.send_to(datagram, to);
+    pub(super) fn send(&self, datagrams: &[Vec<u8>], to: SocketAddr) {
+        for datagram in datagrams {
+            let _ = self.socket.send_to(datagram, to);
+        }
     }
 
     pub(super) fn receive(&mut self) -> Option<(&[u8], SocketAddr)> {
@@ -150,6 +152,7 @@ impl BeaconInterface {
 fn open_on(socket: Socket, interface: &str, index: u32) -> io::Result<UdpSocket> {
     // Several nodes on one machine receive the same beacons.
     socket.set_reuse_address(true)?;
+    socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
     socket.bind_device(Some(interface.as_bytes()))?;
     socket.bind(&GROUP.into())?;
     socket.join_multicast_v4_n(GROUP.ip(), &InterfaceIndexOrAddress::Index(index))?;

@@ -132,12 +132,12 @@ fn a_guard_s_resignation_counts_after_its_daemon_has_advertised_the_guard() {
     let mut guard = Keyring::new(SECRET, "c").sealer(Channel::Guard, member_id("b"), Incarnation([9; 16]));
     let socket = UdpSocket::bind((Ipv4Addr::new(127, 77, 80, 4), 0)).expect("any port");
     let route = Route { from: address(4).ip(), to: address(3).ip() };
-    socket.send_to(&guard.seal(&body, route), address(3)).expect("loopback works");
+    socket.send_to(&guard.seal(&body, route).concat(), address(3)).expect("loopback works");
     assert!(matches!(wait_and_receive(&mut a), Received::Handshake), "an unknown guard gets a challenge");
     handshake(&mut a, &mut b);
     b.advertise(advertisement("b", 9), false);
     receive_message(&mut a);
-    socket.send_to(&guard.seal(&body, route), address(3)).expect("loopback works");
+    socket.send_to(&guard.seal(&body, route).concat(), address(3)).expect("loopback works");
     let Received::Input(Channel::Guard, input) = wait_and_receive(&mut a) else { panic!("no input") };
     assert_eq!(input, Input::GuardResigned { of: member_id("b"), resignation });
 }

@@ -26,6 +26,8 @@
 //!  | version | key id | channel | kind | cluster | sender | incarnation | counter | encrypted route and body, tag 16 |
 //! ```
 //!
+//! No datagram is longer than [`MAX_DATAGRAM`]. A longer message is sent in parts, and is lost if one of them is lost.
+//!
 //! Several secrets can be valid at the same time, so that a cluster can change its secret while it runs. Each node seals with one of
 //! them, whose key id is in the header.
 //!
@@ -34,6 +36,7 @@
 //! the secret with BLAKE3. A guard process gets only the key with which it seals.
 
 mod keyring;
+mod parts;
 mod reject;
 
 use std::collections::HashMap;
@@ -53,11 +56,15 @@ pub use self::keyring::{Keyring, Sealer};
 pub use self::reject::Reject;
 
 use self::keyring::{Secret, Secrets};
+use self::parts::Reassembly;
 
 /// How many bytes longer a datagram is than its body.
 pub const OVERHEAD: usize = HEADER + ROUTE + 16;
-/// The largest UDP payload over IPv4.
-pub const MAX_DATAGRAM: usize = 65_507;
+/// The longest datagram in bytes. With the headers of UDP and IPv6 it is a packet of 1200 bytes, which passes tunnels and
+/// overlay networks without fragments (RFC 8899 section 5.1.2).
+pub const MAX_DATAGRAM: usize = 1200 - 40 - 8;
+/// The longest message in bytes.
+pub const MAX_BODY: usize = 64 << 10;
 
 const VERSION: u8 = 2;
 const HEADER: usize = 40;
@@ -144,6 +151,8 @@ pub enum Opened {
         /// The decrypted body.
         body: Vec<u8>,
     },
+    /// A part of a message whose other parts have not all arrived.
+    Incomplete,
     /// Part of the handshake: send this datagram back to the sender's address.
     Reply(Vec<u8>),
     /// The sender has proven its incarnation. Its next messages are accepted.
@@ -177,6 +186,7 @@ struct Sender {
     /// The last challenge.
     challenged: Option<(Incarnation, Time)>,
     last_seen: Time,
+    reassembly: Reassembly,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -186,6 +196,8 @@ enum DatagramKind {
     Challenge = 1,
     /// The body is the cookie.
     Proof = 2,
+    /// The body is one of the [`parts`] of a message.
+    Part = 3,
 }
 
 impl Envelope {
@@ -201,8 +213,8 @@ impl Envelope {
         Self { secrets: keyring.secrets(), keyring, channel, sealer, cookie_key, senders: HashMap::new() }
     }
 
-    /// Seals a message.
-    pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
+    /// Seals a message. See [`Sealer::seal`].
+    pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<Vec<u8>> {
         self.follow_keyring();
         self.sealer.seal(body, route)
     }
@@ -277,6 +289,7 @@ impl Envelope {
             0 => DatagramKind::Data,
             1 => DatagramKind::Challenge,
             2 => DatagramKind::Proof,
+            3 => DatagramKind::Part,
             _other => return Err(Reject::Version),
         };
         let has_own_name = header[SENDER] == own[SENDER];
@@ -297,6 +310,13 @@ impl Envelope {
         let counter = u64::from_be_bytes(array(&header[COUNTER]));
         match kind {
             DatagramKind::Data => self.open_data(sender, incarnation, counter, body, route, now),
+            DatagramKind::Part => match self.open_data(sender, incarnation, counter, body, route, now)? {
+                Opened::Data { body, .. } => {
+                    let message = self.sender(sender, now)?.reassembly.add(counter, &body)?;
+                    Ok(message.map_or(Opened::Incomplete, |body| Opened::Data { sender, incarnation, body }))
+                }
+                challenge => Ok(challenge),
+            },
             DatagramKind::Challenge => self.answer_challenge(&body, route),
             DatagramKind::Proof => self.check_proof(sender, incarnation, counter, &body, now),
         }
@@ -401,6 +421,7 @@ impl Envelope {
             proofs: 0,
             challenged: None,
             last_seen: now,
+            reassembly: Reassembly::default(),
         }))
     }
 }
@@ -419,6 +440,7 @@ impl Sender {
         self.incarnation = Some(incarnation);
         (self.highest, self.received) = (0, 0);
         self.proofs += 1;
+        self.reassembly = Reassembly::default();
     }
 
     /// Whether the datagram with this counter is received for the first time, and within the window. Marks it as received.

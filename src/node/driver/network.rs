@@ -70,7 +70,7 @@ impl Network {
                     inputs.push(input);
                 }
                 Some(Received::Proven) => is_proven = true,
-                Some(Received::Handshake) => {}
+                Some(Received::Handshake | Received::Incomplete) => {}
                 Some(Received::Connections(from, message)) => {
                     report.count_messages(Channel::Connections, "in", 1);
                     forwarding.deliver(from, message);

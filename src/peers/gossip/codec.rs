@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_of_the_largest_cluster_fits_into_one_packet() {
+    fn the_digest_of_the_largest_cluster_fits_into_two_datagrams() {
         let bytes = encode(&parse(&syn(64)).unwrap()).unwrap();
         assert!(bytes.len() + chinthe_wire::seal::OVERHEAD < 1400, "{}", bytes.len());
     }

@@ -44,8 +44,8 @@ use self::directory::{is_valid_key, is_valid_value};
 use self::supervisor::{Supervisor, WallClock};
 use self::transport::{Datagram, lock};
 
-/// Four times the datagrams that 64 members send in one round. Gossip repeats what is lost.
-const INBOX_SIZE: usize = 256;
+/// Enough datagrams for 16 of the longest messages, which a new node gets. Gossip repeats what is lost.
+const INBOX_SIZE: usize = 1024;
 
 /// Who this node is.
 pub struct Settings {
@@ -115,7 +115,7 @@ pub enum Report {
 pub enum Dropped {
     /// Received datagrams: the queue was full.
     Busy,
-    /// Messages to others: they did not fit into a datagram.
+    /// Messages to others: they are longer than an envelope allows.
     Large,
     /// Names, addresses, keys or values of other nodes: they are outside the limits.
     Foreign,

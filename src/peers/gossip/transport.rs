@@ -11,7 +11,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 use tokio::time::Instant;
 
 use chinthe_core::Time;
-use chinthe_wire::seal::{Envelope, MAX_DATAGRAM, OVERHEAD, Opened, Reject, Route};
+use chinthe_wire::seal::{Envelope, Opened, Reject, Route};
 
 use super::{Dropped, Report, Reporter, SendDatagram, codec};
 
@@ -102,22 +102,27 @@ impl SealedChannel {
     }
 
     fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) {
-        if bytes.len() + OVERHEAD > MAX_DATAGRAM {
-            lock(&self.traffic).too_large += 1;
-            return;
+        let datagrams = lock(&self.envelope).seal(bytes, Route { from: own.ip(), to: to.ip() });
+        lock(&self.traffic).too_large += u64::from(datagrams.is_empty());
+        for datagram in datagrams {
+            (self.send)(&datagram, to);
+            let mut traffic = lock(&self.traffic);
+            traffic.sent += 1;
+            traffic.bytes_sent += datagram.len() as u64;
         }
-        let datagram = lock(&self.envelope).seal(bytes, Route { from: own.ip(), to: to.ip() });
-        (self.send)(&datagram, to);
-        let mut traffic = lock(&self.traffic);
-        traffic.sent += 1;
-        traffic.bytes_sent += datagram.len() as u64;
     }
 
-    /// The content of a datagram; `None` if it is refused or belongs to the handshake.
+    /// The message that a datagram completes; `None` if there is none, or if the datagram is refused.
     fn open(&self, datagram: &[u8], from: SocketAddr, own: SocketAddr) -> Option<Vec<u8>> {
         let opened = lock(&self.envelope).open(datagram, Route { from: from.ip(), to: own.ip() }, self.now());
+        if matches!(opened, Ok(Opened::Data { .. } | Opened::Incomplete)) {
+            let mut traffic = lock(&self.traffic);
+            traffic.received += 1;
+            traffic.bytes_received += datagram.len() as u64;
+        }
         match opened {
             Ok(Opened::Data { body, .. }) => return Some(body),
+            Ok(Opened::Incomplete) => {}
             Ok(Opened::Reply(reply)) => (self.send)(&reply, from),
             Ok(Opened::Proven(_)) => {
                 let mut proven = lock(&self.proven);
@@ -178,9 +183,6 @@ impl Socket for SealedSocket {
             };
             if let Some(body) = self.channel.open(&datagram, from, self.address) {
                 if let Some(message) = codec::decode(&body) {
-                    let mut traffic = lock(&self.channel.traffic);
-                    traffic.received += 1;
-                    traffic.bytes_received += datagram.len() as u64;
                     return Ok((from, message));
                 }
                 (self.channel.report)(Report::Rejected(Reject::Malformed));

@@ -6,7 +6,10 @@ use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use serde::{Deserialize, Serialize};
 
-use super::{CLUSTER, Channel, DatagramKind, HEADER, INCARNATION, Route, SENDER, VERSION, nonce, sender_of};
+use super::{
+    CLUSTER, Channel, DatagramKind, HEADER, INCARNATION, MAX_DATAGRAM, OVERHEAD, Route, SENDER, VERSION,
+    nonce, parts, sender_of,
+};
 use crate::secret_id;
 use chinthe_core::{Incarnation, MemberId};
 
@@ -104,9 +107,13 @@ impl Secret {
 }
 
 impl Sealer {
-    /// Seals a message.
-    pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<u8> {
-        self.seal_as(DatagramKind::Data, body, route)
+    /// Seals a message into datagrams of at most [`MAX_DATAGRAM`] bytes. There are none for a message that is longer than
+    /// [`MAX_BODY`](super::MAX_BODY).
+    pub fn seal(&mut self, body: &[u8], route: Route) -> Vec<Vec<u8>> {
+        if body.len() + OVERHEAD <= MAX_DATAGRAM {
+            return vec![self.seal_as(DatagramKind::Data, body, route)];
+        }
+        parts::split(body).map(|part| self.seal_as(DatagramKind::Part, &part, route)).collect()
     }
 
     pub(super) fn seal_as(&mut self, kind: DatagramKind, body: &[u8], route: Route) -> Vec<u8> {

@@ -25,8 +25,9 @@ impl Node {
         Self { envelope: Envelope::new(keyring, Channel::Advertisement, me, incarnation, cookie_key) }
     }
 
+    /// Seals a message that fits into one datagram.
     fn seal(&mut self, body: &[u8]) -> Vec<u8> {
-        self.envelope.seal(body, ROUTE)
+        self.envelope.seal(body, ROUTE).concat()
     }
 
     fn open(&mut self, datagram: &[u8]) -> Result<Opened, Reject> {
@@ -70,6 +71,25 @@ fn messages_are_accepted_after_the_sender_has_answered_a_challenge() {
     let sealed = b.seal(b"second");
     assert_eq!(sealed.len(), b"second".len() + OVERHEAD);
     assert_eq!(a.open(&sealed), data(b"second", 2, 22));
+}
+
+#[test]
+fn a_long_message_arrives_in_short_datagrams_in_any_order_and_only_with_all_of_them() {
+    let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
+    a.accept(&mut b);
+    let whole = MAX_DATAGRAM - OVERHEAD;
+    for (length, count) in [(0, 1), (whole, 1), (whole + 1, 2), (5000, 5), (MAX_BODY, 61)] {
+        let body: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+        let (earlier, later) = (b.envelope.seal(&body, ROUTE), b.envelope.seal(&body, ROUTE));
+        assert_eq!(later.len(), count, "{length} bytes");
+        assert!(later.iter().all(|datagram| datagram.len() <= MAX_DATAGRAM));
+        for datagram in later[1..].iter().rev().chain(&earlier[1..]) {
+            assert_eq!(a.open(datagram), Ok(Opened::Incomplete));
+            assert_eq!(a.open(datagram), Err(Reject::Replayed));
+        }
+        assert_eq!(a.open(&later[0]), data(&body, 2, 22), "{length} bytes");
+    }
+    assert!(b.envelope.seal(&vec![0; MAX_BODY + 1], ROUTE).is_empty());
 }
 
 #[test]
@@ -219,12 +239,12 @@ fn the_resignation_of_a_guard_is_accepted_if_its_incarnation_was_announced() {
     let mut guard = keyring.sealer(Channel::Guard, MemberId(2), Incarnation([5; 16]));
     let mut receiver = Envelope::new(keyring, Channel::Guard, MemberId(1), Incarnation([1; 16]), [1; 32]);
     receiver.accept_incarnation(MemberId(2), Incarnation([5; 16]), NOW);
-    let sealed = guard.seal(b"resigned", ROUTE);
+    let sealed = guard.seal(b"resigned", ROUTE).concat();
     assert_eq!(receiver.open(&sealed, ROUTE, NOW), data(b"resigned", 2, 5));
     assert_eq!(receiver.open(&sealed, ROUTE, NOW), Err(Reject::Replayed));
     receiver.accept_incarnation(MemberId(2), Incarnation([6; 16]), NOW);
     assert!(
-        matches!(receiver.open(&guard.seal(b"late", ROUTE), ROUTE, NOW), Ok(Opened::Reply(_))),
+        matches!(receiver.open(&guard.seal(b"late", ROUTE).concat(), ROUTE, NOW), Ok(Opened::Reply(_))),
         "an earlier guard is not accepted any more"
     );
 }

@@ -43,8 +43,7 @@ impl Attacker {
 
     /// Answers the challenge that each new node gets.
     async fn prove(&mut self, to: SocketAddr) {
-        let first = self.envelope.seal(b"", route_to(to));
-        self.send(&first, to);
+        self.seal_and_send(b"", to);
         loop {
             let (datagram, from) = self.inbox.recv().await.expect("the network keeps the sender");
             if from == to
@@ -58,8 +57,9 @@ impl Attacker {
     }
 
     fn seal_and_send(&mut self, message: &[u8], to: SocketAddr) {
-        let datagram = self.envelope.seal(message, route_to(to));
-        self.send(&datagram, to);
+        for datagram in self.envelope.seal(message, route_to(to)) {
+            self.send(&datagram, to);
+        }
     }
 }
 
@@ -112,7 +112,7 @@ async fn datagrams_of_strangers_have_no_effect_and_are_counted() {
         wrong_secret.seal_and_send(&message, address(1));
         wrong_cluster.seal_and_send(&message, address(1));
         let mut changed =
-            Attacker::new(&network, SECRET, CLUSTER).envelope.seal(&message, route_to(address(1)));
+            Attacker::new(&network, SECRET, CLUSTER).envelope.seal(&message, route_to(address(1))).concat();
         changed[50] ^= 1;
         wrong_secret.send(&changed, address(1));
         sleep(Duration::from_millis(100)).await;

@@ -41,7 +41,9 @@ impl Peers {
             let message = message::encode(&Message::Resignation(resignation));
             for peer in &self.recipients {
                 let route = Route { from: self.address, to: peer.ip() };
-                let _ = self.socket.send_to(&self.sealer.seal(&message, route), peer);
+                for datagram in self.sealer.seal(&message, route) {
+                    let _ = self.socket.send_to(&datagram, peer);
+                }
             }
         }
     }
