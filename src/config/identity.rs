@@ -7,6 +7,9 @@ use super::{Config, Endpoint, Failure, is_name};
 
 const NAME_CHARACTERS: &str = "letters, digits, `-`, `_` and `.`";
 
+/// An address that no real network has, so that packets to it take the default route: RFC 5737.
+const OTHER_NETWORK: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
+
 /// The identity of a node in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
@@ -64,8 +67,9 @@ impl Host for ThisHost {}
 ///
 /// The name is `chosen` (from `--node`), else the entry of `[cluster.nodes]` with a local address, else the hostname. The
 /// address is that entry's, else a local seed, else the source address for packets to a seed, else the source address for
-/// packets to a virtual IP. A virtual IP that was left on this host is never the node's own address. Only a node that knows
-/// no others can do without an address: then it is the loopback address.
+/// packets to a virtual IP. A virtual IP that was left on this host is never the node's own address, and neither is the loopback
+/// address of a seed's name. A node that knows no others can do without an address, and so can one without virtual IPs that has only
+/// their names: then it is the loopback address. [`address_for_seeds`] corrects the choice when names resolve later.
 pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Result<Identity, Failure> {
     let name = match chosen {
         Some(name) if is_name(name) => name.to_owned(),
@@ -80,12 +84,23 @@ pub fn identify(config: &Config, chosen: Option<&str>, host: &impl Host) -> Resu
     let address = match config.cluster.nodes.get(&name) {
         Some(address) => *address,
         None => {
-            let seeds: Vec<IpAddr> =
-                config.cluster.seeds.iter().flat_map(|seed| addresses(seed, host)).collect();
+            let seeds = seed_addresses(config, |name| host.resolve(name));
             own_address(config, &name, &seeds, host).ok_or_else(no_address)?
         }
     };
     Ok(Identity { name, address })
+}
+
+/// The address that a running node would choose at a start, now that `resolve` has the addresses of the seeds' names. `None` if
+/// `[cluster.nodes]` has its address, or if the host has none.
+pub fn address_for_seeds(
+    config: &Config,
+    node: &Identity,
+    resolve: impl Fn(&str) -> Vec<IpAddr>,
+    host: &impl Host,
+) -> Option<IpAddr> {
+    let address = own_address(config, &node.name, &seed_addresses(config, resolve), host);
+    address.filter(|address| !address.is_loopback() && !config.cluster.nodes.contains_key(&node.name))
 }
 
 /// The name that `[cluster.nodes]` has for a running node that is not in it: its address has arrived after the start.
@@ -100,8 +115,7 @@ pub fn late_name(config: &Config, node: &Identity, host: &impl Host) -> Option<S
 pub fn current_address(config: &Config, node: &Identity, host: &impl Host) -> Option<IpAddr> {
     let expected = [configured_address(config, node), node.address];
     expected.into_iter().find(|address| host.is_local(*address)).or_else(|| {
-        let seeds = config.cluster.seeds.iter().filter_map(Endpoint::known).map(|seed| seed.ip());
-        let other = own_address(config, &node.name, &seeds.collect::<Vec<_>>(), host);
+        let other = own_address(config, &node.name, &seed_addresses(config, |_| Vec::new()), host);
         other.filter(|address| !address.is_loopback())
     })
 }
@@ -148,10 +162,16 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
 
     let local_seed = seeds.iter().copied().find(|seed| is_own(seed) && host.is_local(*seed));
     let is_alone = config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
+    let has_only_names =
+        seeds.is_empty() && !config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
+    // A node with virtual IPs waits for its network: it would take them without contact to the others.
+    let can_start_anyway = has_only_names
+        && (config.vips.is_empty() || config.cluster.witness.iter().any(|witness| witness == name));
     local_seed
         .or_else(|| seeds.iter().chain(&vips).find_map(|ip| source_towards(*ip)))
         .or_else(|| vips.iter().flat_map(|vip| neighbours(*vip)).find_map(source_towards))
-        .or_else(|| is_alone.then_some(Ipv4Addr::LOCALHOST.into()))
+        .or_else(|| source_towards(OTHER_NETWORK.into()).filter(|_| can_start_anyway))
+        .or_else(|| (is_alone || can_start_anyway).then_some(Ipv4Addr::LOCALHOST.into()))
 }
 
 /// Addresses beside a VIP. They have the route to its network also while the VIP itself is still on this host.
@@ -160,12 +180,14 @@ fn neighbours(vip: IpAddr) -> Vec<IpAddr> {
     (1..16).map(|bits| Ipv4Addr::from_bits(vip.to_bits() ^ bits).into()).collect()
 }
 
-fn addresses(seed: &Endpoint, host: &impl Host) -> Vec<IpAddr> {
-    match seed {
+/// The addresses of all seeds. A name with a loopback address means this node: Debian's `/etc/hosts` has 127.0.1.1 for the hostname.
+fn seed_addresses(config: &Config, resolve: impl Fn(&str) -> Vec<IpAddr>) -> Vec<IpAddr> {
+    let addresses = |seed: &Endpoint| match seed {
         Endpoint::Address(address) => vec![address.ip()],
-        Endpoint::Name(name, _) => host.resolve(name),
+        Endpoint::Name(name, _) => resolve(name).into_iter().filter(|ip| !ip.is_loopback()).collect(),
         Endpoint::Service(_) => Vec::new(),
-    }
+    };
+    config.cluster.seeds.iter().flat_map(addresses).collect()
 }
 
 #[cfg(test)]
@@ -185,7 +207,11 @@ mod tests {
             self.local.contains(&address)
         }
         fn resolve(&self, host: &str) -> Vec<IpAddr> {
-            if host == "ha2.example" { vec![ip("192.168.56.22")] } else { Vec::new() }
+            match host {
+                "ha2.example" => vec![ip("192.168.56.22")],
+                "box7" => vec![ip("127.0.1.1")],
+                _ => Vec::new(),
+            }
         }
         fn source_towards(&self, address: SocketAddr) -> Option<IpAddr> {
             (address.ip() == ip("192.168.56.21")).then_some(self.source)
@@ -250,6 +276,23 @@ mod tests {
         let seeds = "[\"nowhere.example\", \"192.168.56.21\"]";
         assert_eq!(identity(seeds, NODES, Some("ha9"), &host(&[])), named("ha9", "192.168.56.99"));
         assert_eq!(identity("[]", "{}", None, &host(&[])), named("box7", "127.0.0.1"));
+    }
+
+    #[test]
+    fn a_name_with_a_loopback_address_gives_no_address_and_a_late_name_corrects_the_choice() {
+        let host = host(&["127.0.1.1"]);
+        assert_eq!(identity("['box7', '192.168.56.21']", "{}", None, &host), named("box7", "192.168.56.99"));
+        assert_eq!(identity("['box7', 'late']", "{}", None, &host), named("box7", "127.0.0.1"));
+        let text = "[cluster]\nname = 'c'\nseeds = ['late']\nnodes = { ha2 = '192.168.56.22' }\n";
+        let config = parse(text, "test.toml").expect("the text is valid").0;
+        for (name, resolved, expected) in [
+            ("box7", "192.168.56.21", Some("192.168.56.99")),
+            ("box7", "127.0.1.1", None),
+            ("ha2", "192.168.56.21", None),
+        ] {
+            let node = Identity { name: name.into(), address: ip("192.0.2.1") };
+            assert_eq!(address_for_seeds(&config, &node, |_| vec![ip(resolved)], &host), expected.map(ip));
+        }
     }
 
     #[test]

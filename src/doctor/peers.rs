@@ -224,7 +224,9 @@ fn named_peers(case: &Case) -> Vec<Peer> {
         Endpoint::Address(address) => vec![(address.ip().to_string(), *address)],
         Endpoint::Name(name, port) => {
             let addresses = resolve(name, *port).unwrap_or_default().into_iter();
-            addresses.map(|address| (name.clone(), address)).collect()
+            // A name with a loopback address means this node.
+            let others = addresses.filter(|address| !address.ip().is_loopback());
+            others.map(|address| (name.clone(), address)).collect()
         }
         Endpoint::Service(_) => Vec::new(),
     });

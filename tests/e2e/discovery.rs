@@ -1,17 +1,24 @@
 //! How nodes find each other.
 
 use std::fmt::Write;
+use std::fs;
+use std::net::Ipv4Addr;
 
 use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::harness::{Outcome, Test};
 use crate::problems::await_none;
-use crate::scene::{self, FAILOVER, POST, Scene, VIP};
+use crate::program::Program;
+use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP};
 use crate::sniffer::Sniffer;
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("discovery::nodes_without_seeds_find_each_other_by_multicast", without_seeds),
     Test::inside("discovery::nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes", small_packets),
+    Test::inside(
+        "discovery::nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late",
+        late_names,
+    ),
 ];
 
 fn without_seeds(sandbox: Sandbox) -> Outcome {
@@ -41,5 +48,36 @@ fn small_packets(sandbox: Sandbox) -> Outcome {
     // The headers of IPv6 and UDP have 48 bytes.
     let longest = sniffer.heard().iter().map(|packet| packet.payload.len() + 48).max();
     assert_eq!(longest, Some(1200));
+    Ok(())
+}
+
+/// The names lead to a second network, so the address towards the VIP is the wrong one.
+fn late_names(sandbox: Sandbox) -> Outcome {
+    let text = format!(
+        "[cluster]\nname = 'myweb'\nseeds = ['ha1', 'ha2']\n{}",
+        &POST[POST.find("[[vip]]").ok_or("no VIP")?..]
+    );
+    let lab = scene::post(sandbox).config(ConfigSource::Text(text)).without_daemons().start()?;
+    let hosts = |node: &chinthe_lab::Node| node.machine().run_folder().join("hosts");
+    for (host, node) in (1..).zip(lab.nodes()) {
+        node.machine().add_second_network("eth2", Ipv4Addr::new(10, 9, 0, host))?;
+        // Without beacons, only the names lead to the other node.
+        node.machine().isolate(true)?;
+        fs::write(hosts(node), format!("127.0.1.1 {}\n", node.name()))?;
+        node.machine().command("mount").arg("--bind").arg(hosts(node)).arg("/etc/hosts").succeed()?;
+        node.start()?;
+    }
+    lab.wait_for("both nodes to run", PATIENCE, || lab.nodes().iter().all(scene::is_ready))?;
+    for (other, node) in [2, 1].into_iter().zip(lab.nodes()) {
+        fs::write(hosts(node), format!("127.0.1.1 {}\n10.9.0.{other} ha{other}\n", node.name()))?;
+    }
+    for node in lab.nodes() {
+        lab.wait_for("the nodes to meet on the second network", PATIENCE, || {
+            let members =
+                node.status().unwrap_or_default()["members"].as_array().cloned().unwrap_or_default();
+            let alive = members.iter().filter(|member| member["state"] == "alive");
+            alive.filter(|member| member["address"].to_string().contains("10.9.0.")).count() == 2
+        })?;
+    }
     Ok(())
 }

@@ -29,8 +29,10 @@ use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
 
-/// The addresses of a name can change, and a name may not have an address yet.
+/// The addresses of a name can change.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval while a name has no address: its machine or the name server may start later.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_SEED: usize = 16;
 /// More reload requests than this do not wait for each other: they are refused.
 const MAX_RELOAD_REQUESTS: usize = 8;
@@ -165,17 +167,18 @@ async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &I
         for (name, port) in seed_names.borrow_and_update().iter().cloned() {
             let inbox = inbox.clone();
             lookups.spawn(async move {
-                match tokio::net::lookup_host((name.as_str(), port)).await {
-                    Ok(addresses) => {
-                        let addresses: Vec<SocketAddr> = addresses.take(MAX_ADDRESSES_PER_SEED).collect();
-                        inbox.send(Notification::Seed { name: name.clone(), addresses });
-                    }
-                    Err(error) => tracing::debug!(seed = name, %error, "can't resolve the seed's name"),
-                }
+                let found = tokio::net::lookup_host((name.as_str(), port)).await;
+                let found = found.inspect_err(
+                    |error| tracing::debug!(seed = name, %error, "can't resolve the seed's name"),
+                );
+                let addresses: Vec<SocketAddr> = found.ok()?.take(MAX_ADDRESSES_PER_SEED).collect();
+                inbox.send(Notification::Seed { name, addresses });
+                Some(())
             });
         }
-        lookups.join_all().await;
-        if let Ok(Err(_driver_stopped)) = timeout(RESOLVE_INTERVAL, seed_names.changed()).await {
+        let interval =
+            if lookups.join_all().await.contains(&None) { RETRY_INTERVAL } else { RESOLVE_INTERVAL };
+        if let Ok(Err(_driver_stopped)) = timeout(interval, seed_names.changed()).await {
             return;
         }
     }

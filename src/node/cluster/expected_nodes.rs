@@ -16,11 +16,14 @@ pub(crate) struct ExpectedNodes {
 }
 
 impl ExpectedNodes {
-    /// Stores the addresses of a seed. If its name can't be resolved now, the last ones stay.
-    pub(crate) fn resolve(&mut self, seed: String, addresses: Vec<IpAddr>) {
-        if !addresses.is_empty() {
-            self.resolved.insert(seed, addresses);
-        }
+    /// Stores the addresses of a seed. If its name can't be resolved now, the last ones stay. True if they have changed.
+    pub(crate) fn resolve(&mut self, seed: String, addresses: Vec<IpAddr>) -> bool {
+        !addresses.is_empty() && self.resolved.insert(seed, addresses.clone()) != Some(addresses)
+    }
+
+    /// The latest addresses of a seed that is a name.
+    pub(crate) fn addresses_of(&self, seed: &str) -> Vec<IpAddr> {
+        self.resolved.get(seed).cloned().unwrap_or_default()
     }
 
     /// Records which nodes have left.
@@ -53,6 +56,7 @@ impl ExpectedNodes {
             let host = peer.name.split('.').next().unwrap_or_default();
             let mut names = core.members().iter().map(|(_, member)| member.name());
             [&*peer.name, host].contains(&&*identity.name)
+                || self.addresses_of(&peer.name).iter().any(IpAddr::is_loopback)
                 || names.any(|name| name == peer.name || name == host)
         };
         let missing = self
@@ -79,7 +83,7 @@ impl ExpectedNodes {
                 (peer, vec![address.ip()])
             }
             Endpoint::Name(name, _) | Endpoint::Service(name) => {
-                let addresses = self.resolved.get(name).cloned().unwrap_or_default();
+                let addresses = self.addresses_of(name);
                 (Peer { name: name.clone(), address: addresses.first().map(ToString::to_string) }, addresses)
             }
         });
@@ -126,5 +130,7 @@ mod tests {
         expected.resolve("lb.example".into(), addresses.into());
         assert_eq!(missing("seeds = ['lb.example']", &expected), [""; 0]);
         assert_eq!(missing("seeds = ['ha1.example']", &expected), [""; 0], "its name is this node's");
+        expected.resolve("box7".into(), vec!["127.0.1.1".parse().unwrap()]);
+        assert_eq!(missing("seeds = ['box7']", &expected), [""; 0], "a loopback address means this node");
     }
 }

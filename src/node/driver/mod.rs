@@ -266,7 +266,9 @@ impl Driver {
     }
 
     fn check_address(&mut self) {
-        let Some(address) = self.network.check_address(&mut self.node, clock::now()) else { return };
+        let Some(address) = self.network.check_address(&self.core, &mut self.node, clock::now()) else {
+            return;
+        };
         self.guard.set_address(address);
         self.admin.set_address(address);
         self.handle(Input::OwnAddress(address));

@@ -17,7 +17,7 @@ use crate::setup::Node;
 use crate::setup::settings::known_addresses;
 use chinthe_config::Failure;
 use chinthe_config::identity::{self, ThisHost};
-use chinthe_core::{Advertisement, Core, Input, Member, MemberId, Message, Time};
+use chinthe_core::{Advertisement, Core, Input, Member, MemberId, MemberState, Message, Time};
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
 use chinthe_privileged::guard::clock;
@@ -42,6 +42,8 @@ pub(crate) struct Network {
     is_name_chosen: bool,
     /// When this node looks for another own address, because its own one is missing.
     check_address_at: Option<Time>,
+    /// The name of a seed has other addresses than at the last choice of the own address.
+    has_other_seeds: bool,
 }
 
 impl Network {
@@ -55,6 +57,7 @@ impl Network {
             has_other_peers: true,
             is_name_chosen,
             check_address_at: None,
+            has_other_seeds: false,
         }
     }
 
@@ -114,8 +117,11 @@ impl Network {
     }
 
     pub(super) fn add_seed(&mut self, name: String, addresses: Vec<SocketAddr>) {
-        self.cluster.expected_nodes.resolve(name, addresses.iter().map(SocketAddr::ip).collect());
-        self.has_other_peers |= self.peers.add_configured(addresses);
+        self.has_other_seeds |=
+            self.cluster.expected_nodes.resolve(name, addresses.iter().map(SocketAddr::ip).collect());
+        // A name with a loopback address means this node.
+        let others = addresses.into_iter().filter(|address| !address.ip().is_loopback());
+        self.has_other_peers |= self.peers.add_configured(others);
     }
 
     /// Returns the inputs for the core. Fails if the node has to stop.
@@ -214,11 +220,17 @@ impl Network {
         Err(Failure::new(message, "start chinthe again, as systemd does"))
     }
 
-    /// Uses another address of this machine if the own one has been missing for a while, or the configured one is back.
-    /// Returns the new address.
-    pub(super) fn check_address(&mut self, node: &mut Node, now: Time) -> Option<IpAddr> {
-        *self.check_address_at.as_mut().filter(|at| now >= **at)? = now + ADDRESS_TIMEOUT;
-        let address = identity::current_address(&node.config, &node.identity, &ThisHost)?;
+    /// Uses another address of this machine if the own one has been missing for a while, or the configured one is back. A node
+    /// that is alone also follows the seeds' names. Returns the new address.
+    pub(super) fn check_address(&mut self, core: &Core, node: &mut Node, now: Time) -> Option<IpAddr> {
+        let is_alone = || core.members().iter().all(|(_, member)| member.state(now) != MemberState::Alive);
+        let address = if std::mem::take(&mut self.has_other_seeds) && is_alone() {
+            let resolve = |name: &str| self.cluster.expected_nodes.addresses_of(name);
+            identity::address_for_seeds(&node.config, &node.identity, resolve, &ThisHost)?
+        } else {
+            *self.check_address_at.as_mut().filter(|at| now >= **at)? = now + ADDRESS_TIMEOUT;
+            identity::current_address(&node.config, &node.identity, &ThisHost)?
+        };
         if address == node.identity.address {
             self.check_address_at = None;
             return None;
