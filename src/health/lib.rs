@@ -65,6 +65,11 @@ pub enum HealthReport {
         /// Success, or the reason of the failure.
         outcome: Result<(), CommandFailure>,
     },
+    /// The file of a `[[check]]` is empty, as it is while a job runs that writes it with `>`.
+    EmptyFile {
+        /// The check.
+        check: CheckId,
+    },
     /// The commands of `notify` have ended.
     Notified {
         /// The transition that the commands ran for.

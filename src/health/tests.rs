@@ -66,7 +66,10 @@ async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
     match timeout(Duration::from_secs(20), reports.recv()).await.unwrap().unwrap() {
         HealthReport::Backend(result) => result,
         HealthReport::Lookup(_) => Box::pin(next(reports)).await,
-        other @ (HealthReport::Agent(_) | HealthReport::Command { .. } | HealthReport::Notified { .. }) => {
+        other @ (HealthReport::Agent(_)
+        | HealthReport::Command { .. }
+        | HealthReport::EmptyFile { .. }
+        | HealthReport::Notified { .. }) => {
             panic!("{other:?}")
         }
     }

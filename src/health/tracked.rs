@@ -18,17 +18,22 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
     let mut has_failed = false;
     loop {
         let outcome = match check.kind.clone() {
-            CheckKind::Command(command) => commands::run(&command, &[], check.timeout).await,
-            CheckKind::Interface(name) => check_interface(name),
+            CheckKind::Command(command) => Some(commands::run(&command, &[], check.timeout).await),
+            CheckKind::Interface(name) => Some(check_interface(name)),
             // The file system may not answer. Then the latest result stays.
-            CheckKind::File(path) => {
-                spawn_blocking(move || check_file(&path)).await.unwrap_or(Err(CommandFailure::Resources))
-            }
+            CheckKind::File(path) => spawn_blocking(move || check_file(&path))
+                .await
+                .unwrap_or(Some(Err(CommandFailure::Resources))),
+        };
+        let Some(outcome) = outcome else {
+            report(HealthReport::EmptyFile { check: check.id });
+            sleep(check.interval).await;
+            continue;
         };
         if let Err(failure) = &outcome {
             tracing::debug!(check = check.name, %failure, "check failed");
         }
-        // A file is empty for a moment while a program replaces its number.
+        // A file can be missing for a moment while a program replaces it.
         let is_uncertain = has_failed && outcome.is_ok() && matches!(check.kind, CheckKind::File(_));
         has_failed = outcome.is_err();
         if !is_uncertain {
@@ -54,19 +59,23 @@ fn check_interface(name: String) -> Result<(), CommandFailure> {
     if found && flags & libc::IFF_RUNNING != 0 { Ok(()) } else { Err(CommandFailure::LinkDown(name)) }
 }
 
-fn check_file(path: &Path) -> Result<(), CommandFailure> {
+/// `None` if the file is empty.
+fn check_file(path: &Path) -> Option<Result<(), CommandFailure>> {
     let mut start = [0; 128];
     // Without `O_NONBLOCK`, a named pipe at this path would block the thread.
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
-    match file.and_then(|mut file| file.read(&mut start)).map(|length| parse_number(&start[..length])) {
-        Ok(0) => Ok(()),
-        Ok(number) => Err(CommandFailure::Number(number)),
+    Some(match file.and_then(|mut file| file.read(&mut start)).map(|length| start[..length].trim_ascii()) {
+        Ok([]) => return None,
+        Ok(text) => match parse_number(text) {
+            0 => Ok(()),
+            number => Err(CommandFailure::Number(number)),
+        },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(match error.raw_os_error() {
             Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM) => CommandFailure::Resources,
             _ => CommandFailure::Unreadable(error.kind()),
         }),
-    }
+    })
 }
 
 /// The decimal number at the start of a text, or 0.
@@ -91,9 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_endless_file_counts_as_0_and_a_folder_fails() {
-        assert_eq!(check_file(Path::new("/nonexistent")), Ok(()));
-        assert_eq!(check_file(Path::new("/dev/zero")), Ok(()));
-        assert_eq!(check_file(Path::new("/")), Err(CommandFailure::Unreadable(io::ErrorKind::IsADirectory)));
+    fn a_missing_or_endless_file_counts_as_0_an_empty_one_has_no_result_and_a_folder_fails() {
+        assert_eq!(check_file(Path::new("/nonexistent")), Some(Ok(())));
+        assert_eq!(check_file(Path::new("/dev/zero")), Some(Ok(())));
+        assert_eq!(check_file(Path::new("/dev/null")), None);
+        assert_eq!(
+            check_file(Path::new("/")),
+            Some(Err(CommandFailure::Unreadable(io::ErrorKind::IsADirectory)))
+        );
     }
 }

@@ -78,11 +78,18 @@ fn file(sandbox: Sandbox) -> Outcome {
         expect(&scene, holder, priorities)?;
     }
     let ha1 = scene.node("ha1")?;
+    // A job has begun to write the file again.
+    fs::write(ha1.machine().run_folder().join("number"), "")?;
     ha1.command().arg("upgrade").succeed()?;
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
     scene.lab.wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
         let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).succeed();
         output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
     })?;
+    let asked = scene.arp_monitor.requests();
+    scene
+        .lab
+        .wait_for("several reads of the file", PATIENCE, || scene.arp_monitor.requests() >= asked + 25)?;
+    assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254, "an empty file keeps its number");
     await_none(&scene.lab, &["ha1", "ha2"])
 }

@@ -434,6 +434,13 @@ impl Driver {
                 }
                 return;
             }
+            HealthReport::EmptyFile { check } => {
+                // The last result stays, also that of the daemon before an upgrade.
+                if core.check_result(check).verdict == core::Verdict::Unknown {
+                    self.handle_health(HealthReport::Command { check, outcome: Ok(()) });
+                }
+                return;
+            }
             HealthReport::Notified { change, failure } => {
                 return self.health.handle_notified(&change, failure, core, report);
             }
