@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use chinthe_config::options::{Absent, SETTINGS, Setting};
 use chinthe_config::{
-    self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode,
-    Quorum, Track, example, parse, warnings,
+    self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_NODES, MAX_VIP_ADDRESSES, MAX_VIPS,
+    PerNode, Quorum, Track, example, parse, warnings,
 };
 use chinthe_core::Tracked;
 use proptest::prelude::*;
@@ -428,4 +428,14 @@ proptest! {
             prop_assert!(problems.to_string().starts_with("error: F:"));
         }
     }
+}
+
+#[test]
+fn a_file_can_name_64_nodes() {
+    let nodes = |count: usize| {
+        let lines: Vec<String> = (1..=count).map(|node| format!("ha{node} = '192.0.2.{node}'")).collect();
+        format!("[cluster]\nname = 'a'\nseeds = []\n[cluster.nodes]\n{}\n", lines.join("\n"))
+    };
+    assert_eq!(valid(&nodes(MAX_NODES)).cluster.nodes.len(), 64);
+    assert!(errors(&nodes(MAX_NODES + 1)).contains("65 nodes are more than the limit of 64"));
 }

@@ -67,6 +67,9 @@ pub use vrrp::Vrrp;
 /// The priority of the node whose own address the VIP is (VRRP's address owner).
 pub const ADDRESS_OWNER: u8 = 255;
 
+/// The largest number of nodes in a cluster, witnesses included.
+pub const MAX_NODES: usize = 64;
+
 /// The largest accepted number of virtual IPs, and of their addresses together.
 pub const MAX_VIPS: usize = 500;
 /// See [`MAX_VIPS`].

@@ -201,8 +201,6 @@ const LONGEST_INTERVAL: Duration = Duration::from_secs(3600);
 /// Longer than a round trip on a local network, busy waiting gains nothing.
 const LONGEST_SPIN: Duration = MILLISECOND;
 const CONNECTIONS: Kind = Kind::Integer(1, 10_000_000);
-/// The number of members that a node keeps track of.
-const MOST_NODES: i64 = 64;
 const COUNT: Kind = Kind::Integer(1, 1000);
 const INTERVAL: Kind = Kind::Duration(SHORTEST_INTERVAL, LONGEST_INTERVAL);
 const TIMEOUT: Kind = Kind::Duration(MILLISECOND, NEVER);
@@ -242,7 +240,7 @@ settings! {
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,
         "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder. majority: only with the grants of more than half of `expected_nodes`; the smaller side has no holder.";
-    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, MOST_NODES), Commented("3"), Restart,
+    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, super::MAX_NODES as i64), Commented("3"), Restart,
         "With `quorum = \"majority\"`: the number of nodes in the complete cluster, witnesses included.";
     CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";

@@ -16,7 +16,7 @@ use super::services::{check_forwarding, enabled_services, service, unique_listen
 use super::shared_ports::share_ports;
 use super::vips::vips;
 use super::words::QuorumKind;
-use super::{Cluster, Config, Metrics, Proxy, Quorum};
+use super::{Cluster, Config, MAX_NODES, Metrics, Proxy, Quorum};
 
 /// Builds the configuration and records mistakes.
 pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
@@ -60,6 +60,15 @@ fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
     let mut by_address = Unique::new("node address");
     for (_, address) in &nodes {
         by_address.see(address.value.to_string(), &address.span, findings);
+    }
+    if nodes.len() > MAX_NODES {
+        let message =
+            format!("`cluster.nodes`: {} nodes are more than the limit of {MAX_NODES}", nodes.len());
+        findings.problem(
+            &section.span_of(key::CLUSTER_NODES),
+            message,
+            "divide the nodes into several clusters",
+        );
     }
     Cluster {
         name: section.get(key::CLUSTER_NAME),

@@ -24,10 +24,14 @@ use super::wait::holds_within;
 use super::web::Web;
 use chinthe_config as config;
 
-/// The largest number of nodes: they have the addresses from .21 up to the VIP's.
-pub const MOST_NODES: usize = 48;
+/// The largest number of nodes: they have the addresses from .21 to .85, except the VIP's.
+pub const MOST_NODES: usize = config::MAX_NODES;
 /// The largest number of web servers: ten have the addresses from .11 on, the others from .111 on.
 pub const MOST_BACKENDS: usize = 80;
+
+/// The kernel's neighbour table has 1024 entries for all namespaces together, and is cleaned from 512 on. Permanent entries don't
+/// count, so a lab that needs more than this number uses them.
+const MOST_NEIGHBOUR_ENTRIES: usize = 256;
 
 /// The last bytes of addresses in 192.168.56.0/24.
 const CLIENT: u8 = 100;
@@ -130,7 +134,12 @@ impl Builder {
         }
         let secret_text = config::new_secret().map_err(failed)?;
 
-        let switch = Rc::new(Switch::create(address(HUB))?);
+        let mut permanent = Vec::new();
+        if self.nodes * (self.nodes + 2 * self.backends) > MOST_NEIGHBOUR_ENTRIES {
+            let machines = node_names(self.nodes).into_iter().chain(backends(self.backends));
+            permanent.extend(machines.map(|(_, address)| address));
+        }
+        let switch = Rc::new(Switch::create(address(HUB), permanent)?);
         let machine = |name: &str, host: u8| Machine::create(name, address(host), &machines, &switch);
         let mut webs = Vec::new();
         for (name, address) in backends(self.backends) {
@@ -297,7 +306,8 @@ fn logs_folder(folder: &Path) -> PathBuf {
 }
 
 fn node_names(nodes: usize) -> Vec<(String, Ipv4Addr)> {
-    (1..).zip(21..).take(nodes).map(|(number, host)| (format!("ha{number}"), address(host))).collect()
+    let addresses = (21..).map(address).filter(|address| address != settings::TARGET.ip());
+    (1..).zip(addresses).take(nodes).map(|(number, address)| (format!("ha{number}"), address)).collect()
 }
 
 fn backends(backends: usize) -> Vec<(String, Ipv4Addr)> {

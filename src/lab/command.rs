@@ -15,7 +15,7 @@ use chinthe_core::Tracked;
 
 use super::LabError;
 use super::arp_monitor::ArpMonitor;
-use super::cluster::{ConfigSource, Lab, show_logs};
+use super::cluster::{ConfigSource, Lab, MOST_NODES, show_logs};
 use super::demo;
 use super::port_forward;
 use super::runner::{Runner, RunnerError};
@@ -79,6 +79,10 @@ struct Prepared {
 }
 
 fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
+    if options.nodes > MOST_NODES {
+        let message = format!("{} nodes are more than a cluster can have", options.nodes);
+        return Err(Failure::new(message, format!("use --nodes {MOST_NODES} or less")).into());
+    }
     let read = |path: &PathBuf, hint| {
         fs::read_to_string(path)
             .map_err(|error| Failure::new(format!("can't read `{}`: {error}", path.display()), hint))

@@ -62,6 +62,8 @@ struct Inside {
 pub(super) struct Switch {
     links: Links,
     runtime: Arc<Runtime>,
+    /// The machines for which all others have permanent neighbour entries.
+    permanent: Vec<Ipv4Addr>,
 }
 
 impl Switch {
@@ -72,7 +74,7 @@ impl Switch {
     const NOWHERE: &'static str = "nowhere";
 
     /// Creates the switches in the caller's network namespace, which gets the address `hub`.
-    pub(super) fn create(hub: Ipv4Addr) -> Result<Self, LabError> {
+    pub(super) fn create(hub: Ipv4Addr, permanent: Vec<Ipv4Addr>) -> Result<Self, LabError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()
@@ -87,7 +89,7 @@ impl Switch {
         links.add_bridge(Self::NOWHERE)?;
         links.add_address(Self::NAME, hub.into(), PREFIX)?;
         links.add_address(Self::NAME, ipv6(hub).into(), PREFIX_IPV6)?;
-        Ok(Self { links, runtime })
+        Ok(Self { links, runtime, permanent })
     }
 }
 
@@ -311,7 +313,9 @@ fn connect(
     switch.links.add_cable(&cable, Switch::NAME, space)?;
     links.add_address(INTERFACE, address.into(), PREFIX)?;
     links.add_address(INTERFACE, ipv6(address).into(), PREFIX_IPV6)?;
-    links.up(INTERFACE)
+    links.up(INTERFACE)?;
+    let others = switch.permanent.iter().filter(|other| **other != address);
+    links.add_neighbours(INTERFACE, others.map(|other| (*other, mac(*other))))
 }
 
 /// A locally administered address that contains the IPv4 address, which helps when reading captures.

@@ -149,15 +149,24 @@ impl Links {
 
     /// Sends packets to `address` to an unused link-layer address, so that they are lost.
     pub(super) fn add_wrong_neighbour(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
+        self.add_neighbours(name, [(address, UNUSED)])
+    }
+
+    /// Adds permanent entries to the neighbour table.
+    pub(super) fn add_neighbours(
+        &self,
+        name: &str,
+        neighbours: impl IntoIterator<Item = (Ipv4Addr, Mac)>,
+    ) -> Result<(), LabError> {
         let index = self.index(name)?;
-        let request = self
-            .handle
-            .neighbours()
-            .add(index, address.into())
-            .state(NeighbourState::Permanent)
-            .link_layer_address(&UNUSED)
-            .replace();
-        self.wait(format!("misdirect {address}"), request.execute())
+        neighbours.into_iter().try_for_each(|(address, mac)| {
+            let request =
+                self.handle.neighbours().add(index, address.into()).state(NeighbourState::Permanent);
+            self.wait(
+                format!("add the neighbour {address}"),
+                request.link_layer_address(&mac).replace().execute(),
+            )
+        })
     }
 
     pub(super) fn remove_neighbour(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {

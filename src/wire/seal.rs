@@ -7,7 +7,7 @@
 //! * They can't pass a message on to another node, or from another address: the body begins with a hash of both addresses.
 //! * They can't send messages of an earlier run of a node again. Each run is an *incarnation* with a random id. A receiver
 //!   accepts messages of an incarnation only after its sender has answered a random challenge.
-//! * They can't fill a receiver's memory: only senders with the secret are remembered, and at most 64 of them.
+//! * They can't fill a receiver's memory: only senders with the secret are remembered, and at most 128 of them.
 //!
 //! The envelope doesn't protect from a machine that has the secret, or that drops or delays datagrams.
 //!
@@ -75,8 +75,8 @@ const INCARNATION: Range<usize> = 16..32;
 const COUNTER: Range<usize> = 32..40;
 const NONCE: Range<usize> = 16..40;
 
-/// How many senders are remembered.
-const MAX_SENDERS: usize = 64;
+/// How many senders are remembered: the 64 nodes of the largest cluster, and as many for replaced nodes and `chinthe doctor`.
+const MAX_SENDERS: usize = 128;
 /// A sender that was silent for this long can be replaced by a new one.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// The shortest time between two challenges of one sender, so that its datagrams don't each cause a reply.

@@ -200,15 +200,15 @@ fn a_machine_boots_with_nothing_left(sandbox: Sandbox) -> Outcome {
 }
 
 fn more_machines_than_addresses_are_refused(sandbox: Sandbox) -> Outcome {
-    match Lab::builder(sandbox).nodes(49).without_daemons().start() {
-        Err(LabError::TooMany { nodes: 49, .. }) => Ok(()),
+    match Lab::builder(sandbox).nodes(65).without_daemons().start() {
+        Err(LabError::TooMany { nodes: 65, .. }) => Ok(()),
         Err(e) => Err(e.into()),
-        Ok(_) => Err("49 nodes have found an address".into()),
+        Ok(_) => Err("65 nodes have found an address".into()),
     }
 }
 
 fn a_big_lab_comes_up(sandbox: Sandbox) -> Outcome {
-    let lab = Lab::builder(sandbox).nodes(9).backends(12).without_daemons().start()?;
-    reach(&lab, lab.machine("ha9")?, lab.machine("web12")?)?;
+    let lab = Lab::builder(sandbox).nodes(64).backends(12).without_daemons().start()?;
+    reach(&lab, lab.machine("ha64")?, lab.machine("web12")?)?;
     Ok(())
 }

@@ -15,8 +15,8 @@ use crate::report::Reporter;
 use crate::services::forwarding::Forwarding;
 use crate::setup::Node;
 use crate::setup::settings::known_addresses;
-use chinthe_config::Failure;
 use chinthe_config::identity::{self, ThisHost};
+use chinthe_config::{Failure, MAX_NODES};
 use chinthe_core::{Advertisement, Core, Input, Member, MemberId, MemberState, Message, Time};
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
@@ -148,6 +148,16 @@ impl Network {
                         "give each node its own name: `--node NAME`, or the host name",
                     ));
                 }
+            }
+            gossip::Report::ClusterFull => {
+                let message = format!(
+                    "the cluster `{}` already has {MAX_NODES} nodes, which is the limit",
+                    node.config.cluster.name
+                );
+                return Err(Failure::new(
+                    message,
+                    "stop another node first, or divide the nodes into several clusters",
+                ));
             }
             gossip::Report::Traffic { received, sent, bytes_received, bytes_sent } => {
                 report.count_messages(Channel::Gossip, "in", received);

@@ -41,7 +41,7 @@ impl Entry {
     }
 }
 
-pub(super) const MAX_MEMBERS: usize = 64;
+pub(super) const MAX_MEMBERS: usize = config::MAX_NODES;
 const MAX_KEYS: usize = 256;
 /// Of one member's keys and values, in bytes.
 pub(super) const MAX_VALUES_SIZE: usize = 16 * 1024;

@@ -253,6 +253,9 @@ impl Instance {
             OwnValues::Broken => return Err(Failure::Impersonated),
         }
         self.check_namesakes(view.namesakes)?;
+        if view.is_cluster_full {
+            (self.context.report)(Report::ClusterFull);
+        }
         if view.invalid > self.invalid {
             let count = view.invalid - self.invalid;
             (self.context.report)(Report::Dropped { why: Dropped::Foreign, count });

@@ -83,6 +83,8 @@ pub enum Report {
         /// This node started later than the other one.
         younger: bool,
     },
+    /// [`MAX_NODES`](chinthe_config::MAX_NODES) running nodes have started before this one. Repeated while this is so.
+    ClusterFull,
     /// Datagrams since the last report. At most twice per second.
     Traffic {
         /// Received datagrams.

@@ -5,7 +5,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use chitchat::{Chitchat, ChitchatId, Heartbeat, NodeState};
 
-use super::directory::{Directory, Entry, MAX_MEMBERS, MAX_VALUES_SIZE, is_valid_id, valid_values};
+use super::directory::{
+    Directory, Entry, LEFT, MAX_MEMBERS, MAX_VALUES_SIZE, STATE, is_valid_id, valid_values,
+};
 
 pub(super) struct View {
     pub(super) directory: Directory,
@@ -15,6 +17,8 @@ pub(super) struct View {
     pub(super) namesakes: Vec<Namesake>,
     /// chitchat stores more than all members together can publish.
     pub(super) is_too_large: bool,
+    /// The running nodes that have started before this one are a complete cluster.
+    pub(super) is_cluster_full: bool,
 }
 
 /// What chitchat sends to the others as this node's values. Another node can change it.
@@ -36,8 +40,8 @@ pub(super) struct Namesake {
 
 /// chitchat increases a version with every change and panics after the last one.
 const MAX_VERSION: u64 = 1 << 62;
-/// Each member with some earlier instances, which chitchat removes after ten minutes.
-const MAX_INSTANCES: usize = 4 * MAX_MEMBERS;
+/// Each member with some earlier instances, which chitchat removes after ten minutes. Each restart and upgrade adds one.
+const MAX_INSTANCES: usize = 8 * MAX_MEMBERS;
 
 impl View {
     /// `published` are this node's values. Members that were live in the directory `before` have priority if there are
@@ -72,6 +76,12 @@ impl View {
             }
         }
         let mut members: Vec<(&ChitchatId, &NodeState)> = latest.into_values().collect();
+        // All nodes compare the same numbers, so only the latest ones find the cluster full.
+        let earlier = members.iter().filter(|(id, state)| {
+            let is_running = live.contains(id) && state.get(STATE) != Some(LEFT);
+            is_running && (id.generation_id, &id.node_id) < (own_id.generation_id, &own_id.node_id)
+        });
+        let is_cluster_full = earlier.count() >= MAX_MEMBERS;
         if members.len() > MAX_MEMBERS {
             invalid += (members.len() - MAX_MEMBERS) as u64;
             members.sort_by_key(|(id, _)| {
@@ -94,6 +104,7 @@ impl View {
             invalid,
             own_values: check_own_values(chitchat, published),
             namesakes,
+            is_cluster_full,
             is_too_large: chitchat.node_states().len() > MAX_INSTANCES
                 || size > MAX_MEMBERS * MAX_VALUES_SIZE,
         }

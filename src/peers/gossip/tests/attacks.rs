@@ -239,3 +239,20 @@ async fn an_impossible_generation_is_ignored() {
     }
     assert!(peers[0].directory().members["node2"].generation < u64::MAX);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_the_65th_node_finds_the_cluster_full() {
+    // Invented nodes need less time than real ones. The three real ones have started together, so their names decide.
+    let (_network, peers, mut attacker) = start_with_insider().await;
+    attacker.prove(address(2)).await;
+    attacker.prove(address(3)).await;
+    for heartbeat in 1..20 {
+        let earlier =
+            (0..62).map(|n| Id { name: format!("earlier{n}"), generation: 1, address: address(67) });
+        let message = forge::syn(CLUSTER, &earlier.map(|id| (id, heartbeat)).collect::<Vec<_>>());
+        (1..=3).for_each(|node| attacker.seal_and_send(&message, address(node)));
+        sleep(Duration::from_millis(100)).await;
+    }
+    let is_full = |peer: &Peer| peer.has_reported(|report| *report == Report::ClusterFull);
+    assert_eq!(peers.iter().map(is_full).collect::<Vec<_>>(), [false, false, true]);
+}
