@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::{Case, Finding};
+use chinthe_config::Forward;
 use chinthe_config::interface_setting;
 use chinthe_privileged::guard::clock::DRIVER_PRIORITY;
 use chinthe_report::status::Fence;
@@ -227,8 +229,16 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
                 format!("`sysctl -w {}=0`, also for `all`", interface_setting("ipv4", name, "arp_ignore")),
             ));
         }
-        let default = default_interface(&routes);
-        if let Some(default) = default.filter(|default| default != name && ipv4("rp_filter") == Some(1)) {
+        // The guard routes the replies of a VIP through its own interface if the gateway is in its subnet.
+        let is_rerouted = |default: &str| {
+            let vips =
+                case.config.vips.iter().filter(|vip| vip.interface.on(&case.identity.name) == Some(name));
+            let mut addresses = vips.flat_map(|vip| &vip.addresses).filter(|address| address.ip.is_ipv4());
+            addresses.all(|address| has_subnet_with(&routes, default, address.ip))
+                && case.config.services.iter().all(|service| service.forward == Forward::Proxy)
+        };
+        let default = default_interface(&routes).filter(|default| default != name && !is_rerouted(default));
+        if let Some(default) = default.filter(|_| ipv4("rp_filter") == Some(1)) {
             findings.push(Finding::warning(
                 format!("`{name}` drops clients of other networks: replies to them leave by `{default}`, and rp_filter is 1"),
                 format!(
@@ -253,6 +263,17 @@ fn default_interface(routes: &str) -> Option<String> {
     lines.find_map(|mut fields| {
         let (interface, destination) = (fields.next()?, fields.next()?);
         (destination == "00000000").then(|| interface.to_owned())
+    })
+}
+
+/// Whether an interface leads to an address without a gateway, in the format of /proc/net/route.
+fn has_subnet_with(routes: &str, interface: &str, address: IpAddr) -> bool {
+    let IpAddr::V4(address) = address else { return false };
+    routes.lines().any(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let number = |at: usize| u32::from_str_radix(fields.get(at)?, 16).ok();
+        let subnet = number(7).map(|mask| u32::from_ne_bytes(address.octets()) & mask);
+        fields.first() == Some(&interface) && number(2) == Some(0) && subnet == number(1)
     })
 }
 
@@ -300,5 +321,7 @@ eth0\t00000000\t0102000A\t0003\t0\t0\t0\t00000000\t0\t0\t0
 ";
         assert_eq!(default_interface(routes).as_deref(), Some("eth0"));
         assert_eq!(default_interface(""), None);
+        let has_vip = |interface| has_subnet_with(routes, interface, IpAddr::from([192, 168, 56, 69]));
+        assert!(has_vip("eth1") && !has_vip("eth0"));
     }
 }

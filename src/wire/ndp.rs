@@ -47,6 +47,11 @@ pub fn solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u
     encode(sender_ip, solicited_node(ip), [SOLICITATION, 0], ip, option)
 }
 
+/// The solicitation for `ip` that goes to this address itself, as in RFC 4861 section 7.3.3.
+pub fn unicast_solicitation(ip: Ipv6Addr, sender_ip: Ipv6Addr, sender_mac: Mac) -> Vec<u8> {
+    encode(sender_ip, ip, [SOLICITATION, 0], ip, Some((SOURCE_LINK_ADDRESS, sender_mac)))
+}
+
 /// The link-layer destination of a solicitation for `ip`, RFC 2464 section 7.
 pub fn solicited_node_mac(ip: Ipv6Addr) -> Mac {
     let [.., a, b, c] = ip.octets();

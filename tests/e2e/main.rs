@@ -66,6 +66,7 @@ mod reload;
 mod reload_vips;
 mod restart;
 mod routes;
+mod routing;
 mod scene;
 mod secrets;
 mod session_process;
@@ -107,6 +108,7 @@ fn main() -> ExitCode {
             draining::TESTS,
             failover::TESTS,
             clients_network::TESTS,
+            routing::TESTS,
             fence::TESTS,
             firewall::TESTS,
             guard::TESTS,

@@ -10,6 +10,7 @@
 
 mod batch;
 mod routes;
+mod tables;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,8 +34,9 @@ use super::requests::Requests;
 use chinthe_core::Mac;
 use chinthe_core::timing::LEASE;
 
-pub(super) use self::batch::Batch;
+pub(super) use self::batch::{Batch, subnet};
 pub(super) use self::routes::{ANY_ROUTE, Routes};
+pub(super) use self::tables::{MAIN_TABLE, Route, Tables};
 
 const LEASE_SECONDS: u32 = LEASE.as_secs() as u32;
 /// The kernel's number of the loopback interface.

@@ -31,6 +31,7 @@ mod neighbours;
 mod process;
 mod protocol;
 mod requests;
+mod source_routing;
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

@@ -99,6 +99,22 @@ impl Neighbours {
         }
     }
 
+    /// Asks the machine with this address, or only `mac`, with a VIP of the same IP version as the sender.
+    pub(super) fn ask_from(&self, vip: IpAddr, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+        match (vip, address, mac) {
+            (IpAddr::V4(vip), IpAddr::V4(address), _) => {
+                self.arp.get_ref().send(&arp::request(address, vip, self.mac), mac.unwrap_or(BROADCAST))
+            }
+            (IpAddr::V6(vip), IpAddr::V6(address), Some(mac)) => {
+                self.send_ndp(&ndp::unicast_solicitation(address, vip, self.mac), mac)
+            }
+            (IpAddr::V6(vip), IpAddr::V6(address), None) => {
+                self.send_ndp(&ndp::solicitation(address, vip, self.mac), ndp::solicited_node_mac(address))
+            }
+            _ => Err(io::ErrorKind::InvalidInput.into()),
+        }
+    }
+
     /// Checks whether a machine has an address that this one is about to use: any machine, or only `mac`.
     pub(super) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {

@@ -81,11 +81,19 @@ impl Answer {
 
 /// Sends a request, and reads the kernel's answer. The kernel has to acknowledge it, or refuse it.
 pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Answer> {
+    request_first(socket, request, usize::MAX)
+}
+
+/// Like [`request`], but stops after about `limit` messages. Then the socket is of no further use.
+pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Answer> {
     sendto(socket, request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut packet = vec![0; MAX_PACKET];
     let mut answer = Answer::default();
     // The whole answer is there already, or the kernel writes its next part when one is read.
     loop {
+        if answer.content.len() >= limit {
+            return Ok(answer);
+        }
         match recv(socket, &mut *packet, RecvFlags::DONTWAIT) {
             Ok((length, _)) => answer.add(&packet[..length.min(MAX_PACKET)]),
             Err(Errno::INTR) => {}

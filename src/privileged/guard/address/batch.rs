@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
 };
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, AddressScope,
@@ -16,10 +16,12 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{ANY_ROUTE, InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL, Refusals};
 use crate::guard::requests::Requests;
+use crate::guard::source_routing::{Entry, Path};
 use chinthe_config::Route;
 use chinthe_core::Mac;
 
@@ -28,6 +30,8 @@ use chinthe_core::Mac;
 const MAX_CHANGES: usize = 100;
 /// How long a route to the subnet of an IPv6 VIP lasts without renewal. The kernel removes an IPv4 route with its address.
 pub(super) const ROUTE_SECONDS: u32 = LEASE_SECONDS + 1;
+/// The priority of routing rules: the last one before the rule for the main table.
+const RULE_PRIORITY: u32 = 32_765;
 
 /// Changes that the kernel makes in this order. One that it refuses does not stop the others.
 #[derive(Default)]
@@ -148,6 +152,35 @@ impl Batch {
         self.0.push(Change { address: ANY_ROUTE, route: Some(route), message, flags: 0, harmless });
     }
 
+    /// Adds a rule, or adds or replaces a route.
+    pub(in crate::guard) fn add_source_routing(&mut self, entry: Entry) {
+        match entry {
+            Entry::Route { path, table, destination } => {
+                let message = RouteNetlinkMessage::NewRoute(table_route(path, table, destination));
+                // An interface that is gone or down needs no routes.
+                let harmless = &[libc::ENODEV, libc::ENETDOWN, libc::ENETUNREACH];
+                self.push(destination.0, message, NLM_F_CREATE | NLM_F_REPLACE, harmless);
+            }
+            Entry::Rule { source, table } => {
+                let message = RouteNetlinkMessage::NewRule(rule_message(source, table));
+                self.push(source, message, NLM_F_CREATE | NLM_F_EXCL, &[libc::EEXIST]);
+            }
+        }
+    }
+
+    /// Undoes [`add_source_routing`](Self::add_source_routing).
+    pub(in crate::guard) fn remove_source_routing(&mut self, entry: Entry) {
+        let (address, message) = match entry {
+            Entry::Route { path, table, destination } => {
+                (destination.0, RouteNetlinkMessage::DelRoute(table_route(path, table, destination)))
+            }
+            Entry::Rule { source, table } => {
+                (source, RouteNetlinkMessage::DelRule(rule_message(source, table)))
+            }
+        };
+        self.push(address, message, 0, &[libc::ESRCH, libc::ENOENT, libc::ENODEV]);
+    }
+
     /// Removes an address of a VIP.
     pub(in crate::guard) fn remove(&mut self, interface: u32, address: IpAddr) {
         self.remove_with_prefix(interface, address, host_prefix(address));
@@ -262,6 +295,37 @@ pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> Rout
     message
 }
 
+fn table_route(path: Path, table: u32, (destination, prefix): (IpAddr, u8)) -> RouteMessage {
+    let mut message = route_message(0, destination, prefix);
+    message.header.table = RouteHeader::RT_TABLE_UNSPEC;
+    message.attributes = vec![RouteAttribute::Table(table), RouteAttribute::Destination(destination.into())];
+    match path {
+        Path::Link(interface) => message.attributes.push(RouteAttribute::Oif(interface)),
+        Path::Gateway(interface, gateway) => {
+            message.header.scope = RouteScope::Universe;
+            message
+                .attributes
+                .extend([RouteAttribute::Oif(interface), RouteAttribute::Gateway(gateway.into())]);
+        }
+        Path::Throw => (message.header.scope, message.header.kind) = (RouteScope::Universe, RouteType::Throw),
+    }
+    message
+}
+
+fn rule_message(source: IpAddr, table: u32) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = family(source);
+    message.header.src_len = host_prefix(source);
+    message.header.action = RuleAction::ToTable;
+    message.attributes = vec![
+        RuleAttribute::Source(source),
+        RuleAttribute::Table(table),
+        RuleAttribute::Priority(RULE_PRIORITY),
+        RuleAttribute::Protocol(RouteProtocol::Other(PROTOCOL)),
+    ];
+    message
+}
+
 /// `None` for IPv6, whose next hops are link-local addresses.
 fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessage> {
     hop.is_ipv4().then(|| {
@@ -272,7 +336,7 @@ fn next_hop_route(interface: u32, vip: IpAddr, hop: IpAddr) -> Option<RouteMessa
 }
 
 /// The first address of the subnet.
-pub(super) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
+pub(in crate::guard) fn subnet(address: IpAddr, prefix: u8) -> IpAddr {
     match address {
         IpAddr::V4(address) => {
             let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);

@@ -34,7 +34,7 @@ pub(super) struct Interface {
     /// The name in the configuration.
     pub(super) name: String,
     /// The addresses of its VIPs.
-    vips: Vec<IpAddr>,
+    pub(super) vips: Vec<IpAddr>,
     /// `None` while there is no interface with this name.
     pub(super) open: Option<OpenInterface>,
     /// Until then it waits for its first IPv4 address.

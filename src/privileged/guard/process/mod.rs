@@ -3,6 +3,7 @@
 //! One loop does everything, always in this order: carry out the daemon's orders, read what other machines have sent, do what is
 //! due, and undo the changes of other programs.
 
+mod direct_requests;
 mod firewall;
 mod foreign;
 mod interfaces;
@@ -10,6 +11,7 @@ mod leases;
 mod network;
 mod reachability;
 mod reporter;
+mod routing;
 mod shared_ports;
 mod start;
 
@@ -26,6 +28,7 @@ use super::address::Change;
 use super::clock::now;
 use super::protocol::Order;
 
+use self::direct_requests::DirectRequests;
 use self::firewall::Firewall;
 use self::foreign::ForeignAddresses;
 use self::interfaces::Interfaces;
@@ -33,6 +36,7 @@ use self::leases::Leases;
 use self::network::Peers;
 use self::reachability::ReachabilityWatch;
 use self::reporter::Reporter;
+use self::routing::Routing;
 use self::shared_ports::SharedPorts;
 
 pub(super) use self::start::main;
@@ -50,6 +54,8 @@ struct GuardProcess {
     shared_ports: SharedPorts,
     foreign: ForeignAddresses,
     reachability: ReachabilityWatch,
+    routing: Routing,
+    direct_requests: DirectRequests,
     peers: Peers,
     has_ended: bool,
 }
@@ -71,6 +77,7 @@ impl GuardProcess {
                 self.follow_interfaces(None).await;
             }
             self.reachability.watch(&self.interfaces, &self.reporter);
+            self.routing.start_if_due(&self.interfaces);
             self.foreign.remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket).await;
             self.shared_ports.maintain(rules_changed);
             self.firewall.maintain(rules_changed, &mut self.guard, &self.interfaces).await;
@@ -80,6 +87,7 @@ impl GuardProcess {
                 self.firewall.install_at(),
                 self.interfaces.recheck_at,
                 self.foreign.check_at,
+                self.routing.deadline(),
             ];
             let deadline = due.into_iter().flatten().fold(self.reachability.deadline(), Ord::min);
             let sleep = if more { Duration::ZERO } else { deadline.since(now()) };
@@ -94,6 +102,7 @@ impl GuardProcess {
                     None => return Err(io::Error::other("the kernel's stream of changes has ended")),
                 },
                 () = self.firewall.rules_change() => rules_changed = true,
+                () = self.routing.await_result() => {}
                 () = tokio::time::sleep(sleep) => {}
             }
         }
@@ -192,13 +201,7 @@ impl GuardProcess {
                 firewall.uninstall_fence(blocked.map(|vip| interfaces.of(vip))).await;
             }
 
-            Action::Announce(vips) => {
-                for (vip, first) in vips {
-                    let report =
-                        network::announce(leases.addresses(vip), first, interfaces.of(vip), reporter);
-                    reporter.add(&Report::Vip(guard.vips()[vip].config.id, report));
-                }
-            }
+            Action::Announce(vips) => self.announce(&vips),
             Action::ReadAnswers => _ = self.read_answers(),
             Action::Ping(vip, range) => {
                 network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip));
@@ -211,8 +214,26 @@ impl GuardProcess {
             Action::Exit => {
                 firewall.finish().await;
                 self.shared_ports.remove().await;
+                self.routing.finish(interfaces.kernel.clone()).await;
                 self.has_ended = true;
             }
+        }
+    }
+
+    /// Announces VIPs to all machines, and then to single ones. True marks the first announcement of a hold.
+    fn announce(&mut self, vips: &[(usize, bool)]) {
+        let Self { guard, reporter, interfaces, leases, routing, reachability, .. } = self;
+        let mut announced = vec![Vec::new(); interfaces.all.len()];
+        for &(vip, first) in vips {
+            let report = network::announce(leases.addresses(vip), first, interfaces.of(vip), reporter);
+            reporter.add(&Report::Vip(guard.vips()[vip].config.id, report));
+            announced[interfaces.vips[vip].interface].extend(leases.addresses(vip));
+            if first {
+                routing.mark_outdated();
+            }
+        }
+        for (at, addresses) in announced.iter().enumerate().filter(|(_, addresses)| !addresses.is_empty()) {
+            self.direct_requests.send(addresses, at, interfaces, routing, reachability);
         }
     }
 
@@ -233,6 +254,9 @@ impl GuardProcess {
         };
         let changes = changes.unwrap_or_default();
         self.firewall.record_changes(changes);
+        if !changes.is_empty() {
+            self.routing.mark_outdated();
+        }
         let mut is_replaced = changes.contains(&Change::Unknown);
         let mut newly_usable = Vec::new();
         for at in affected {

@@ -76,6 +76,16 @@ impl ReachabilityWatch {
         }
     }
 
+    /// The machines on an interface from which packets have arrived, with their link-layer addresses.
+    pub(super) fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+        let known = self.interfaces.get(interface).into_iter().flat_map(|interface| &interface.known);
+        known.filter(|known| known.mac.is_some()).map(|known| (known.address, known.mac))
+    }
+
+    pub(super) fn is_node(&self, mac: Mac) -> bool {
+        self.nodes.contains(&mac)
+    }
+
     fn interface(&mut self, interface: usize) -> &mut Reachability {
         if self.interfaces.len() <= interface {
             self.interfaces.resize_with(interface + 1, Reachability::default);

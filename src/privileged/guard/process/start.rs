@@ -8,8 +8,8 @@ use rustix::thread::CapabilitySet;
 use tokio::io::unix::AsyncFd;
 
 use super::{
-    Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers, ReachabilityWatch, Reporter,
-    SharedPorts,
+    DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers, ReachabilityWatch,
+    Reporter, Routing, SharedPorts,
 };
 use crate::guard::address::{Kernel, Routes};
 use crate::guard::clock::{self, now};
@@ -52,6 +52,8 @@ async fn run(socket: OwnedFd) -> io::Result<()> {
         ),
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
         reachability: ReachabilityWatch::default(),
+        routing: Routing::new(config.instance, reporter.clone()),
+        direct_requests: DirectRequests::default(),
         peers: Peers::open(config.address, config.sealer)?,
         guard: Guard::new(config.vips, now()),
         reporter,

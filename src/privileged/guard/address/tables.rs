@@ -1,0 +1,140 @@
+//! A copy of the kernel's tables: addresses, neighbours, routes and routing rules.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, Parseable};
+use rtnetlink::packet_route::address::AddressMessage;
+use rtnetlink::packet_route::neighbour::NeighbourMessage;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
+use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use tokio::sync::oneshot;
+
+use super::{InterfaceAddress, Neighbour, neighbour};
+use crate::netlink;
+
+/// The table of ordinary routes.
+pub(in crate::guard) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+/// How many entries are read of each table. A router can have a million routes.
+const MAX_ENTRIES: usize = 4096;
+
+/// The first entries of each table.
+#[derive(Debug, Default)]
+pub(in crate::guard) struct Tables {
+    pub(in crate::guard) addresses: Vec<InterfaceAddress>,
+    pub(in crate::guard) neighbours: Vec<Neighbour>,
+    pub(in crate::guard) routes: Vec<Route>,
+    /// The IPv4 rules that choose a routing table by the source address, with that table.
+    pub(in crate::guard) rules: Vec<(IpAddr, u32)>,
+}
+
+/// A route of any kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::guard) struct Route {
+    pub(in crate::guard) table: u32,
+    pub(in crate::guard) destination: IpAddr,
+    /// The prefix length.
+    pub(in crate::guard) prefix: u8,
+    /// Of routes with the same destination, the kernel uses the one with the lowest metric.
+    pub(in crate::guard) metric: u32,
+    /// The interface and the gateway of each path. Empty if the route delivers no packets.
+    pub(in crate::guard) paths: Vec<(u32, Option<IpAddr>)>,
+}
+
+impl Tables {
+    /// Reads the tables on a thread of its own: the kernel can take long while other programs lock its configuration.
+    pub(in crate::guard) async fn read() -> io::Result<Self> {
+        let (sender, tables) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("tables".into());
+        thread.spawn(move || sender.send(Self::read_blocking()).is_ok())?;
+        tables.await.map_err(io::Error::other)?
+    }
+
+    fn read_blocking() -> io::Result<Self> {
+        let addresses = dump(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
+        let neighbours = dump(RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()))?;
+        let mut routes = Vec::new();
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let mut request = RouteMessage::default();
+            request.header.address_family = family;
+            // A kernel without IPv6 answers with the routes of all other families.
+            let found = dump::<RouteMessage>(RouteNetlinkMessage::GetRoute(request))?;
+            routes.extend(found.iter().filter(|found| found.header.address_family == family).map(route));
+        }
+        let mut request = RuleMessage::default();
+        request.header.family = AddressFamily::Inet;
+        // A kernel without `CONFIG_IP_MULTIPLE_TABLES` has no rules.
+        let rules = dump(RouteNetlinkMessage::GetRule(request)).unwrap_or_default();
+        Ok(Self {
+            addresses: addresses.into_iter().filter_map(InterfaceAddress::new).collect(),
+            neighbours: neighbours.iter().filter_map(neighbour).collect(),
+            routes,
+            rules: rules.iter().filter_map(rule).collect(),
+        })
+    }
+}
+
+fn dump<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> {
+    let mut message = NetlinkMessage::from(request);
+    message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    let entries = netlink::request_first(&netlink::open_socket(None, 0)?, &bytes, MAX_ENTRIES)?.accepted()?;
+    Ok(entries.iter().filter_map(|entry| T::parse(entry).ok()).collect())
+}
+
+fn route(message: &RouteMessage) -> Route {
+    let header = &message.header;
+    let is_ipv4 = header.address_family == AddressFamily::Inet;
+    let mut route = Route {
+        table: header.table.into(),
+        destination: if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() },
+        prefix: header.destination_prefix_length,
+        metric: 0,
+        paths: Vec::new(),
+    };
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Table(table) => route.table = *table,
+            RouteAttribute::Destination(address) => {
+                route.destination = ip(address).unwrap_or(route.destination)
+            }
+            RouteAttribute::Priority(metric) => route.metric = *metric,
+            RouteAttribute::Oif(interface) => route.paths.push((*interface, gateway(&message.attributes))),
+            RouteAttribute::MultiPath(hops) => {
+                route.paths.extend(hops.iter().map(|hop| (hop.interface_index, gateway(&hop.attributes))));
+            }
+            _ => {}
+        }
+    }
+    route
+}
+
+fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+    attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(address) => ip(address),
+        _ => None,
+    })
+}
+
+fn ip(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(address) => Some((*address).into()),
+        RouteAddress::Inet6(address) => Some((*address).into()),
+        _ => None,
+    }
+}
+
+fn rule(message: &RuleMessage) -> Option<(IpAddr, u32)> {
+    let (mut source, mut table) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::Source(address) => source = Some(*address),
+            RuleAttribute::Table(number) => table = Some(*number),
+            _ => {}
+        }
+    }
+    source.zip(table)
+}

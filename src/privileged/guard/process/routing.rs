@@ -1,0 +1,142 @@
+//! Follows the node's routes: finds the gateways and neighbours of the VIPs' interfaces, and maintains the [`source_routing`].
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+
+use super::interfaces::Interfaces;
+use super::reporter::Reporter;
+use crate::guard::address::{Batch, Kernel, Neighbour, Refusals, Tables};
+use crate::guard::clock::now;
+use crate::guard::source_routing;
+use chinthe_core::Time;
+
+/// How often the kernel's tables are read. The guard doesn't follow reports of routes: a routing daemon causes too many.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The shortest time between two reads.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The result of the last read, and the next one.
+pub(super) struct Routing {
+    reporter: Reporter,
+    table_numbers: Range<u32>,
+    read_at: Time,
+    /// Something may have changed since the last read.
+    is_outdated: bool,
+    running: Option<JoinHandle<io::Result<Survey>>>,
+    survey: Survey,
+    /// The last read or change has failed, and the guard has reported that.
+    has_failed: bool,
+}
+
+#[derive(Default)]
+struct Survey {
+    gateways: BTreeSet<(u32, IpAddr)>,
+    neighbours: Vec<Neighbour>,
+    has_rules: bool,
+    refused: Refusals,
+}
+
+impl Routing {
+    pub(super) fn new(instance: u8, reporter: Reporter) -> Self {
+        Self {
+            reporter,
+            table_numbers: source_routing::table_numbers(instance),
+            read_at: Time::ZERO,
+            is_outdated: true,
+            running: None,
+            survey: Survey::default(),
+            has_failed: false,
+        }
+    }
+
+    /// Reads the tables again soon.
+    pub(super) fn mark_outdated(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// When [`start_if_due`](Self::start_if_due) is due.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.running.is_none().then(|| self.read_at + if self.is_outdated { MIN_INTERVAL } else { INTERVAL })
+    }
+
+    /// Starts to read the tables and to correct the rules. The loop goes on meanwhile.
+    pub(super) fn start_if_due(&mut self, interfaces: &Interfaces) {
+        if self.deadline().is_some_and(|at| now() >= at) {
+            (self.read_at, self.is_outdated) = (now(), false);
+            let vips = interfaces.all.iter().map(|interface| (interface.index(), interface.vips.clone()));
+            let survey = survey(interfaces.kernel.clone(), vips.collect(), self.table_numbers.clone());
+            self.running = Some(tokio::spawn(survey));
+        }
+    }
+
+    /// Waits for the end of the read; forever if there is none.
+    pub(super) async fn await_result(&mut self) {
+        let Some(running) = &mut self.running else { return std::future::pending().await };
+        let result = running.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        self.running = None;
+        let failure = match result {
+            Ok(survey) => {
+                self.survey = survey;
+                let refused = self.survey.refused.values().next();
+                refused.map(|error| {
+                    format!("can't route the VIPs of a subnet that is on two interfaces: {error}")
+                })
+            }
+            Err(error) => Some(format!("can't read the routes: {error}")),
+        };
+        let has_failed_before = std::mem::replace(&mut self.has_failed, failure.is_some());
+        if let Some(failure) = failure.filter(|_| !has_failed_before) {
+            self.reporter.trouble(failure);
+        }
+    }
+
+    /// Removes the rules and their tables.
+    pub(super) async fn finish(&mut self, kernel: Kernel) {
+        if self.running.is_some() {
+            self.await_result().await;
+        }
+        if self.survey.has_rules {
+            // If this fails, the next guard removes them.
+            let _ = survey(kernel, Vec::new(), self.table_numbers.clone()).await;
+        }
+    }
+
+    /// The gateways behind an interface.
+    pub(super) fn gateways(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
+        self.survey.gateways.iter().filter(move |(at, _)| *at == interface).map(|(_, gateway)| *gateway)
+    }
+
+    /// The kernel's neighbours on an interface.
+    pub(super) fn neighbours(&self, interface: u32) -> impl Iterator<Item = &Neighbour> {
+        self.survey.neighbours.iter().filter(move |neighbour| neighbour.interface == interface)
+    }
+}
+
+/// Reads the tables and corrects the rules. `vips` has the index of each interface with the addresses of its VIPs.
+async fn survey(kernel: Kernel, vips: Vec<(u32, Vec<IpAddr>)>, numbers: Range<u32>) -> io::Result<Survey> {
+    let tables = Tables::read().await?;
+    let mut needed = BTreeSet::new();
+    for ((interface, vips), table) in vips.iter().zip(numbers.clone()).filter(|((index, _), _)| *index != 0) {
+        needed.append(&mut source_routing::needed(&tables, *interface, vips, table));
+    }
+    let (present, mut batch) = (source_routing::present(&tables, &numbers), Batch::default());
+    needed.difference(&present).for_each(|entry| batch.add_source_routing(*entry));
+    present.difference(&needed).for_each(|entry| batch.remove_source_routing(*entry));
+    // The tables of the source routing have gateways that the main table has on another interface.
+    let copied = needed.iter().filter_map(|entry| match entry {
+        source_routing::Entry::Route { path: source_routing::Path::Gateway(interface, gateway), .. } => {
+            Some((*interface, *gateway))
+        }
+        _ => None,
+    });
+    let paths = tables.routes.iter().flat_map(|route| &route.paths);
+    let gateways =
+        paths.filter_map(|(interface, gateway)| Some((*interface, (*gateway)?))).chain(copied).collect();
+    let (has_rules, refused) = (!needed.is_empty(), kernel.apply(batch).await);
+    Ok(Survey { gateways, neighbours: tables.neighbours, has_rules, refused })
+}
