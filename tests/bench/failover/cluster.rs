@@ -1,13 +1,16 @@
 //! A contender's cluster in a lab, with the faults that it supports.
 
 use std::io;
+use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox};
 use rustix::process::Pid;
 
 use crate::contender::Contender;
 use crate::cost::Cost;
+use crate::fault::Fault;
 use crate::load::Load;
+use crate::overload::{Quota, Stalls};
 use crate::rival::Rival;
 use crate::{settings, switch, unfenced};
 
@@ -21,6 +24,9 @@ pub(crate) fn program() -> String {
 
 /// A cluster.
 pub(crate) struct Cluster {
+    // Dropped before the programs that they slow down.
+    stalls: Option<Stalls>,
+    quota: Option<Quota>,
     /// keepalived and haproxy of each node. Empty for chinthe.
     rivals: Vec<Rival>,
     load: Option<Load>,
@@ -31,21 +37,21 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts the contender's programs on all nodes.
-    pub(crate) fn start(sandbox: Sandbox, contender: &Contender) -> Result<Self, LabError> {
+    pub(crate) fn start(sandbox: Sandbox, contender: &Contender, fault: Fault) -> Result<Self, LabError> {
         let lab = Lab::builder(sandbox)
             .nodes(contender.nodes)
             .program(program())
-            .config(ConfigSource::Text(settings::chinthe(contender)))
+            .config(ConfigSource::Text(settings::chinthe(contender, fault)))
             .without_daemons()
             .start()?;
         let mut rivals = Vec::new();
         for (number, node) in lab.nodes().iter().enumerate() {
-            match settings::files(contender, number) {
+            match settings::files(contender, fault, number) {
                 Some(files) => rivals.push(Rival::start_on(node.machine(), files)?),
                 None => start(node, contender.fenced())?,
             }
         }
-        Ok(Self { rivals, load: None, fenced: contender.fenced(), lab })
+        Ok(Self { stalls: None, quota: None, rivals, load: None, fenced: contender.fenced(), lab })
     }
 
     /// The lab.
@@ -186,6 +192,29 @@ impl Cluster {
         let failed = |source| LabError::System { doing: "keep the cores busy".into(), source };
         self.load = Some(Load::start().map_err(failed)?);
         Ok(())
+    }
+
+    /// Lets all nodes stall again and again, at times that depend on `seed`.
+    pub(crate) fn begin_stalls(&mut self, seed: u64) -> Result<(), LabError> {
+        let failed = |source| LabError::System { doing: "stall the nodes".into(), source };
+        self.stalls = Some(Stalls::start(&self.machines(), seed).map_err(failed)?);
+        Ok(())
+    }
+
+    /// The longest stall so far.
+    pub(crate) fn longest_stall(&self) -> Duration {
+        self.stalls.as_ref().map_or(Duration::ZERO, Stalls::longest)
+    }
+
+    /// Gives each node a small CPU quota.
+    pub(crate) fn limit_cpu(&mut self) -> Result<(), LabError> {
+        let failed = |source| LabError::System { doing: "set a CPU quota".into(), source };
+        self.quota = Some(Quota::start(&self.machines()).map_err(failed)?);
+        Ok(())
+    }
+
+    fn machines(&self) -> Vec<&Machine> {
+        self.lab.nodes().iter().map(Node::machine).collect()
     }
 
     fn names(&self) -> Vec<&str> {

@@ -54,18 +54,37 @@ pub(crate) struct Contender {
     pub(crate) nodes: usize,
     /// The advertisement interval.
     pub(crate) interval: Duration,
+    /// chinthe's `cluster.hang_timeout`.
+    pub(crate) hang_timeout: Duration,
     /// Whether the VIP is an IPv6 address.
     pub(crate) ipv6: bool,
 }
 
 /// All contenders, in the order of the table.
-pub(crate) const CONTENDERS: [Contender; 14] = [
+pub(crate) const CONTENDERS: [Contender; 31] = [
     Contender { interval: Duration::from_secs(2), ..contender("post", Kind::Post, 2) },
     contender("expert", Kind::Expert, 2),
     contender("none-2", Kind::FENCED, 2),
     contender("none-3", Kind::FENCED, 3),
     contender("majority-3", Kind::MAJORITY, 3),
     contender("majority-5", Kind::MAJORITY, 5),
+    Contender { hang_timeout: IMPATIENT, ..contender("none-2-250ms", Kind::FENCED, 2) },
+    Contender { hang_timeout: IMPATIENT, ..contender("none-3-250ms", Kind::FENCED, 3) },
+    Contender { hang_timeout: IMPATIENT, ..contender("majority-3-250ms", Kind::MAJORITY, 3) },
+    contender("expert-3", Kind::Expert, 3),
+    Contender { interval: Duration::from_secs(1), ..contender("expert-3-1s", Kind::Expert, 3) },
+    contender("expert-8", Kind::Expert, 8),
+    contender("none-8", Kind::FENCED, 8),
+    contender("majority-8", Kind::MAJORITY, 8),
+    Contender { hang_timeout: IMPATIENT, ..contender("majority-8-250ms", Kind::MAJORITY, 8) },
+    contender("expert-16", Kind::Expert, 16),
+    contender("none-16", Kind::FENCED, 16),
+    contender("majority-16", Kind::MAJORITY, 16),
+    Contender { hang_timeout: IMPATIENT, ..contender("majority-16-250ms", Kind::MAJORITY, 16) },
+    contender("expert-32", Kind::Expert, 32),
+    contender("none-32", Kind::FENCED, 32),
+    contender("majority-32", Kind::MAJORITY, 32),
+    Contender { hang_timeout: IMPATIENT, ..contender("majority-32-250ms", Kind::MAJORITY, 32) },
     contender("unfenced-2", Kind::UNFENCED, 2),
     contender("unfenced-3", Kind::UNFENCED, 3),
     Contender { interval: FAST, ..contender("expert-10ms", Kind::Expert, 2) },
@@ -77,10 +96,15 @@ pub(crate) const CONTENDERS: [Contender; 14] = [
 ];
 
 const fn contender(name: &'static str, kind: Kind, nodes: usize) -> Contender {
-    Contender { name, kind, nodes, interval: USUAL, ipv6: false }
+    Contender { name, kind, nodes, interval: USUAL, hang_timeout: HANG_TIMEOUT, ipv6: false }
 }
 
 const USUAL: Duration = Duration::from_millis(100);
+/// The default of `cluster.hang_timeout`, and the value for the fastest failovers.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(2);
+const IMPATIENT: Duration = Duration::from_millis(250);
+/// Larger clusters have only the fault `scale`.
+const SMALL: usize = 5;
 /// The IPv6 VIP.
 const VIP6: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
 const FAST: Duration = Duration::from_millis(10);
@@ -134,6 +158,11 @@ impl Contender {
             Fault::KillBoth => self.is_ours(),
             Fault::Busy => self.is_ours() && self.is_fast(),
             Fault::HeavyLoss => self.is_ours(),
+            Fault::Scale => {
+                self.nodes > SMALL
+                    || ["expert", "none-2", "majority-3", "majority-3-250ms"].contains(&self.name)
+            }
+            Fault::Stalls | Fault::Quota | Fault::StallsPowerOff => self.nodes == 3 && !self.ipv6,
             Fault::Terminate
             | Fault::Kill
             | Fault::NoBackends
@@ -152,7 +181,16 @@ impl Contender {
     /// Whether this variant behaves differently with this fault.
     fn has_a_row(&self, fault: Fault) -> bool {
         let unfenced = self.is_ours() && !self.fenced();
-        if self.is_fast() {
+        if self.nodes > SMALL {
+            fault == Fault::Scale
+        } else if self.kind == Kind::Expert && self.nodes == 3 {
+            fault.is_overload()
+        } else if self.hang_timeout == IMPATIENT {
+            let is_hang = matches!(fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth);
+            let is_silence =
+                matches!(fault, Fault::PowerOff | Fault::Cable | Fault::CutOff | Fault::Loss | Fault::Scale);
+            is_hang || is_silence || (fault.is_overload() && self.quorum() == Quorum::None)
+        } else if self.is_fast() {
             matches!(fault, Fault::PowerOff | Fault::Cable | Fault::Loss | Fault::Busy | Fault::Idle)
         } else if unfenced {
             matches!(fault, Fault::KillBoth | Fault::Freeze | Fault::FreezeBoth)
@@ -167,8 +205,8 @@ impl Contender {
             // Three intervals, the skew time, and the interval of the check script.
             Kind::Post => Duration::from_secs(9),
             // The lease and the kernel's delay.
-            Kind::Chinthe { .. } => Duration::from_millis(4500),
-            Kind::Expert => Duration::from_secs(3),
+            Kind::Chinthe { .. } => self.hang_timeout + Duration::from_millis(4250),
+            Kind::Expert => Duration::from_secs(3).max(self.interval * 6),
         }
     }
 }

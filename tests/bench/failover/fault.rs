@@ -23,10 +23,14 @@ pub(crate) enum Fault {
     Idle,
     HeavyLoss,
     Busy,
+    Scale,
+    Stalls,
+    Quota,
+    StallsPowerOff,
 }
 
 /// All faults, in the order of the table.
-pub(crate) const FAULTS: [Fault; 15] = [
+pub(crate) const FAULTS: [Fault; 19] = [
     Fault::Terminate,
     Fault::Kill,
     Fault::KillBoth,
@@ -42,6 +46,10 @@ pub(crate) const FAULTS: [Fault; 15] = [
     Fault::Idle,
     Fault::HeavyLoss,
     Fault::Busy,
+    Fault::Scale,
+    Fault::Stalls,
+    Fault::Quota,
+    Fault::StallsPowerOff,
 ];
 
 impl Fault {
@@ -68,6 +76,10 @@ impl Fault {
             Self::Idle => "idle",
             Self::HeavyLoss => "heavy-loss",
             Self::Busy => "busy",
+            Self::Scale => "scale",
+            Self::Stalls => "stalls",
+            Self::Quota => "quota",
+            Self::StallsPowerOff => "stalls-power-off",
         }
     }
 
@@ -89,6 +101,12 @@ impl Fault {
             Self::Idle => "nothing",
             Self::HeavyLoss => "30 % loss between nodes for 300 s",
             Self::Busy => "every core kept busy for 600 s",
+            Self::Scale => "power-off of the holder, with 2 to 32 nodes",
+            Self::Stalls => "all programs of each node stall for 0.2 to 0.9 s again and again, for 60 s",
+            Self::Quota => {
+                "each node has 5 % of a core beside busy loops, without real-time priority, for 60 s"
+            }
+            Self::StallsPowerOff => "power-off of the holder during such stalls",
         }
     }
 
@@ -102,7 +120,15 @@ impl Fault {
             Self::Cable => "cable back",
             Self::Freeze | Self::FreezeBoth => "SIGCONT",
             Self::CutOff => "healed",
-            Self::Loss | Self::HeavyLoss | Self::Restart | Self::Idle | Self::Busy => "",
+            Self::Loss
+            | Self::HeavyLoss
+            | Self::Restart
+            | Self::Idle
+            | Self::Busy
+            | Self::Scale
+            | Self::Stalls
+            | Self::Quota
+            | Self::StallsPowerOff => "",
         }
     }
 
@@ -113,7 +139,21 @@ impl Fault {
 
     /// Whether the VIP has to move.
     pub(crate) fn moves_the_vip(self) -> bool {
-        !matches!(self, Self::Loss | Self::HeavyLoss | Self::Busy | Self::Idle | Self::Restart)
+        !matches!(
+            self,
+            Self::Loss
+                | Self::HeavyLoss
+                | Self::Busy
+                | Self::Idle
+                | Self::Restart
+                | Self::Stalls
+                | Self::Quota
+        )
+    }
+
+    /// Whether the nodes are overloaded.
+    pub(crate) fn is_overload(self) -> bool {
+        matches!(self, Self::Stalls | Self::Quota | Self::StallsPowerOff)
     }
 
     /// Whether the fault needs nft(8).
@@ -129,7 +169,7 @@ impl Fault {
             Self::KillBoth => cluster.kill_both(HOLDER),
             Self::NoProxy => cluster.kill_proxy(HOLDER),
             Self::NoBackends => cluster.set_backends_reachable(HOLDER, false),
-            Self::PowerOff => cluster.power_off(HOLDER),
+            Self::PowerOff | Self::Scale | Self::StallsPowerOff => cluster.power_off(HOLDER),
             Self::Cable => cluster.lab().machine(HOLDER)?.unplug(),
             Self::Freeze => cluster.stop_daemon(HOLDER),
             Self::FreezeBoth => cluster.stop_both(HOLDER),
@@ -138,7 +178,9 @@ impl Fault {
             Self::HeavyLoss => cluster.lose(30),
             Self::Restart => cluster.kill_daemon(HOLDER).and_then(|()| cluster.start_node(HOLDER)),
             Self::Busy => cluster.keep_busy(),
-            Self::Idle => Ok(()),
+            Self::Quota => cluster.limit_cpu().and_then(|()| cluster.keep_busy()),
+            // The stalls have begun before.
+            Self::Idle | Self::Stalls => Ok(()),
         }
     }
 
@@ -151,7 +193,15 @@ impl Fault {
             Self::Cable => cluster.lab().machine(HOLDER)?.plug(),
             Self::Freeze | Self::FreezeBoth => cluster.cont(HOLDER),
             Self::CutOff => switch::heal(),
-            Self::Loss | Self::HeavyLoss | Self::Restart | Self::Idle | Self::Busy => Ok(()),
+            Self::Loss
+            | Self::HeavyLoss
+            | Self::Restart
+            | Self::Idle
+            | Self::Busy
+            | Self::Scale
+            | Self::Stalls
+            | Self::Quota
+            | Self::StallsPowerOff => Ok(()),
         }
     }
 }

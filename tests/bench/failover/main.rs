@@ -9,6 +9,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
 
 mod beat;
+mod broadcasts;
 mod cluster;
 mod contender;
 mod cost;
@@ -17,6 +18,7 @@ mod init;
 mod limits;
 mod load;
 mod options;
+mod overload;
 mod peers;
 mod picture;
 mod plan;
@@ -56,17 +58,23 @@ fn main() -> ExitCode {
                 return smoke(&report, &options);
             }
             sweep::print(&report, &options);
-            if let Some(path) = &options.picture
-                && let Err(error) = std::fs::write(path, picture::draw(&report))
-            {
-                eprintln!("error: can't write {}: {error}", path.display());
-                return ExitCode::FAILURE;
+            let charts = [
+                (&options.picture, picture::faults(&report)),
+                (&options.scale_picture, picture::scale(&report)),
+            ];
+            for (path, chart) in charts {
+                if let Some(path) = path
+                    && let Err(error) = std::fs::write(path, chart)
+                {
+                    eprintln!("error: can't write {}: {error}", path.display());
+                    return ExitCode::FAILURE;
+                }
             }
             if report.broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
         }
         Ok(Request::List) => {
             for fault in FAULTS {
-                println!("{:12} {}", fault.name(), fault.sentence());
+                println!("{:16} {}", fault.name(), fault.sentence());
             }
             println!("\n{}", CONTENDERS.map(|contender| contender.name).join(", "));
             ExitCode::SUCCESS

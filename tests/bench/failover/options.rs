@@ -23,6 +23,8 @@ pub(crate) struct Options {
     pub(crate) output: PathBuf,
     /// The file for a chart of the medians as SVG.
     pub(crate) picture: Option<PathBuf>,
+    /// The file for a chart of the fault `scale` as SVG.
+    pub(crate) scale_picture: Option<PathBuf>,
     /// Only check that the benchmark works.
     pub(crate) smoke: bool,
 }
@@ -47,6 +49,7 @@ Usage: cargo bench --bench failover -- [OPTIONS]
   --logs DIR        write the logs of chinthe's nodes, a file per run
   --output FILE     write the results as JSON (target/tmp/failover.json)
   --picture FILE    write a chart of the medians as SVG
+  --scale-picture FILE  write a chart of the fault `scale` as SVG
   --smoke           only check that the benchmark works
   --list            list faults and contenders
 
@@ -65,6 +68,7 @@ impl Request {
             logs: None,
             output: PathBuf::from(concat!(env!("CARGO_TARGET_TMPDIR"), "/failover.json")),
             picture: None,
+            scale_picture: None,
             smoke: false,
         };
         let mut arguments = arguments;
@@ -93,6 +97,7 @@ impl Request {
                 "--logs" => options.logs = Some(directory(&value()?)?),
                 "--output" => options.output = value()?.into(),
                 "--picture" => options.picture = Some(value()?.into()),
+                "--scale-picture" => options.scale_picture = Some(value()?.into()),
                 "--smoke" => {
                     options.smoke = true;
                     (options.runs, options.jobs) = (1, 1);

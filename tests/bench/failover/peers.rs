@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use crate::cluster::program;
 use crate::contender::{Contender, Kind};
 use crate::fault::Fault;
+use crate::overload::Quota;
 use crate::record::Host;
 use crate::settings;
 use crate::sweep::PROBE;
@@ -48,8 +49,13 @@ pub(crate) fn missing_for(contender: &Contender) -> Option<String> {
     programs.iter().find_map(|(program, package)| missing(program, package))
 }
 
-/// The missing program for a fault; `None` if there is none.
+/// Why a fault can't be caused here; `None` if it can.
 pub(crate) fn missing_for_fault(fault: Fault) -> Option<String> {
+    if fault == Fault::Quota && Quota::root().is_none() {
+        return Some(
+            "a CPU quota needs root, and control groups with the CPU controller in /sys/fs/cgroup".into(),
+        );
+    }
     fault.needs_nft().then(|| missing("nft", "nftables"))?
 }
 
@@ -78,7 +84,7 @@ fn missing(program: &str, package: &str) -> Option<String> {
 fn refused(contender: &Contender) -> Option<String> {
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("failover-{}.toml", contender.name));
     let checked = || -> io::Result<_> {
-        fs::write(&file, settings::chinthe(contender))?;
+        fs::write(&file, settings::chinthe(contender, Fault::PowerOff))?;
         Command::new(program()).arg("check").arg(&file).stdin(Stdio::null()).output()
     };
     let outcome = match checked() {

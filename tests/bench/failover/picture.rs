@@ -1,4 +1,4 @@
-//! A chart of the longest time without an answer, for the README.
+//! Charts of the longest time without an answer, for the README.
 
 use std::fmt::Write as _;
 
@@ -29,19 +29,61 @@ const GAP: f64 = 12.0;
 /// The chart's range in milliseconds. The scale is logarithmic.
 const RANGE: (f64, f64) = (1.0, 10_000.0);
 
-/// An SVG document with the medians of the report.
-pub(crate) fn draw(report: &Report) -> String {
+/// The sizes in the chart of the fault `scale`, each with its contenders in the order of [`SCALE_LEGEND`].
+const SIZES: [(&str, [&str; 4]); 4] = [
+    ("2 nodes; 3 with a majority", ["expert", "none-2", "majority-3-250ms", "majority-3"]),
+    ("8 nodes", ["expert-8", "none-8", "majority-8-250ms", "majority-8"]),
+    ("16 nodes", ["expert-16", "none-16", "majority-16-250ms", "majority-16"]),
+    ("32 nodes", ["expert-32", "none-32", "majority-32-250ms", "majority-32"]),
+];
+const SCALE_LEGEND: [(&str, &str); 4] = [
+    ("keepalived", "#7b8794"),
+    ("chinthe", "#b3261e"),
+    ("majority, hang_timeout 250 ms", "#d9776f"),
+    ("majority, hang_timeout 2 s", "#efc1bd"),
+];
+
+/// A title with a bar for each entry of the legend that has a result.
+type Group<'a> = (&'a str, Vec<Option<&'a Summary>>);
+
+/// An SVG document with the medians of the usual faults.
+pub(crate) fn faults(report: &Report) -> String {
+    let groups = FAULTS.map(|(fault, title)| {
+        (title, CONTENDERS.iter().map(|(contender, ..)| row(report, fault, contender)).collect())
+    });
+    let legend = CONTENDERS.map(|(_, title, colour)| (title, colour));
+    let note = |row: &Summary| {
+        if row.two_answerers_s.median > 1.0 { ", and two holders".into() } else { String::new() }
+    };
+    draw("The longest time without an answer for clients", &groups, &legend, note)
+}
+
+/// An SVG document with the medians of a power-off, by the number of nodes.
+pub(crate) fn scale(report: &Report) -> String {
+    let groups = SIZES.map(|(title, contenders)| {
+        (title, contenders.iter().map(|contender| row(report, "scale", contender)).collect())
+    });
+    let note = |row: &Summary| format!(", {:.0} broadcasts", row.broadcasts.median);
+    draw("Time without an answer after a power-off, interval 100 ms", &groups, &SCALE_LEGEND, note)
+}
+
+/// The first row of a fault and contender is about the fault, the second one about its end.
+fn row<'a>(report: &'a Report, fault: &str, contender: &str) -> Option<&'a Summary> {
+    report.rows.iter().find(|row| row.fault == fault && row.contender == contender)
+}
+
+/// `entries` are the titles and colours of the legend. `note` is what follows the time beside a bar.
+fn draw(
+    heading: &str,
+    groups: &[Group<'_>],
+    entries: &[(&str, &str)],
+    note: impl Fn(&Summary) -> String,
+) -> String {
     let mut body = String::new();
     let mut y = TOP;
-    for (fault, title) in FAULTS {
-        let bars: Vec<(&Summary, &str)> = CONTENDERS
-            .iter()
-            .filter_map(|(contender, _, colour)| {
-                // The first row of a fault and contender is about the fault, the second one about its end.
-                let row = report.rows.iter().find(|row| row.fault == fault && row.contender == *contender)?;
-                Some((row, *colour))
-            })
-            .collect();
+    for (title, rows) in groups {
+        let bars: Vec<(&Summary, &str)> =
+            rows.iter().zip(entries).filter_map(|(row, (_, colour))| Some(((*row)?, *colour))).collect();
         if bars.is_empty() {
             continue;
         }
@@ -53,11 +95,11 @@ pub(crate) fn draw(report: &Report) -> String {
         );
         for (row, colour) in bars {
             let end = x(row.gap_ms.median);
-            let two = if row.two_answerers_s.median > 1.0 { ", and two holders" } else { "" };
+            let note = note(row);
             let _ = writeln!(
                 body,
                 r#"<rect x="{LEFT}" y="{y:.0}" width="{:.1}" height="{:.0}" fill="{colour}"/>
-<text x="{:.1}" y="{:.0}" class="figure">{}{two}</text>"#,
+<text x="{:.1}" y="{:.0}" class="figure">{}{note}</text>"#,
                 end - LEFT,
                 BAR - 2.0,
                 end + 4.0,
@@ -70,7 +112,7 @@ pub(crate) fn draw(report: &Report) -> String {
     }
     let mut legend = String::new();
     let mut left = 12.0;
-    for (_, title, colour) in CONTENDERS {
+    for (title, colour) in entries {
         let _ = writeln!(legend, r#"<rect x="{left:.0}" y="30" width="10" height="10" fill="{colour}"/>"#);
         let _ = writeln!(legend, r#"<text x="{:.0}" y="39">{title}</text>"#, left + 15.0);
         left += 40.0 + title.len() as f64 * 6.6;
@@ -79,7 +121,7 @@ pub(crate) fn draw(report: &Report) -> String {
         r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y:.0}" font-family="sans-serif" font-size="12">
 <style>.figure {{ font-size: 10px; fill: #555 }}</style>
 <rect width="100%" height="100%" fill="#fff"/>
-<text x="12" y="18" font-weight="bold">The longest time without an answer for clients (median, logarithmic scale)</text>
+<text x="12" y="18" font-weight="bold">{heading} (median, logarithmic scale)</text>
 {legend}{body}</svg>
 "##
     )

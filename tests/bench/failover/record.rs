@@ -1,5 +1,7 @@
 //! The results, for the JSON file and between processes.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::contender::Quorum;
@@ -50,6 +52,10 @@ pub(crate) struct Summary {
     pub(crate) failed: Spread,
     pub(crate) two_answerers_s: Spread,
     pub(crate) takeovers: Spread,
+    pub(crate) broadcasts: Spread,
+    pub(crate) longest_stall_ms: Spread,
+    /// The nodes that began to answer for the VIP in any run.
+    pub(crate) new_holders: BTreeSet<String>,
     /// The limits, besides a single holder; `None` for keepalived.
     pub(crate) limit: Option<String>,
     /// The exceeded limits.
@@ -123,6 +129,12 @@ pub(crate) struct Phase {
     pub(crate) two_answerers_s: f64,
     /// The number of takeovers according to the nodes.
     pub(crate) takeovers: u64,
+    /// The nodes that began to answer for the VIP, in this order.
+    pub(crate) new_holders: Vec<String>,
+    /// The ARP broadcasts of all machines except the monitor.
+    pub(crate) broadcasts: u64,
+    /// The longest time for which the benchmark has stalled a node.
+    pub(crate) longest_stall_ms: f64,
     pub(crate) lasted_s: f64,
 }
 

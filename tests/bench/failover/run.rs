@@ -18,6 +18,9 @@ use crate::trial::Trial;
 /// already evenly distributed. The first one is in the middle.
 const SHIFT: f64 = 0.618_034;
 
+/// The time of stalls before a power-off.
+const STALLS_BEFORE: Duration = Duration::from_secs(4);
+
 /// The variable with the folder for the nodes' logs.
 pub(crate) const LOGS: &str = "CHINTHE_BENCH_LOGS";
 
@@ -46,6 +49,12 @@ pub(crate) fn run(sandbox: Sandbox, trial: &Trial) -> Result<Run, Box<dyn Error>
     if fault == Fault::Idle {
         run.idle = idle(stage, trial.watch().least)?;
         return Ok(run);
+    }
+    if matches!(fault, Fault::Stalls | Fault::StallsPowerOff) {
+        stage.cluster.begin_stalls(number as u64)?;
+    }
+    if fault == Fault::StallsPowerOff {
+        pause(STALLS_BEFORE);
     }
     let mark = stage.mark();
     fault.inflict(&mut stage.cluster)?;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::contender::{Contender, Kind, Quorum};
+use crate::contender::{Contender, HANG_TIMEOUT, Kind, Quorum};
+use crate::fault::Fault;
 
 /// The files of keepalived and haproxy.
 #[derive(Debug, Clone)]
@@ -17,8 +18,14 @@ const POST_HA1: &str = include_str!("../../fixtures/post/keepalived-ha1.conf");
 const POST_HA2: &str = include_str!("../../fixtures/post/keepalived-ha2.conf");
 const POST_HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
 
+/// Whether health checks and connections have the programs' usual times. Timeouts of 50 ms don't suit stalled nodes, and the checks
+/// of 32 nodes every 100 ms would be most of the machine's load.
+fn has_usual_checks(fault: Fault) -> bool {
+    fault.is_overload() || fault == Fault::Scale
+}
+
 /// The files of a node, numbered from 0. `None` for chinthe.
-pub(crate) fn files(contender: &Contender, node: usize) -> Option<Files> {
+pub(crate) fn files(contender: &Contender, fault: Fault, node: usize) -> Option<Files> {
     match contender.kind {
         Kind::Post => {
             // With the typographic quotes of the original, keepalived doesn't find the command and never checks haproxy.
@@ -26,7 +33,17 @@ pub(crate) fn files(contender: &Contender, node: usize) -> Option<Files> {
             Some(Files { keepalived, haproxy: POST_HAPROXY.into() })
         }
         Kind::Expert => {
-            Some(Files { keepalived: expert(node, contender.interval), haproxy: EXPERT_HAPROXY.into() })
+            let (mut keepalived, mut haproxy) = (expert(node, contender.interval), EXPERT_HAPROXY.to_owned());
+            if has_usual_checks(fault) {
+                haproxy = haproxy
+                    .replace(" 50ms", " 5s")
+                    .replace("inter 100ms fastinter 20ms downinter 100ms fall 2", "inter 2s fall 3");
+            }
+            if fault.is_overload() {
+                // With it, keepalived would take a whole core from the other labs after a stall.
+                keepalived = keepalived.replace("    vrrp_rt_priority 60\n", "");
+            }
+            Some(Files { keepalived, haproxy })
         }
         Kind::Chinthe { .. } => None,
     }
@@ -106,8 +123,11 @@ backend web-servers
     server web2 192.168.56.12:80
 ";
 
+const SHORT_TIMES: &str = r#"timeout = { connect = "50ms", client = "50s", server = "50s" }
+check = { type = "tcp", interval = "100ms", timeout = "50ms", fall = 2, rise = 2 }"#;
+
 /// The configuration of chinthe, with the same checks and timeouts as the expert's files.
-pub(crate) fn chinthe(contender: &Contender) -> String {
+pub(crate) fn chinthe(contender: &Contender, fault: Fault) -> String {
     let nodes = 1..=contender.nodes;
     let addresses: String =
         nodes.clone().map(|node| format!("ha{node} = \"192.168.56.{}\"\n", 20 + node)).collect();
@@ -116,13 +136,18 @@ pub(crate) fn chinthe(contender: &Contender) -> String {
         Quorum::None => String::new(),
         Quorum::Majority => format!("quorum = \"majority\"\nexpected_nodes = {}\n", contender.nodes),
     };
+    let hang_timeout = match contender.hang_timeout {
+        HANG_TIMEOUT => String::new(),
+        other => format!("hang_timeout = \"{}ms\"\n", other.as_millis()),
+    };
+    let times = if has_usual_checks(fault) { "" } else { SHORT_TIMES };
     let (prefix, listen) = if contender.ipv6 { (64, "[::]") } else { (24, "0.0.0.0") };
     format!(
         "[cluster]
 name = \"bench\"
 seeds = [\"192.168.56.21\", \"192.168.56.22\"]
 secret_file = \"/etc/chinthe/secret\"
-{quorum}
+{quorum}{hang_timeout}
 [cluster.nodes]
 {addresses}
 [[vip]]
@@ -136,8 +161,7 @@ track = [{{ service = \"myweb\", weight = 2 }}]
 [[service]]
 name = \"myweb\"
 listen = [\"{listen}:80\"]
-timeout = {{ connect = \"50ms\", client = \"50s\", server = \"50s\" }}
-check = {{ type = \"tcp\", interval = \"100ms\", timeout = \"50ms\", fall = 2, rise = 2 }}
+{times}
 
 [[service.backend]]
 name = \"web1\"

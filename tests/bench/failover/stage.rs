@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ArpMonitor, Client, ClientPlan, LabError, Node, Sandbox, holds_within};
 
 use crate::beat::await_beat;
+use crate::broadcasts::Broadcasts;
 use crate::cluster::{Cluster, HOLDER};
 use crate::contender::{Contender, Kind};
 use crate::record::Phase;
@@ -16,6 +17,9 @@ pub(crate) struct Stage {
     // Dropped before the cluster, because they run on its machines.
     client: Client,
     arp_monitor: ArpMonitor,
+    broadcasts: Broadcasts,
+    /// The nodes are overloaded, so the client has gaps without any failover.
+    is_overloaded: bool,
     pub(crate) cluster: Cluster,
 }
 
@@ -25,6 +29,7 @@ pub(crate) struct Mark {
     questions: u64,
     doubles: u64,
     takeovers: u64,
+    broadcasts: u64,
     /// The client's last answer before, unless it was long ago.
     answered: Option<Instant>,
 }
@@ -37,16 +42,22 @@ const CALM: Duration = Duration::from_millis(400);
 const NOISE: Duration = Duration::from_millis(600);
 /// The timeout of a request. TCP repeats a lost SYN after a second, so an outage is measured with new connections.
 const TIMEOUT: Duration = Duration::from_millis(200);
+/// The timeout of a request to overloaded nodes: longer than a stall.
+const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Stage {
     /// Starts the cluster. Returns when `ha1` holds the VIP and serves the client.
     pub(crate) fn start(sandbox: Sandbox, trial: &Trial) -> Result<Self, LabError> {
         let (contender, target) = (&trial.contender, trial.contender.target());
-        let cluster = Cluster::start(sandbox, contender)?;
+        let cluster = Cluster::start(sandbox, contender, trial.fault)?;
         let arp_monitor = cluster.lab().arp_monitor(target.ip())?;
-        let plan = ClientPlan { target, interval: trial.pace(), timeout: TIMEOUT };
+        let broadcasts = Broadcasts::open(cluster.lab().machine("monitor")?)
+            .map_err(|source| LabError::System { doing: "count broadcasts".into(), source })?;
+        let is_overloaded = trial.fault.is_overload();
+        let timeout = if is_overloaded { OVERLOAD_TIMEOUT } else { TIMEOUT };
+        let plan = ClientPlan { target, interval: trial.pace(), timeout };
         let client = cluster.lab().client(plan)?;
-        let stage = Self { client, arp_monitor, cluster };
+        let stage = Self { client, arp_monitor, broadcasts, is_overloaded, cluster };
         let lab = stage.cluster.lab();
         lab.wait_for("ha1 to hold the VIP and to serve", START, || stage.is_settled(|name| name == HOLDER))?;
         if contender.is_ours() {
@@ -76,7 +87,12 @@ impl Stage {
             questions: self.arp_monitor.requests(),
             doubles: self.arp_monitor.double_answers(),
             takeovers: self.cluster.takeovers(),
-            answered: self.client.last_answer().filter(|answered| answered.elapsed() < TIMEOUT),
+            broadcasts: self.broadcasts.count(),
+            // A stall before the fault is not part of its gap.
+            answered: self
+                .client
+                .last_answer()
+                .filter(|answered| answered.elapsed() < TIMEOUT && !self.is_overloaded),
             at: Instant::now(),
         }
     }
@@ -87,6 +103,7 @@ impl Stage {
         let left = |time: Duration| time.saturating_sub(mark.at.elapsed());
         let mut settled = None;
         holds_within(left(watch.most), || {
+            self.broadcasts.count();
             if settled.is_none() && self.is_settled(&wanted) {
                 settled = Some(mark.at.elapsed());
             }
@@ -105,11 +122,18 @@ impl Stage {
         let last_begun = failed().map(|exchange| exchange.started).max();
         let first_ended = failed().map(|exchange| exchange.ended).min();
         let spread = last_begun.zip(first_ended).map(|(last, first)| last.saturating_duration_since(first));
-        let mut begun: Vec<Instant> = exchanges.iter().map(|exchange| exchange.started).collect();
+        let mut begun: Vec<Instant> =
+            exchanges.iter().map(|exchange| exchange.started).filter(|started| *started >= since).collect();
         begun.sort();
         // Requests that are still open started later and aren't waited for.
         let late = begun.windows(2).map(|pair| pair[1].saturating_duration_since(pair[0])).max();
+        let spans = self.arp_monitor.spans().into_iter().filter(|span| span.first >= mark.at);
+        let mut new_holders: Vec<String> = spans.map(|span| span.answerer).collect();
+        new_holders.dedup();
         Phase {
+            new_holders,
+            broadcasts: self.broadcasts.count() - mark.broadcasts,
+            longest_stall_ms: millis(self.cluster.longest_stall()),
             settled_ms: settled.map(millis),
             gap_ms: millis(gap),
             gap_after_ms: millis(gap_from.saturating_duration_since(mark.at)),
@@ -131,7 +155,12 @@ impl Stage {
     fn is_settled(&self, wanted: impl Fn(&str) -> bool) -> bool {
         let Some(since) = Instant::now().checked_sub(CALM) else { return false };
         let answerers = self.arp_monitor.answerers(since);
-        answerers.len() == 1 && answerers.iter().all(|name| wanted(name)) && self.client.gap(since) < TIMEOUT
+        let is_served = if self.is_overloaded {
+            self.client.answered_since(since)
+        } else {
+            self.client.gap(since) < TIMEOUT
+        };
+        answerers.len() == 1 && answerers.iter().all(|name| wanted(name)) && is_served
     }
 }
 

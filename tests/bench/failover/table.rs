@@ -49,7 +49,8 @@ impl<'a> Row<'a> {
         (!phases.is_empty()).then_some(Self { contender, fault, part, noise, phases })
     }
 
-    fn summary(&self) -> Summary {
+    /// `two_nodes` is the median gap of two nodes with the same fault.
+    fn summary(&self, two_nodes: Option<f64>) -> Summary {
         Summary {
             what: title(self.fault, self.part),
             fault: self.fault.name().into(),
@@ -64,8 +65,11 @@ impl<'a> Row<'a> {
             failed: self.spread(|phase| phase.failed as f64),
             two_answerers_s: self.spread(|phase| phase.two_answerers_s),
             takeovers: self.spread(|phase| phase.takeovers as f64),
+            broadcasts: self.spread(|phase| phase.broadcasts as f64),
+            longest_stall_ms: self.spread(|phase| phase.longest_stall_ms),
+            new_holders: self.phases.iter().flat_map(|phase| phase.new_holders.clone()).collect(),
             limit: self.limits().map(|limits| limits.to_string()),
-            breaches: self.breaches(),
+            breaches: self.breaches(two_nodes),
         }
     }
 
@@ -78,7 +82,7 @@ impl<'a> Row<'a> {
     }
 
     /// The exceeded limits. A limit below the usual gaps is replaced by these.
-    fn breaches(&self) -> Vec<String> {
+    fn breaches(&self, two_nodes: Option<f64>) -> Vec<String> {
         let Some(limits) = self.limits() else { return Vec::new() };
         let mut breaches = Vec::new();
         let mut check = |what: &str, value: f64, limit: Option<f64>| {
@@ -96,6 +100,19 @@ impl<'a> Row<'a> {
         check("two for s", self.spread(|phase| phase.two_answerers_s).most, limits.two_answerers_s);
         let takeovers = self.spread(|phase| phase.takeovers as f64).most;
         check("takeovers", takeovers, limits.takeovers.map(|limit| limit as f64));
+        let broadcasts = self.spread(|phase| phase.broadcasts as f64).most;
+        check("broadcasts", broadcasts, limits.broadcasts.map(|limit| limit as f64));
+        check(
+            "median gap",
+            gap.median,
+            limits.times_two_nodes.zip(two_nodes).map(|(times, gap)| times * gap),
+        );
+        let beyond = self.spread(|phase| phase.gap_ms - phase.longest_stall_ms).most;
+        check("beyond the stall", beyond, limits.beyond_stall_ms);
+        if let Some(successor) = limits.successor {
+            let others = self.phases.iter().filter(|phase| phase.new_holders != [successor]).count();
+            check("runs with another successor", others as f64, Some(0.0));
+        }
         breaches
     }
 }
@@ -113,11 +130,15 @@ impl fmt::Display for Limits {
         parts.extend(self.failed_for_ms.map(|_| "in flight".into()));
         parts.extend(self.failed.map(|limit| format!("{limit} failed")));
         parts.extend(self.takeovers.map(|limit| format!("{limit} takeovers")));
+        parts.extend(self.times_two_nodes.map(|times| format!("{times} × two nodes")));
+        parts.extend(self.beyond_stall_ms.map(|limit| format!("stall + {limit} ms")));
+        parts.extend(self.broadcasts.map(|limit| format!("{limit} broadcasts")));
+        parts.extend(self.successor.map(str::to_owned));
         f.write_str(&parts.join(", "))
     }
 }
 
-const HEADER: [&str; 12] = [
+const HEADER: [&str; 15] = [
     "contender",
     "quorum",
     "every",
@@ -128,6 +149,9 @@ const HEADER: [&str; 12] = [
     "failed",
     "two answerers s",
     "takeovers",
+    "new holders",
+    "broadcasts",
+    "stall ms",
     "limit",
     "",
 ];
@@ -140,8 +164,11 @@ pub(crate) fn summaries(runs: &[Run]) -> Vec<Summary> {
     for fault in FAULTS {
         let suffered = suffered(runs, fault);
         for part in [Part::Fault, Part::End] {
-            let rows = suffered.iter().filter_map(|(who, runs)| Row::of(runs, *who, fault, part));
-            summaries.extend(rows.map(|row| row.summary()));
+            let rows: Vec<Row<'_>> =
+                suffered.iter().filter_map(|(who, runs)| Row::of(runs, *who, fault, part)).collect();
+            let two_nodes = rows.iter().find(|row| row.contender.name == "none-2");
+            let two_nodes = two_nodes.map(|row| row.spread(|phase| phase.gap_ms).median);
+            summaries.extend(rows.iter().map(|row| row.summary(two_nodes)));
         }
     }
     summaries
@@ -207,6 +234,9 @@ fn print(to: &mut String, row: &Summary) {
             &row.failed.to_string(),
             &format!("{:.2}", row.two_answerers_s),
             &row.takeovers.to_string(),
+            &row.new_holders.iter().map(String::as_str).collect::<Vec<_>>().join(" "),
+            &row.broadcasts.to_string(),
+            &row.longest_stall_ms.to_string(),
             row.limit.as_deref().unwrap_or_default(),
             &verdict,
         ],

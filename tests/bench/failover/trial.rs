@@ -80,6 +80,10 @@ const LOSSY: Duration = Duration::from_secs(60);
 const VERY_LOSSY: Duration = Duration::from_secs(300);
 /// The duration with busy cores.
 const BUSY: Duration = Duration::from_secs(600);
+/// The duration of an overload.
+const OVERLOADED: Duration = Duration::from_secs(60);
+/// The time after a power-off in which broadcasts are counted. It includes the announcements that are repeated after a second.
+const COUNTED: Duration = Duration::from_millis(1500);
 /// The duration of the idle measurement.
 const IDLE: Duration = Duration::from_secs(12);
 /// The time after a restart, for the return of the VIP and a possible second gap.
@@ -90,8 +94,8 @@ const AFTERWARDS: Duration = Duration::from_millis(700);
 const AT_HOME: Duration = Duration::from_millis(1200);
 /// The time limit for the return of the VIP.
 const HOME: Duration = Duration::from_secs(20);
-/// The duration of a network partition, long enough for both sides to decide.
-const CUT_OFF: Duration = Duration::from_secs(2);
+/// The duration of a network partition beyond `hang_timeout`: long enough for both sides to decide.
+const CUT_OFF: Duration = Duration::from_millis(1750);
 /// The time after a partition, in which both sides send announcements.
 const HEALED: Duration = Duration::from_secs(4);
 const HEALED_EXPERTLY: Duration = Duration::from_secs(10);
@@ -117,12 +121,15 @@ impl Trial {
             Fault::Freeze | Fault::FreezeBoth => exactly(FROZEN),
             Fault::CutOff => match self.contender.kind {
                 Kind::Post | Kind::Expert => Watch::exactly(most),
-                Kind::Chinthe { .. } => exactly(CUT_OFF),
+                Kind::Chinthe { .. } => exactly(self.contender.hang_timeout + CUT_OFF),
             },
             Fault::Loss => exactly(LOSSY),
             Fault::HeavyLoss => exactly(VERY_LOSSY),
             Fault::Busy => exactly(BUSY),
             Fault::Idle => exactly(IDLE),
+            Fault::Stalls | Fault::Quota => exactly(OVERLOADED),
+            Fault::Scale => Watch { least: COUNTED, most },
+            Fault::StallsPowerOff => Watch { least: COUNTED, most: most * 2 },
             Fault::Restart => match self.contender.kind {
                 Kind::Post => Watch::exactly(most),
                 Kind::Expert | Kind::Chinthe { .. } => Watch { least: RESTARTED, most: most.max(RESTARTED) },
@@ -140,7 +147,18 @@ impl Trial {
     /// The duration of the phase after the fault; `None` if there is none.
     pub(crate) fn watch_of_the_end(&self) -> Option<Watch> {
         let least = match (self.fault, self.contender.kind) {
-            (Fault::Loss | Fault::HeavyLoss | Fault::Busy | Fault::Idle | Fault::Restart, _) => return None,
+            (
+                Fault::Loss
+                | Fault::HeavyLoss
+                | Fault::Busy
+                | Fault::Idle
+                | Fault::Restart
+                | Fault::Scale
+                | Fault::Stalls
+                | Fault::Quota
+                | Fault::StallsPowerOff,
+                _,
+            ) => return None,
             (Fault::CutOff, Kind::Post) => HEALED_SLOWLY,
             (Fault::CutOff, Kind::Expert) => HEALED_EXPERTLY,
             (Fault::CutOff, Kind::Chinthe { .. }) => HEALED,
@@ -155,7 +173,16 @@ impl Trial {
     pub(crate) fn pace(&self) -> Duration {
         Duration::from_millis(match (self.fault, self.contender.kind) {
             // Fewer requests are enough to measure seconds, or whether the VIP moves at all.
-            (Fault::Loss | Fault::HeavyLoss | Fault::Busy, _) | (_, Kind::Post) => 20,
+            (
+                Fault::Loss
+                | Fault::HeavyLoss
+                | Fault::Busy
+                | Fault::Stalls
+                | Fault::Quota
+                | Fault::StallsPowerOff,
+                _,
+            )
+            | (_, Kind::Post) => 20,
             (Fault::Freeze | Fault::FreezeBoth, _) => 10,
             _ if self.contender.is_fast() => 2,
             _ => 4,
@@ -171,9 +198,14 @@ impl Trial {
             {
                 Some(Company::Own(self.fault))
             }
-            Fault::Freeze | Fault::FreezeBoth | Fault::Loss | Fault::HeavyLoss | Fault::Idle => {
-                Some(Company::All(self.fault))
-            }
+            Fault::Freeze
+            | Fault::FreezeBoth
+            | Fault::Loss
+            | Fault::HeavyLoss
+            | Fault::Idle
+            | Fault::Stalls
+            | Fault::Quota
+            | Fault::StallsPowerOff => Some(Company::All(self.fault)),
             Fault::Terminate
             | Fault::Kill
             | Fault::KillBoth
@@ -183,6 +215,7 @@ impl Trial {
             | Fault::Cable
             | Fault::CutOff
             | Fault::Restart
+            | Fault::Scale
             | Fault::Busy => None,
         };
         // The usual maximum.

@@ -99,7 +99,7 @@ fn route(message: &RouteMessage) -> Route {
         match attribute {
             RouteAttribute::Table(table) => route.table = *table,
             RouteAttribute::Destination(address) => {
-                route.destination = ip(address).unwrap_or(route.destination)
+                route.destination = ip(address).unwrap_or(route.destination);
             }
             RouteAttribute::Priority(metric) => route.metric = *metric,
             RouteAttribute::Oif(interface) => route.paths.push((*interface, gateway(&message.attributes))),
