@@ -30,10 +30,11 @@ pub(super) fn run(arguments: &ImportArguments) -> Result<ExitCode, ErrorReport> 
 fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let keepalived = read_all(&arguments.keepalived)?;
     let haproxy = read_all(&arguments.haproxy)?;
-    let imported = import::import(&keepalived, &haproxy, &ThisHost.hostname()).map_err(|error| {
-        print_report(error.report());
-        Failure::new(&error, error.hint())
-    })?;
+    let imported =
+        import::import(&keepalived, &haproxy, import::Host::this(&ThisHost.hostname())).map_err(|error| {
+            print_report(error.report());
+            Failure::new(&error, error.hint())
+        })?;
     if let Some(path) = &arguments.output {
         write(path, &imported.toml).map_err(|error| {
             let message = format!("cannot write `{}`: {}", path.display(), reason(&error));

@@ -41,7 +41,18 @@ impl Values {
     }
 
     fn add_section(&mut self, section: &Section, owner: &str) {
-        for entry in &section.entries {
+        // The options that a `[[check]]` shares with `service.check` count as one. A service may have the same name.
+        let is_check = section.entries.iter().any(|entry| entry.setting == key::CHECK_NAME.setting);
+        let (shared, own): (Vec<_>, Vec<_>) = section
+            .entries
+            .iter()
+            .partition(|entry| is_check && entry.setting.table() != key::CHECK.setting.path);
+        if !shared.is_empty() {
+            let lines =
+                shared.iter().map(|entry| format!("{} {:?}\n", entry.setting.key(), text(&entry.value)));
+            self.add(key::CHECK_COMMAND.setting, owner, "server", lines.collect());
+        }
+        for entry in own {
             let setting = entry.setting;
             let default = default_scalar(setting);
             match &entry.value {

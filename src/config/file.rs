@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use toml::Spanned;
 use toml::de::{DeArray, DeString, DeTable, DeValue};
 
-use super::options::{Absent, Key, Kind, Setting, Table, Tables};
+use super::options::{Absent, Key, Kind, Setting, Table, Tables, shared_with};
 use super::ports::Ports;
 use super::report::{self, Findings, did_you_mean, shown};
 use super::values::{self, Scalar};
@@ -135,7 +135,11 @@ impl Section {
     }
 
     fn entry(&self, setting: &Setting) -> Option<&Entry> {
-        let is_own = |entry: &Entry| entry.setting.table() == setting.table();
+        // A `[[check]]` also has options of `service.check`.
+        let is_own = |entry: &Entry| {
+            entry.setting.table().ends_with(setting.table())
+                || setting.table().ends_with(entry.setting.table())
+        };
         debug_assert!(self.entries.first().is_none_or(is_own), "`{}` is in another table", setting.path);
         self.entries.iter().find(|entry| entry.setting.path == setting.path)
     }
@@ -246,7 +250,10 @@ impl Reader<'_, '_> {
     fn set_options(&mut self, path: &str, table: &DeTable<'_>, span: Range<usize>) -> Section {
         let mut section = Section::new(span);
         for (key, value) in table {
-            match Setting::below(path).find(|setting| setting.key() == key.get_ref().as_ref()) {
+            match Setting::below(path)
+                .chain(shared_with(path))
+                .find(|setting| setting.key() == key.get_ref().as_ref())
+            {
                 Some(setting) => {
                     section.mentioned.push(setting.path);
                     if let Some(found) = self.value(setting, value) {
@@ -388,7 +395,7 @@ impl Reader<'_, '_> {
     }
 
     fn unknown_key(&mut self, path: &str, key: &Spanned<DeString<'_>>) {
-        let known = || Setting::below(path).map(Setting::key);
+        let known = || Setting::below(path).chain(shared_with(path)).map(Setting::key);
         let hint = match did_you_mean(key.get_ref(), known()) {
             Some(meant) => format!("did you mean `{meant}`?"),
             None => {

@@ -23,6 +23,7 @@ mod documentation;
 mod failure;
 mod file;
 pub mod files;
+mod health_check;
 pub mod identity;
 mod lints;
 mod load;
@@ -36,6 +37,7 @@ mod schema;
 pub mod secret;
 mod services;
 mod shared_ports;
+mod steps;
 mod syntax;
 mod values;
 mod vips;
@@ -43,12 +45,15 @@ mod vrrp;
 mod words;
 
 pub use admin::{Access, Admin, NodePort};
-pub use backends::{Backend, HealthCheck, HealthCheckKind, HttpCheck, Protocol, Step};
+pub use backends::Backend;
 pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use checks::{Check, CheckKind};
 pub use documentation::{example, reference};
 pub use failure::{ErrorReport, Failure};
 pub use file::accepts;
+pub use health_check::{
+    AgentCheck, ClientCertificate, HealthCheck, HealthCheckKind, HttpCheck, Protocol, TlsOptions,
+};
 pub use identity::{Identity, identify};
 pub use ipnet::IpNet;
 pub use load::{load, load_opened};
@@ -60,9 +65,11 @@ pub use secret::{SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, rea
 pub use secret::{read_secret_from, read_secrets};
 pub use services::{Balance, ConnectionLog, Forward, ProxyHeader, Service, Timeouts, Transport};
 pub use shared_ports::{MAX_SHARED_PORTS, SharedPort};
+pub use steps::{Expect, Expected, Step};
 pub use values::{duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen};
 pub use vips::{Notify, Track, Vip, VipAddress};
 pub use vrrp::Vrrp;
+pub use words::{Facility, MysqlLogin};
 
 /// The priority of the node whose own address the VIP is (VRRP's address owner).
 pub const ADDRESS_OWNER: u8 = 255;
@@ -117,6 +124,8 @@ pub struct Config {
     pub metrics: Metrics,
     /// `log.syslog`: the server that gets the connection logs
     pub syslog: Option<SocketAddr>,
+    /// `log.facility`
+    pub facility: Facility,
     /// `[proxy]`
     pub proxy: Proxy,
     /// `[[check]]`
@@ -132,6 +141,18 @@ pub struct Config {
 }
 
 impl Config {
+    /// The client certificates of all checks.
+    pub fn client_certificates(&mut self) -> impl Iterator<Item = &mut ClientCertificate> {
+        let of_checks = self.checks.iter_mut().filter_map(|check| match &mut check.kind {
+            CheckKind::Server(check) => Some(&mut **check),
+            _ => None,
+        });
+        let backends = self.services.iter_mut().flat_map(|service| &mut service.backends);
+        of_checks
+            .chain(backends.map(|backend| &mut backend.check))
+            .filter_map(|check| check.tls.certificate.as_mut())
+    }
+
     /// The position of a tracked service in `services`, or of a tracked check in `checks`.
     pub fn position(&self, tracked: Tracked) -> Option<usize> {
         match tracked {

@@ -12,7 +12,9 @@ use ipnet::IpNet;
 
 use super::ports::Ports;
 use super::routes::Destination;
-use super::words::{CheckType, OpenConnections, QuorumKind, VrrpMode, Word};
+use super::words::{
+    CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn, QuorumKind, VrrpMode, Word,
+};
 use super::{
     Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport, VipAddress,
 };
@@ -178,6 +180,21 @@ impl Setting {
     }
 }
 
+/// The options of `service.check` that a `[[check]]` has, too. It has rows of its own for the command and the times.
+pub fn shared_with(table: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
+    let only_for_backends = [
+        SERVICE_CHECK_INTERVAL_DOWN.setting,
+        SERVICE_CHECK_INTERVAL_FAST.setting,
+        SERVICE_CHECK_SLOW_START.setting,
+        SERVICE_CHECK_DRAIN_STATUS.setting,
+    ];
+    Setting::below(SERVICE_CHECK.setting.path).filter(move |shared| {
+        table == CHECK.setting.path
+            && !only_for_backends.contains(shared)
+            && Setting::below(table).all(|own| own.key() != shared.key())
+    })
+}
+
 /// Shows the key as it is written in the file.
 impl fmt::Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -276,7 +293,9 @@ settings! {
     LOG: Table = "log", Kind::Table, Optional(""), Reload,
         "Where the connection logs of the services go.";
     LOG_SYSLOG: Option<SocketAddr> = "log.syslog", Kind::Syslog, Commented("\"udp://10.0.0.9:514\""), Restart,
-        "A syslog server that gets them (RFC 5424, facility local0). Default: the daemon's log.";
+        "A syslog server that gets them (RFC 5424). Default: the daemon's log.";
+    LOG_FACILITY: Facility = "log.facility", Kind::Word(Facility::WORDS, &[]), Default("\"local0\""), Restart,
+        "The facility of the messages to `syslog`.";
 
     PROXY: Table = "proxy", Kind::Table, Optional(""), Reload,
         "Resources of the proxy, for all services together.";
@@ -294,11 +313,13 @@ settings! {
         "The TCP congestion control of the proxy's sockets. Connections to backends have it only if net.ipv4.tcp_allowed_congestion_control lists it. Default: the kernel's.";
 
     CHECK: Tables = "check", Kind::Tables, Optional(""), Reload,
-        "A command that runs repeatedly; exit status 0 is success. Or an interface or a file that is watched. keepalived: `vrrp_script`, `track_interface`, `track_file`.";
+        "A command that runs repeatedly; exit status 0 is success. Or a process, an interface or a file that is watched. Or a question to a server: it takes `type` with its options from `service.check`, and asks 127.0.0.1 unless it has an `address`. `passes_on` fits all of them. keepalived: `vrrp_script`, `track_process`, `track_interface`, `track_file`.";
     CHECK_NAME: String = "check.name", Kind::Name, Required("\"chk_disk\""), Reload,
         "The name that `track` refers to.";
     CHECK_COMMAND: Vec<String> = "check.command", Kind::NonEmpty(&Kind::Text), Optional("[\"/usr/local/bin/disk-ok\"]"), Reload,
         "The program and its arguments. No shell is involved.";
+    CHECK_PROCESS: Option<String> = "check.process", Kind::Text, Commented("\"patroni\""), Reload,
+        "Instead of `command`: the check succeeds while a program or script of this name runs. The kernel stores the first 15 bytes of a name.";
     CHECK_INTERFACE: Option<String> = "check.interface", Kind::Interface, Commented("\"eth2\""), Reload,
         "Instead of `command` and its times: the check succeeds while this interface is up and has a carrier.";
     CHECK_FILE: Option<PathBuf> = "check.file", Kind::Path, Commented("\"/etc/chinthe/priority\""), Reload,
@@ -446,7 +467,9 @@ settings! {
     SERVICE_CHECK: Table = "service.check", Kind::Inline, Optional(""), Reload,
         "The health check of the backends.";
     SERVICE_CHECK_TYPE: CheckType = "service.check.type", Kind::Word(CheckType::WORDS, &[]), Default("\"tcp\""), Reload,
-        "tcp: the backend accepts a TCP connection. The connection is reset at once, so the backend's program doesn't notice it. udp: it answers the datagrams of `steps`; without `expect`, its host does not report a closed port. http: it answers a request. tls: it completes a TLS handshake. redis, smtp, mysql, postgres: it answers in this protocol. exec: `command` succeeds. agent: as tcp, and a program on `port` says how the backend is. none: backends are never checked and count as up.";
+        "tcp: the backend accepts a TCP connection. The connection is reset at once, so the backend's program doesn't notice it. udp: it answers the datagrams of `steps`; without `expect`, its host does not report a closed port. http: it answers a request. tls: it completes a TLS handshake. tls-hello: it answers a hello of SSL 3.0 with a handshake or an alert. redis, smtp, mysql, postgres: it answers in this protocol. exec: `command` succeeds. agent: as tcp, and a program on `port` says how the backend is. none: backends are never checked and count as up.";
+    SERVICE_CHECK_ADDRESS: Option<Endpoint> = "service.check.address", Kind::Endpoint(Some(0)), Commented("\"192.168.57.11\""), Reload,
+        "The IP address that is checked, with or without a port. Default: the backend's own.";
     SERVICE_CHECK_PORT: Option<u16> = "service.check.port", Kind::Integer(1, 65_535), Commented("8008"), Reload,
         "The port that is checked; with agent, that of the agent. Default: the backend's own.";
     SERVICE_CHECK_METHOD: Option<String> = "service.check.method", Kind::Text, Commented("\"GET\""), Reload,
@@ -454,34 +477,80 @@ settings! {
     SERVICE_CHECK_PATH: Option<String> = "service.check.path", Kind::Text, Commented("\"/healthz\""), Reload,
         "http: the path with its query. Default: /.";
     SERVICE_CHECK_HOST: Option<String> = "service.check.host", Kind::Text, Commented("\"www.example.net\""), Reload,
-        "http: the `Host` header. With TLS, also the name of the server (SNI). Default: the backend's host.";
+        "http: the `Host` header. Default: the backend's host.";
+    SERVICE_CHECK_REQUEST: Option<String> = "service.check.request", Kind::Text, Commented("\"GET / HTTP/1.0\\r\\nAuthorization: Bearer abc\\r\\n\\r\\n\""), Reload,
+        "http: the whole request, instead of `method`, `path` and `host`. For other headers, a body, or HTTP/1.0.";
     SERVICE_CHECK_STATUS: Option<String> = "service.check.status", Kind::Text, Commented("\"200-399\""), Reload,
         "http: the accepted status codes, as numbers and ranges: \"200,204\". Default: 200-399.";
+    SERVICE_CHECK_DRAIN_STATUS: Option<u16> = "service.check.drain_status", Kind::Integer(100, 999), Commented("404"), Reload,
+        "http: a backend that answers with this status stays up, and gets no new connections. One that is down stays down.";
     SERVICE_CHECK_BODY: Option<String> = "service.check.body", Kind::Text, Commented("\"ready\""), Reload,
         "http: a regular expression that must match a part of the answer's first 64 KiB.";
     SERVICE_CHECK_TLS: Option<bool> = "service.check.tls", Kind::Flag, Commented("true"), Reload,
-        "http, tcp, redis, smtp: speak TLS. The certificate is not verified. Default: false.";
+        "Speak TLS 1.2 or 1.3: from the first byte, or with mysql and postgres after their request for it. The server's certificate is not verified. Default: false.";
+    SERVICE_CHECK_SERVER_NAME: Option<String> = "service.check.server_name", Kind::Text, Commented("\"www.example.net\""), Reload,
+        "With TLS: the name of the server (SNI), or off. Default: `host`, else the backend's host name.";
+    SERVICE_CHECK_ALPN: Vec<String> = "service.check.alpn", Kind::NonEmpty(&Kind::Text), Commented("[\"http/1.1\"]"), Reload,
+        "With TLS: the protocols that the handshake offers (ALPN). Default: none.";
+    SERVICE_CHECK_CERTIFICATE_FILE: Option<PathBuf> = "service.check.certificate_file", Kind::Path, Commented("\"/etc/chinthe/client.pem\""), Reload,
+        "With TLS: the PEM file with a client certificate and its chain. Each reload reads the file again.";
+    SERVICE_CHECK_KEY_FILE: Option<PathBuf> = "service.check.key_file", Kind::Path, Commented("\"/etc/chinthe/client-key.pem\""), Reload,
+        "The PEM file with the private key of the client certificate. Default: `certificate_file`.";
+    SERVICE_CHECK_SEND_PROXY: Option<CheckHeader> = "service.check.send_proxy", Kind::Word(CheckHeader::WORDS, &[]), Commented("\"v1\""), Reload,
+        "The PROXY header with which the check begins. Default: the backend's, if the check is more than a TCP handshake and has no `address` or `port`.";
     SERVICE_CHECK_STEPS: Tables = "service.check.steps", Kind::Rows, Commented("[{ expect = \"^220 \" }, { send = \"QUIT\\r\\n\" }]"), Reload,
-        "tcp, udp: a conversation instead of the connection alone. The steps follow one after the other.";
+        "tcp, udp: a conversation instead of the connection alone. http: what follows the request and `status`. The steps follow one after the other.";
+    SERVICE_CHECK_STEPS_CONNECT: Option<u16> = "service.check.steps.connect", Kind::Integer(1, 65_535), Commented("8443"), Reload,
+        "Close the connection, and open one to this port.";
+    SERVICE_CHECK_STEPS_TLS: Option<bool> = "service.check.steps.tls", Kind::Flag, Commented("true"), Reload,
+        "Beside `connect`: speak TLS on the new connection. Default: false.";
     SERVICE_CHECK_STEPS_SEND: Option<String> = "service.check.steps.send", Kind::Text, Commented("\"PING\\r\\n\""), Reload,
         "Send this text.";
     SERVICE_CHECK_STEPS_SEND_HEX: Option<String> = "service.check.steps.send_hex", Kind::Text, Commented("\"0a 00 ff\""), Reload,
         "Send these bytes.";
     SERVICE_CHECK_STEPS_EXPECT: Option<String> = "service.check.steps.expect", Kind::Text, Commented("\"PONG\""), Reload,
-        "Wait until this regular expression matches what the backend has sent since the previous step.";
+        "Wait until this regular expression matches what the backend has sent since the latest `send`.";
     SERVICE_CHECK_STEPS_EXPECT_HEX: Option<String> = "service.check.steps.expect_hex", Kind::Text, Commented("\"4a 00\""), Reload,
         "Wait until the backend has sent these bytes.";
+    SERVICE_CHECK_STEPS_EXPECT_STATUS: Option<String> = "service.check.steps.expect_status", Kind::Text, Commented("\"200,204\""), Reload,
+        "The answer is HTTP, with one of these status codes.";
+    SERVICE_CHECK_STEPS_EXPECT_HEADER: Option<String> = "service.check.steps.expect_header", Kind::Text, Commented("\"X-Role\""), Reload,
+        "The answer is HTTP, and this regular expression matches the whole name of a header, in any case.";
+    SERVICE_CHECK_STEPS_VALUE: Option<String> = "service.check.steps.value", Kind::Text, Commented("\"^primary$\""), Reload,
+        "Beside `expect_header`: a regular expression that must match a part of the header's value.";
+    SERVICE_CHECK_STEPS_LIST: Option<bool> = "service.check.steps.list", Kind::Flag, Commented("true"), Reload,
+        "Beside `value`: the header is a list with commas, and one of its items must match. Default: false.";
+    SERVICE_CHECK_STEPS_EXPECT_BODY: Option<String> = "service.check.steps.expect_body", Kind::Text, Commented("\"ready\""), Reload,
+        "The answer is HTTP, and this regular expression matches a part of its body.";
+    SERVICE_CHECK_STEPS_NEGATE: Option<bool> = "service.check.steps.negate", Kind::Flag, Commented("true"), Reload,
+        "Beside an expectation: the check fails if it matches. Without `min_bytes`, the check waits for the end of the body, or else of the connection. Default: false.";
+    SERVICE_CHECK_STEPS_MIN_BYTES: Option<usize> = "service.check.steps.min_bytes", Kind::Integer(1, 16_384), Commented("4"), Reload,
+        "Beside `expect`, `expect_hex` or `expect_body`: decide as soon as this many bytes have arrived, and not before.";
     SERVICE_CHECK_USER: Option<String> = "service.check.user", Kind::Text, Commented("\"chinthe\""), Reload,
         "mysql, postgres: log in as this user, without a password. Default: `postgres`; for mysql a refused login is enough.";
+    SERVICE_CHECK_DATABASE: Option<String> = "service.check.database", Kind::Text, Commented("\"shop\""), Reload,
+        "mysql, postgres: the database that a server must open if it accepts the user. Default: none.";
+    SERVICE_CHECK_LOGIN: Option<MysqlLogin> = "service.check.login", Kind::Word(MysqlLogin::WORDS, &[]), Commented("\"post-41\""), Reload,
+        "mysql: the login of HAProxy's `mysql-check` instead of a complete one. none: the greeting is enough. pre-41, post-41: every answer but an error is enough. A server can block the node after many such checks (`max_connect_errors`).";
     SERVICE_CHECK_COMMAND: Vec<String> = "service.check.command", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/backend-ok\"]"), Reload,
-        "exec: the program and its arguments. The environment has CHINTHE_SERVICE, CHINTHE_BACKEND, CHINTHE_ADDRESS and CHINTHE_PORT.";
+        "exec: the program and its arguments. The environment has CHINTHE_SERVICE, CHINTHE_BACKEND, CHINTHE_ADDRESS and CHINTHE_PORT, and the same values as HAPROXY_PROXY_NAME, HAPROXY_SERVER_NAME, HAPROXY_SERVER_ADDR and HAPROXY_SERVER_PORT.";
+    SERVICE_CHECK_AGENT_PORT: Option<u16> = "service.check.agent_port", Kind::Integer(1, 65_535), Commented("8009"), Reload,
+        "The port of an agent that is asked in addition to a check of any type.";
+    SERVICE_CHECK_AGENT_ADDRESS: Option<IpAddr> = "service.check.agent_address", Kind::Address, Commented("\"192.168.57.11\""), Reload,
+        "The agent's address. Default: the backend's own.";
+    SERVICE_CHECK_AGENT_SEND: Option<String> = "service.check.agent_send", Kind::Text, Commented("\"web1\\n\""), Reload,
+        "A text that the agent gets before it answers.";
+    SERVICE_CHECK_AGENT_INTERVAL: Option<Duration> = "service.check.agent_interval", INTERVAL, Commented("\"5s\""), Reload,
+        "The time between two questions to the agent, and its time to answer. Default: `interval`.";
+    SERVICE_CHECK_PASSES_ON: Option<PassesOn> = "service.check.passes_on", Kind::Word(PassesOn::WORDS, &[]), Commented("\"one\""), Reload,
+        "On which nodes the check is meant to succeed. one: a failure is no problem in the status while another node passes the check, as for a local primary database. Default: all.";
     SERVICE_CHECK_INTERVAL: Duration = "service.check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one check to the start of the next.";
     SERVICE_CHECK_INTERVAL_DOWN: Option<Duration> = "service.check.interval_down", INTERVAL, Commented("\"5s\""), Reload,
         "The same while the backend is down. Default: `interval`.";
     SERVICE_CHECK_INTERVAL_FAST: Option<Duration> = "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
         "The same after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
-    SERVICE_CHECK_TIMEOUT: Option<Duration> = "service.check.timeout", INTERVAL, Commented("\"2s\""), Reload,
+    SERVICE_CHECK_TIMEOUT: Option<Duration> = "service.check.timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"2s\""), Reload,
         "A check that takes longer has failed. Default: `interval`.";
     SERVICE_CHECK_FALL: u32 = "service.check.fall", COUNT, Default("3"), Reload,
         "A backend is down after this many failures in a row.";

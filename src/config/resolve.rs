@@ -46,6 +46,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         admin,
         metrics: metrics(file.section(key::METRICS)),
         syslog: file.section(key::LOG).get(key::LOG_SYSLOG),
+        facility: file.section(key::LOG).get(key::LOG_FACILITY),
         proxy: proxy(file.section(key::PROXY)),
         checks,
         vips,

@@ -45,8 +45,11 @@ words! {
     OpenConnections: "keep" => Keep, "close" => Close;
     ProxyHeader: "v1" => V1, "v2" => V2;
     ConnectionLog: "none" => None, "connections" => Connections, "tcplog" => Tcplog;
-    CheckType: "tcp" => Tcp, "udp" => Udp, "http" => Http, "tls" => Tls, "redis" => Redis, "smtp" => Smtp, "mysql" => Mysql,
+    CheckType: "tcp" => Tcp, "udp" => Udp, "http" => Http, "tls" => Tls, "tls-hello" => TlsHello, "redis" => Redis, "smtp" => Smtp, "mysql" => Mysql,
         "postgres" => Postgres, "exec" => Exec, "agent" => Agent, "none" => None;
+    CheckHeader: "v1" => V1, "v2" => V2, "none" => None;
+    MysqlLogin: "none" => None, "pre-41" => Pre41, "post-41" => Post41;
+    PassesOn: "all" => All, "one" => One;
 }
 
 /// `cluster.quorum`
@@ -77,6 +80,7 @@ pub enum CheckType {
     Udp,
     Http,
     Tls,
+    TlsHello,
     Redis,
     Smtp,
     Mysql,
@@ -84,4 +88,53 @@ pub enum CheckType {
     Exec,
     Agent,
     None,
+}
+
+/// `service.check.send_proxy`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckHeader {
+    V1,
+    V2,
+    None,
+}
+
+/// `service.check.login`: the logins of `HAProxy`'s `mysql-check`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MysqlLogin {
+    /// Nothing is sent.
+    None,
+    /// The protocol before version 4.1.
+    Pre41,
+    /// The protocol since version 4.1.
+    Post41,
+}
+
+/// `service.check.passes_on`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PassesOn {
+    All,
+    One,
+}
+
+/// `log.facility`, as its number: 0 to 23 (RFC 5424 section 6.2.1)
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Facility(pub u8);
+
+impl Word for Facility {
+    const WORDS: &[&str] = &[
+        "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "auth2", "ftp",
+        "ntp", "audit", "alert", "cron2", "local0", "local1", "local2", "local3", "local4", "local5",
+        "local6", "local7",
+    ];
+
+    fn word(self) -> &'static str {
+        Self::WORDS[usize::from(self.0)]
+    }
+}
+
+impl FromScalar for Facility {
+    fn from_scalar(scalar: &Scalar) -> Option<Self> {
+        let Scalar::Text(text) = scalar else { return None };
+        Self::WORDS.iter().position(|word| word == text).map(|number| Self(number as u8))
+    }
 }

@@ -93,6 +93,13 @@ fn check_files(case: &Case, unit: &Unit, view: &View<'_>) -> Vec<Finding> {
     ];
     let mut findings: Vec<Finding> =
         files.into_iter().filter_map(|(what, path, purpose)| view.try_use(what, path?, purpose)).collect();
+    let of_checks: BTreeSet<_> =
+        case.config.clone().client_certificates().flat_map(|client| client.files.clone()).collect();
+    findings.extend(
+        of_checks
+            .iter()
+            .filter_map(|file| view.try_use("the client certificate of a check", file, Use::Read)),
+    );
     if let Some(folder) =
         admin.socket.as_deref().and_then(Path::parent).filter(|folder| !unit.provides(folder))
     {

@@ -28,12 +28,16 @@ fn connect(backend: &Backend) -> Result<(), String> {
     };
     let mut outcome = Err("its name has no address".to_owned());
     for address in addresses {
-        let mut ports = [Some(address.port()), backend.check.port].into_iter().flatten();
-        outcome = ports.try_for_each(|port| {
-            let address = SocketAddr::new(address.ip(), port);
-            let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-            connected.map(drop).map_err(|error| format!("{address}: {error}"))
-        });
+        let check = &backend.check;
+        let checked =
+            SocketAddr::new(check.address.unwrap_or(address.ip()), check.port.unwrap_or(address.port()));
+        outcome = [Some(address), (checked != address).then_some(checked)]
+            .into_iter()
+            .flatten()
+            .try_for_each(|address| {
+                let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+                connected.map(drop).map_err(|error| format!("{address}: {error}"))
+            });
         if outcome.is_ok() {
             break;
         }

@@ -1,13 +1,12 @@
 //! Agents: a program beside each backend that reports the backend's state on a port of its own, as for `agent-check` of `HAProxy`.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
-use super::backends::Target;
-use super::connection;
 use super::conversation::Conversation;
-use super::{HealthReport, Reporter};
+use super::{HealthCheckFailure, connection};
+use chinthe_config::AgentCheck;
 use chinthe_core::{Advice, BackendId};
 
 /// The state according to an agent.
@@ -23,31 +22,19 @@ pub struct AgentReport {
     pub reason: Option<String>,
 }
 
-/// Asks the agent of one address again and again. If the agent can't be reached, nothing changes.
-pub(super) async fn query_repeatedly(target: &Target, address: SocketAddr, port: u16, report: Reporter) {
-    let mut agent = Agent::default();
-    loop {
-        let deadline = Instant::now() + target.check.timeout;
-        if let Some(line) = read_line(SocketAddr::new(address.ip(), port), deadline).await {
-            agent.apply(&line);
-            report(HealthReport::Agent(AgentReport {
-                backend: target.id,
-                address,
-                advice: agent.advice(),
-                reason: agent.down.clone(),
-            }));
-        }
-        sleep(target.check.interval).await;
-    }
-}
-
-/// The first line that the agent sends.
-async fn read_line(agent: SocketAddr, deadline: Instant) -> Option<String> {
-    let stream = tokio::time::timeout_at(deadline, connection::open(agent, None, None)).await.ok()?.ok()?;
-    let mut conversation = Conversation::new(stream, deadline);
-    // Some agents close the connection without a line break.
-    let _ = conversation.receive(|answer| answer.contains(&b'\n')).await;
-    let line = String::from_utf8_lossy(conversation.answer()).lines().next().map(str::to_owned);
+/// The first line that the agent of the server at `address` sends. As in haproxy, a line without its end doesn't count.
+pub(super) async fn read_line(agent: &AgentCheck, address: IpAddr) -> Result<String, HealthCheckFailure> {
+    let deadline = Instant::now() + agent.interval;
+    let address = SocketAddr::new(agent.address.unwrap_or(address), agent.port);
+    let stream =
+        timeout_at(deadline, connection::open(address)).await.map_err(|_| HealthCheckFailure::Timeout)??;
+    let mut conversation = Conversation::new(Box::new(stream), deadline);
+    // An agent that doesn't read may have answered and closed the connection.
+    let _ = timeout_at(deadline, conversation.send(agent.send.as_bytes())).await;
+    let is_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
+    let answer = conversation.receive(|answer| answer.iter().any(is_end)).await;
+    let line = answer
+        .map(|answer| String::from_utf8_lossy(answer.split(is_end).next().unwrap_or_default()).into_owned());
     conversation.close();
     line
 }
@@ -59,7 +46,7 @@ pub(super) struct Agent {
     percent: u16,
     is_drained: bool,
     /// Why the backend is down.
-    down: Option<String>,
+    pub(super) down: Option<String>,
 }
 
 impl Default for Agent {
@@ -79,7 +66,7 @@ impl Agent {
         for word in words.split([' ', '\t', ',']).map(str::to_ascii_lowercase) {
             match word.as_str() {
                 "up" => self.down = None,
-                "down" | "fail" | "failed" | "stopped" => {
+                "down" | "fail" | "stopped" => {
                     let separator = if description.is_empty() { "" } else { ", " };
                     self.down = Some(format!("{word}{separator}{description}"));
                 }
@@ -93,7 +80,7 @@ impl Agent {
         }
     }
 
-    fn advice(&self) -> Advice {
+    pub(super) fn advice(&self) -> Advice {
         let percent = if self.is_drained { 0 } else { self.percent };
         Advice { is_down: self.down.is_some(), percent }
     }

@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use super::agent::{self, Agent, AgentReport};
 use super::closed_ports::ClosedPorts;
-use super::conversation::Conversation;
 use super::names::{Addresses, Known};
-use super::{
-    CommandFailure, HealthCheckFailure, HealthReport, Reporter, Task, agent, commands, connection, datagrams,
-    http, protocols,
-};
+use super::probe::Probe;
+use super::steps::Passed;
+use super::{CommandFailure, HealthCheckFailure, HealthReport, Reporter, Task, commands};
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
-use chinthe_core::{BackendId, Health, Verdict};
+use chinthe_core::{Advice, BackendId, Health, Verdict};
 
 /// The shortest time between the starts of two checks of an address, however often the driver requests one.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -155,11 +154,19 @@ impl AddressCheck {
         let (backend, address) = (self.target.id, self.address);
         // The id is a hash, so it spreads the backends evenly.
         sleep(Duration::from_micros(backend.0 % SPREAD.as_micros() as u64)).await;
-        let _agent = self.start_agent();
+        let advisers = Arc::new(watch::Sender::new(Advisers::default()));
+        let _agent = self.start_agent(&advisers);
         let mut health = Health::new(self.target.check.rise, self.target.check.fall);
         loop {
             let started_at = Instant::now();
-            let outcome = self.run().await;
+            let drain_status = self.target.check.drain_status.filter(|_| health.verdict() != Verdict::Down);
+            let outcome = self.run(drain_status).await;
+            if let Ok(passed) = outcome
+                && self.target.check.drain_status.is_some()
+            {
+                self.advise(&advisers, |advisers| advisers.is_drained = passed == Passed::Drained);
+            }
+            let outcome = outcome.map(|_| started_at.elapsed());
             health.record(outcome.is_ok());
             // A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take little time.
             let pause = match (health.verdict() == Verdict::Down, outcome.is_err()) {
@@ -175,23 +182,44 @@ impl AddressCheck {
         }
     }
 
-    /// Starts the task that asks the agent, if there is one.
-    fn start_agent(&self) -> Option<Task> {
-        let HealthCheckKind::Agent(port) = self.target.check.kind else { return None };
-        let (target, address, report) = (Arc::clone(&self.target), self.address?, Arc::clone(&self.report));
-        Some(Task::spawn(async move { agent::query_repeatedly(&target, address, port, report).await }))
+    /// Starts the task that asks the agent, if there is one. While the agent can't be reached, nothing changes.
+    fn start_agent(&self, advisers: &Arc<watch::Sender<Advisers>>) -> Option<Task> {
+        let (agent, address) = (self.target.check.agent.clone()?, self.address?);
+        let (check, advisers) = (self.clone(), Arc::clone(advisers));
+        Some(Task::spawn(async move {
+            loop {
+                if let Ok(line) = agent::read_line(&agent, address.ip()).await {
+                    check.advise(&advisers, |advisers| advisers.agent.apply(&line));
+                }
+                sleep(agent.interval).await;
+            }
+        }))
     }
 
-    async fn run(&mut self) -> Result<Duration, HealthCheckFailure> {
+    /// Applies a change, and reports the result.
+    fn advise(&self, advisers: &watch::Sender<Advisers>, change: impl FnOnce(&mut Advisers)) {
+        let Some(address) = self.address else { return };
+        advisers.send_modify(change);
+        let Advisers { agent, is_drained } = &*advisers.borrow();
+        let advice = if *is_drained { Advice { percent: 0, ..agent.advice() } } else { agent.advice() };
+        (self.report)(HealthReport::Agent(AgentReport {
+            backend: self.target.id,
+            address,
+            advice,
+            reason: agent.down.clone(),
+        }));
+    }
+
+    async fn run(&mut self, drain_status: Option<u16>) -> Result<Passed, HealthCheckFailure> {
         if let Some(address) = self.address {
             self.closed_ports.check(address).await?;
         }
-        let (begun_at, target) = (Instant::now(), &self.target);
-        let deadline = begun_at + target.check.timeout;
+        let target = &self.target;
+        let (check, timeout) = (&target.check, target.check.timeout);
         let Some(address) = self.address else {
             // If the first lookup finds addresses, their tasks replace this one.
             let has_none = |known: &Known| known.as_ref().is_some_and(BTreeSet::is_empty);
-            let _ = timeout_at(deadline, self.known.wait_for(has_none)).await;
+            let _ = tokio::time::timeout(timeout, self.known.wait_for(has_none)).await;
             // The lookup needs a socket, too.
             let socket = TcpSocket::new_v4().map_err(HealthCheckFailure::from);
             let is_out_of_resources = matches!(socket, Err(HealthCheckFailure::Resources));
@@ -199,17 +227,21 @@ impl AddressCheck {
                 if is_out_of_resources { HealthCheckFailure::Resources } else { HealthCheckFailure::Resolve };
             return Err(failure);
         };
-        let port = target.check.port.unwrap_or(address.port());
-        let checked = SocketAddr::new(address.ip(), port);
-        let outcome = match &target.check.kind {
+        match &check.kind {
             // It has a time limit of its own, and some time to end afterwards.
-            HealthCheckKind::Exec(command) => run_command(target, command, address).await,
-            _ => timeout_at(deadline, check_address(target, checked, deadline))
-                .await
-                .unwrap_or(Err(HealthCheckFailure::Timeout)),
-        };
-        outcome.map(|()| begun_at.elapsed())
+            HealthCheckKind::Exec(command) => {
+                run_command(target, command, address).await.map(|()| Passed::Up)
+            }
+            _ => Probe { check, address, host: &target.endpoint.host(), timeout, drain_status }.run().await,
+        }
     }
+}
+
+/// What the agent and the check's `drain_status` ask for. The core gets one advice from both.
+#[derive(Default)]
+struct Advisers {
+    agent: Agent,
+    is_drained: bool,
 }
 
 async fn run_command(
@@ -223,31 +255,13 @@ async fn run_command(
         ("CHINTHE_BACKEND", backend.clone()),
         ("CHINTHE_ADDRESS", address.ip().to_string()),
         ("CHINTHE_PORT", address.port().to_string()),
+        ("HAPROXY_PROXY_NAME", service.clone()),
+        ("HAPROXY_SERVER_NAME", backend.clone()),
+        ("HAPROXY_SERVER_ADDR", address.ip().to_string()),
+        ("HAPROXY_SERVER_PORT", address.port().to_string()),
     ];
     match commands::run(command, &environment, target.check.timeout).await {
         Err(CommandFailure::Resources) => Err(HealthCheckFailure::Resources),
         outcome => Ok(outcome?),
-    }
-}
-
-/// Connects to an address, which has the check's own port, and asks what the type of the check requires.
-async fn check_address(
-    target: &Target,
-    address: SocketAddr,
-    deadline: Instant,
-) -> Result<(), HealthCheckFailure> {
-    let host = target.endpoint.host();
-    match &target.check.kind {
-        HealthCheckKind::Connect | HealthCheckKind::Agent(_) => connection::handshake(address).await,
-        HealthCheckKind::Udp(steps) => datagrams::exchange(address, steps, target.check.timeout).await,
-        HealthCheckKind::Http(check) => http::request(check, target.check.proxy_header, address, &host).await,
-        HealthCheckKind::Talk { tls, protocol } => {
-            let stream = connection::open(address, target.check.proxy_header, tls.then_some(&host)).await?;
-            let mut conversation = Conversation::new(stream, deadline);
-            let outcome = protocols::check_protocol(protocol, &mut conversation).await;
-            conversation.close();
-            outcome
-        }
-        HealthCheckKind::Exec(_) | HealthCheckKind::None => Ok(()),
     }
 }

@@ -47,6 +47,12 @@ pub enum CommandFailure {
     /// Other users can change this part of the command's path, so the daemon does not run it.
     #[error("others can write `{}`: `chmod go-w` on it allows the command", .0.display())]
     Writable(PathBuf),
+    /// The checked server has failed, for this reason.
+    #[error("{0}")]
+    Server(String),
+    /// The checked process does not run.
+    #[error("no process has the name `{0}`")]
+    NoProcess(String),
     /// The checked interface is not usable.
     #[error("the interface `{0}` is missing, is down, or has no carrier")]
     LinkDown(String),
@@ -397,6 +403,7 @@ mod tests {
             timeout: LONG,
             rise: 1,
             fall: 1,
+            passes_on_one: false,
         };
         let endless = shell(&format!("echo $$ > {}; exec sleep 1000", pid.path().display()));
         let (sender, mut reports) = mpsc::channel(100);

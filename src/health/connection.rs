@@ -1,22 +1,15 @@
 //! Connections of the health checks: a handshake alone, or a stream with or without TLS.
 
-use std::io;
-use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
-use super::HealthCheckFailure;
-use chinthe_config::ProxyHeader;
+use super::{HealthCheckFailure, tls};
+use chinthe_config::{ProxyHeader, TlsOptions};
 use chinthe_wire::proxy_header;
 
 /// A connection, encrypted or not.
@@ -30,36 +23,72 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// quick acknowledgements the kernel delays the last segment of the handshake, and with a linger time of zero the close
 /// sends a reset instead.
 pub(super) async fn handshake(address: SocketAddr) -> Result<(), HealthCheckFailure> {
-    let socket = socket(address)?;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
-    connect(socket, address).await.map(drop)
+    let connection = socket.connect(address).await.map_err(|error| match error.into() {
+        HealthCheckFailure::Closed => HealthCheckFailure::Refused,
+        failure => failure,
+    })?;
+    refuse_own_socket(connection, address).map(drop)
 }
 
-/// Opens a stream. It begins with `header`, if the backend expects one. `tls_name` asks for encryption, with this name of the server
-/// (SNI) unless it is an IP address.
-pub(super) async fn open(
-    address: SocketAddr,
-    header: Option<ProxyHeader>,
-    tls_name: Option<&str>,
-) -> Result<Box<dyn Stream>, HealthCheckFailure> {
-    let mut stream = connect(socket(address)?, address).await?;
-    match header {
-        Some(ProxyHeader::V1) => stream.write_all(&proxy_header::version_1(None)).await?,
-        Some(ProxyHeader::V2) => stream.write_all(&proxy_header::version_2(None)).await?,
-        None => {}
+/// How a check reaches its server.
+pub(super) struct Connector<'c> {
+    pub(super) address: IpAddr,
+    pub(super) header: Option<ProxyHeader>,
+    pub(super) tls: &'c TlsOptions,
+    /// The name of the server (SNI), unless `tls` has one. An IP address is not sent.
+    pub(super) name: &'c str,
+}
+
+impl Connector<'_> {
+    /// Opens a stream. It begins with the PROXY header, if the backend expects one.
+    pub(super) async fn open(
+        &self,
+        port: u16,
+        is_encrypted: bool,
+    ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+        let address = SocketAddr::new(self.address, port);
+        let mut stream = open(address).await?;
+        let header = match self.header {
+            // Postfix refuses `PROXY UNKNOWN`.
+            Some(ProxyHeader::V1) => proxy_header::version_1(Some((stream.local_addr()?, address))),
+            Some(ProxyHeader::V2) => proxy_header::version_2(None),
+            None => Vec::new(),
+        };
+        stream.write_all(&header).await?;
+        if is_encrypted { self.encrypt(Box::new(stream)).await } else { Ok(Box::new(stream)) }
     }
-    let Some(name) = tls_name else { return Ok(Box::new(stream)) };
-    let name = ServerName::try_from(name.to_owned()).unwrap_or_else(|_| address.ip().into());
-    let encrypted = TlsConnector::from(Arc::clone(&TLS)).connect(name, stream).await;
-    Ok(Box::new(encrypted.map_err(tls_failure)?))
+
+    /// Begins TLS on an open stream.
+    pub(super) async fn encrypt(
+        &self,
+        stream: Box<dyn Stream>,
+    ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+        let name = self.tls.server_name.as_deref().unwrap_or(self.name);
+        tls::connect(stream, self.tls, name.to_owned().try_into().unwrap_or_else(|_| self.address.into()))
+            .await
+    }
 }
 
-fn tls_failure(error: io::Error) -> HealthCheckFailure {
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidMessage(_)) => HealthCheckFailure::Tls("the answer is not TLS".into()),
-        Some(error) => HealthCheckFailure::Tls(error.to_string()),
-        None => error.into(),
+/// Opens a plain connection.
+///
+/// A server can answer and reset the connection before this thread sees that it was established. The answer is then still
+/// readable, but tokio's `connect` would drop it.
+pub(super) async fn open(address: SocketAddr) -> Result<TcpStream, HealthCheckFailure> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    // A request that follows a PROXY header must not wait for an acknowledgement.
+    socket.set_tcp_nodelay(true)?;
+    match socket.connect(&address.into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error.into()),
+        _ => {}
+    }
+    let connection = TcpStream::from_std(socket.into())?;
+    connection.writable().await?;
+    match connection.take_error()?.map(HealthCheckFailure::from) {
+        None | Some(HealthCheckFailure::Closed) => refuse_own_socket(connection, address),
+        Some(failure) => Err(failure),
     }
 }
 
@@ -70,15 +99,7 @@ pub(super) fn close_later(end: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(timeout(LONGEST_END, end));
 }
 
-fn socket(address: SocketAddr) -> Result<TcpSocket, HealthCheckFailure> {
-    Ok(if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? })
-}
-
-async fn connect(socket: TcpSocket, address: SocketAddr) -> Result<TcpStream, HealthCheckFailure> {
-    let connection = socket.connect(address).await.map_err(|error| match error.into() {
-        HealthCheckFailure::Closed => HealthCheckFailure::Refused,
-        failure => failure,
-    })?;
+fn refuse_own_socket(connection: TcpStream, address: SocketAddr) -> Result<TcpStream, HealthCheckFailure> {
     if connection.local_addr()? == address {
         // No program listens on this local port, and the kernel chose the same port for our end: the socket is connected
         // to itself (TCP simultaneous open).
@@ -87,62 +108,25 @@ async fn connect(socket: TcpSocket, address: SocketAddr) -> Result<TcpStream, He
     Ok(connection)
 }
 
-/// A health check asks whether the backend works, not who it is: clients verify its certificate themselves.
-#[expect(deprecated, reason = "post-quantum algorithms protect secrets, and a health check has none")]
-static TLS: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
-    let provider = Arc::new(ring::default_provider());
-    let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports TLS 1.2 and 1.3")
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        .with_no_client_auth();
-    Arc::new(config)
-});
-
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::io;
     use std::net::{Ipv4Addr, TcpListener};
 
     use super::*;
+
+    #[tokio::test]
+    async fn an_answer_counts_if_its_reset_arrives_before_the_connection_is_noticed() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        // `join` polls the client first, and the server blocks this thread until it is done.
+        let server = async {
+            let (mut stream, _) = listener.accept().unwrap();
+            io::Write::write_all(&mut stream, b"a").unwrap();
+            SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
+        };
+        let (client, ()) = tokio::join!(open(listener.local_addr().unwrap()), server);
+        assert_eq!(tokio::io::AsyncReadExt::read_u8(&mut client.unwrap()).await.unwrap(), b'a');
+    }
 
     #[tokio::test]
     async fn the_backend_does_not_accept_the_connection_of_a_handshake() {

@@ -1,24 +1,28 @@
 //! A connection on which a health check and a backend take turns.
 
+use std::task::Poll;
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::HealthCheckFailure;
-use super::connection::{Stream, close_later};
+use super::connection::{Connector, Stream, close_later};
 
-/// The longest part of an answer that is compared, in bytes.
-const LONGEST_ANSWER: usize = 16 * 1024;
+/// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
+pub(super) const LONGEST_ANSWER: usize = 16 * 1024;
 
 pub(super) struct Conversation {
     stream: Box<dyn Stream>,
     /// What the backend has sent since this side last sent something.
     answer: Vec<u8>,
+    /// Why no further bytes arrive.
+    end: Option<HealthCheckFailure>,
     deadline: Instant,
 }
 
 impl Conversation {
     pub(super) fn new(stream: Box<dyn Stream>, deadline: Instant) -> Self {
-        Self { stream, answer: Vec::new(), deadline }
+        Self { stream, answer: Vec::new(), end: None, deadline }
     }
 
     pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), HealthCheckFailure> {
@@ -27,24 +31,58 @@ impl Conversation {
         Ok(self.stream.flush().await?)
     }
 
+    /// Continues with TLS.
+    pub(super) async fn encrypt(&mut self, connector: &Connector<'_>) -> Result<(), HealthCheckFailure> {
+        let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
+        self.stream = connector.encrypt(plain).await?;
+        Ok(())
+    }
+
+    /// Closes the connection, and continues on another one.
+    pub(super) fn replace(&mut self, stream: Box<dyn Stream>) {
+        std::mem::replace(self, Self::new(stream, self.deadline)).close();
+    }
+
+    /// Reads until `judge` has a result. It gets the answer so far, which is never empty, and whether that is the whole
+    /// answer: the connection has ended in any way, or `limit` bytes have arrived.
+    ///
+    /// The error is the reason why there is no result.
+    pub(super) async fn judge<T>(
+        &mut self,
+        limit: usize,
+        judge: impl Fn(&[u8], bool) -> Poll<T>,
+    ) -> Result<T, HealthCheckFailure> {
+        loop {
+            let is_whole = self.end.is_some() || self.answer.len() >= limit;
+            if !self.answer.is_empty()
+                && let Poll::Ready(result) = judge(&self.answer, is_whole)
+            {
+                return Ok(result);
+            }
+            if is_whole {
+                return Err(self.end.clone().unwrap_or(HealthCheckFailure::Closed));
+            }
+            let mut room = (&mut self.stream).take((limit - self.answer.len()) as u64);
+            self.answer.reserve(1024);
+            self.end = match timeout_at(self.deadline, room.read_buf(&mut self.answer)).await {
+                Ok(Ok(0)) => Some(HealthCheckFailure::Closed),
+                Ok(Ok(_)) => None,
+                Ok(Err(error)) => Some(error.into()),
+                Err(_elapsed) => return Err(HealthCheckFailure::Timeout),
+            };
+        }
+    }
+
     /// Reads until the answer is complete. If that does not happen, the beginning of the answer is the reason.
     pub(super) async fn receive(
         &mut self,
         is_complete: impl Fn(&[u8]) -> bool,
     ) -> Result<&[u8], HealthCheckFailure> {
-        while !is_complete(&self.answer) {
-            if self.answer.len() >= LONGEST_ANSWER {
-                return Err(self.unexpected());
-            }
-            let failure = match timeout_at(self.deadline, self.stream.read_buf(&mut self.answer)).await {
-                Ok(Ok(0)) => HealthCheckFailure::Closed,
-                Ok(Ok(_)) => continue,
-                Ok(Err(error)) => error.into(),
-                Err(_elapsed) => HealthCheckFailure::Timeout,
-            };
-            return Err(if self.answer.is_empty() { failure } else { self.unexpected() });
+        let judge = |answer: &[u8], _| if is_complete(answer) { Poll::Ready(()) } else { Poll::Pending };
+        match self.judge(LONGEST_ANSWER, judge).await {
+            Ok(()) => Ok(&self.answer),
+            Err(failure) => Err(if self.answer.is_empty() { failure } else { self.unexpected() }),
         }
-        Ok(&self.answer)
     }
 
     /// What has been received since this side last sent something.

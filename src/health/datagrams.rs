@@ -8,7 +8,7 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use super::HealthCheckFailure;
-use chinthe_config::Step;
+use chinthe_config::{Expect, Expected, Step};
 
 /// The longest part of an answer that is compared, in bytes.
 const LONGEST_ANSWER: usize = 4096;
@@ -34,16 +34,20 @@ pub(super) async fn exchange(
                 socket.send(bytes).await?;
                 answer = None;
             }
-            Step::Expect(pattern) => {
+            Step::Expect(Expect { expected: Expected::Bytes(pattern), is_negated, min_bytes }) => {
                 let bytes = match answer {
                     Some(bytes) => bytes,
                     None => receive(&socket).await?,
                 };
-                if !pattern.is_match(&bytes) {
+                if pattern.is_match(&bytes) == *is_negated
+                    || min_bytes.is_some_and(|least| bytes.len() < least)
+                {
                     return Err(HealthCheckFailure::answer(&bytes));
                 }
                 answer = Some(bytes);
             }
+            // The configuration has no other steps for datagrams.
+            Step::Expect(_) | Step::Connect { .. } => {}
         }
     }
     // No answer is expected. Silence counts as success, but a refusal by ICMP needs time to arrive.

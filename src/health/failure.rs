@@ -78,9 +78,14 @@ impl HealthCheckFailure {
 
 impl From<io::Error> for HealthCheckFailure {
     fn from(error: io::Error) -> Self {
+        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(_)) => return Self::Tls("the answer is not TLS".into()),
+            Some(error) => return Self::Tls(error.to_string()),
+            None => {}
+        }
         match Errno::from_io_error(&error) {
             Some(Errno::CONNREFUSED) => Self::Refused,
-            Some(Errno::CONNRESET) => Self::Closed,
+            Some(Errno::CONNRESET | Errno::PIPE) => Self::Closed,
             Some(Errno::TIMEDOUT) => Self::Timeout,
             Some(
                 Errno::HOSTUNREACH

@@ -23,8 +23,11 @@ mod http;
 mod names;
 mod notify;
 mod output;
+mod probe;
 mod protocols;
 mod service_records;
+mod steps;
+mod tls;
 mod tracked;
 
 use std::collections::BTreeMap;
@@ -44,6 +47,7 @@ pub use self::names::LookupResult;
 pub use self::notify::StateChange;
 pub use self::protocols::fuzz;
 pub use self::service_records::look_up_blocking;
+pub use self::tls::read_client_certificates;
 
 use self::backends::{BackendCheck, Target};
 use chinthe_config::{Check, Service};

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::backends::MIN_INTERVAL;
 use super::*;
-use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind};
+use chinthe_config::{Endpoint, HealthCheck};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -18,19 +18,15 @@ const TWO: BackendId = BackendId(2);
 
 fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> Target {
     let timeout = Duration::from_secs(10);
-    let kind = HealthCheckKind::Connect;
-    let (port, slow_start) = (None, Duration::ZERO);
+    let (interval_down, interval_fast) = (interval, interval);
     let check = HealthCheck {
-        kind,
-        port,
         interval,
-        interval_down: interval,
-        interval_fast: interval,
+        interval_down,
+        interval_fast,
         timeout,
         rise: 2,
         fall: 3,
-        proxy_header: None,
-        slow_start,
+        ..HealthCheck::default()
     };
     Target { id, name: ["web".into(), id.0.to_string()], endpoint: endpoint.clone(), check }
 }

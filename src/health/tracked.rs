@@ -1,25 +1,37 @@
-//! The task of a `[[check]]`: it runs a command or reads an interface or a file, again and again.
+//! The task of a `[[check]]`: it runs a command, asks a server, or looks at a process, an interface or a file, again and again.
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::agent::{self, Agent};
 use super::commands::{self, CommandFailure};
-use super::{HealthReport, Reporter};
-use chinthe_config::{Check, CheckKind};
+use super::probe::Probe;
+use super::{HealthCheckFailure, HealthReport, Reporter};
+use chinthe_config::{Check, CheckKind, HealthCheck};
 
 pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
+    let mut agent = Agent::default();
     let mut has_failed = false;
     loop {
         let outcome = match check.kind.clone() {
             CheckKind::Command(command) => Some(commands::run(&command, &[], check.timeout).await),
             CheckKind::Interface(name) => Some(check_interface(name)),
+            CheckKind::Server(server) => Some(match check_server(&server, check.timeout, &mut agent).await {
+                Err(HealthCheckFailure::Resources) => Err(CommandFailure::Resources),
+                outcome => outcome.map_err(|failure| CommandFailure::Server(failure.to_string())),
+            }),
+            CheckKind::Process(name) => {
+                Some(spawn_blocking(|| check_process(name)).await.unwrap_or(Err(CommandFailure::Resources)))
+            }
             // The file system may not answer. Then the latest result stays.
             CheckKind::File(path) => spawn_blocking(move || check_file(&path))
                 .await
@@ -41,6 +53,44 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
         }
         sleep(check.interval).await;
     }
+}
+
+/// Fails, too, if the check has an agent that can't be reached or asks for no connections.
+async fn check_server(
+    check: &HealthCheck,
+    timeout: Duration,
+    agent: &mut Agent,
+) -> Result<(), HealthCheckFailure> {
+    let ip = check.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    Probe { check, address: SocketAddr::new(ip, 0), host: &ip.to_string(), timeout, drain_status: None }
+        .run()
+        .await?;
+    let Some(options) = &check.agent else { return Ok(()) };
+    agent.apply(&agent::read_line(options, ip).await?);
+    let reason = agent.down.clone().or_else(|| (agent.advice().percent == 0).then(|| "drain".to_owned()));
+    reason.map_or(Ok(()), |reason| Err(HealthCheckFailure::Agent(reason)))
+}
+
+/// Compares the names that the kernel stores, as killall(1) and keepalived do. A script has the name of its file.
+fn check_process(name: String) -> Result<(), CommandFailure> {
+    const STORED_BYTES: usize = 15;
+    let wanted = &name.as_bytes()[..name.len().min(STORED_BYTES)];
+    for entry in std::fs::read_dir("/proc").map_err(|_| CommandFailure::Resources)?.flatten() {
+        if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
+            continue;
+        }
+        match std::fs::read(entry.path().join("comm")) {
+            Ok(found) if found.strip_suffix(b"\n") == Some(wanted) => return Ok(()),
+            Err(error)
+                if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) =>
+            {
+                return Err(CommandFailure::Resources);
+            }
+            // A process can end at any time.
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Err(CommandFailure::NoProcess(name))
 }
 
 /// Does not use `/sys`, which can belong to another network namespace.

@@ -7,6 +7,7 @@ use std::path::Path;
 use chinthe_config::is_name;
 
 use super::haproxy::Proxies;
+use super::host::Host;
 use super::keepalived::{Node, Script};
 use super::options::Options;
 use super::report::{Report, Severity};
@@ -30,7 +31,7 @@ pub(super) struct Cluster {
 }
 
 /// The first files in `report` are those of `nodes`, in the same order.
-pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, hostname: &str, report: &mut Report) -> Cluster {
+pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, host: Host<'_>, report: &mut Report) -> Cluster {
     let sources = report.files.iter().map(|file| file_name(file).to_owned()).collect();
     let mut services: Vec<Service> = nodes.iter().flat_map(|node| node.services.clone()).collect();
     let mut globals = Options::default();
@@ -42,7 +43,7 @@ pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, hostname: &str, rep
     }
     let services = merge_services(services, report);
     let addresses = node_addresses(nodes);
-    let names = node_names(nodes, &addresses, hostname, report);
+    let names = node_names(nodes, &addresses, host.name, report);
     let mut seeds: Vec<IpAddr> = addresses.iter().flatten().copied().collect();
     for peer in peers(nodes) {
         if !seeds.contains(&peer) {
@@ -52,7 +53,7 @@ pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, hostname: &str, rep
     // The services that replace haproxy. Those that are not enabled yet count as soon as they are.
     let of_haproxy = services.iter().filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
-    let (vips, checks) = VipMerger::new(&names, of_haproxy, report).merge(nodes, &seeds);
+    let (vips, checks) = VipMerger::new(&names, of_haproxy, host, report).merge(nodes, &seeds);
     let is_ipv4 =
         vips.first().and_then(|vip| vip.addresses.first()).is_some_and(|first| !first.contains(':'));
     if seeds.is_empty() && is_ipv4 {

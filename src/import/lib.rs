@@ -12,8 +12,10 @@
 
 mod cluster;
 mod haproxy;
+mod host;
 mod keepalived;
 mod options;
+mod patterns;
 mod report;
 mod services;
 mod toml_text;
@@ -22,6 +24,7 @@ mod words;
 
 use thiserror::Error;
 
+pub use host::{Host, HostFile};
 pub use report::{ReportLine, Severity};
 
 use chinthe_config::{self as config, LARGEST_FILE};
@@ -101,13 +104,19 @@ impl ImportError {
     }
 }
 
-/// Converts the files of one or several nodes. Each file is a name and its text. The `hostname` of this machine names the node
-/// of a single keepalived.conf that doesn't name it.
-pub fn import(
+/// The keywords of health checks that are carried over: those of keepalived.conf, and those of haproxy.cfg. Each is a row of
+/// words that one line has in this order, such as `tcp-check expect rstring`.
+pub fn check_keywords() -> [Vec<String>; 2] {
+    [keepalived::check_keywords(), haproxy::check_keywords()]
+}
+
+/// Converts the files of one or several nodes. Each file is a name and its text.
+pub fn import<'n>(
     keepalived: &[(String, String)],
     haproxy: &[(String, String)],
-    hostname: &str,
+    host: impl Into<Host<'n>>,
 ) -> Result<Imported, ImportError> {
+    let host = host.into();
     if keepalived.is_empty() && haproxy.is_empty() {
         return Err(ImportError::NoFile);
     }
@@ -125,9 +134,9 @@ pub fn import(
     }
     let mut proxies = Vec::new();
     for (index, (_, text)) in haproxy.iter().enumerate() {
-        proxies.push(haproxy::read(text, &mut report.for_file(keepalived.len() + index)));
+        proxies.push(haproxy::read(text, host, &mut report.for_file(keepalived.len() + index)));
     }
-    let cluster = cluster::combine(&nodes, proxies, hostname, &mut report);
+    let cluster = cluster::combine(&nodes, proxies, host, &mut report);
     if cluster.vips.is_empty() && cluster.services.is_empty() {
         return Err(ImportError::Nothing { report: report.into_lines() });
     }

@@ -49,7 +49,8 @@ impl Options {
     pub(super) fn is_valid_check(&self) -> bool {
         let service =
             "[cluster]\nname = \"x\"\nseeds = []\n[[service]]\nname = \"x\"\nlisten = [\"0.0.0.0:80\"]\n";
-        config::parse(&format!("{service}{}", options_text("service", self)), "").is_ok()
+        let check = self.clone().take(key::SERVICE_CHECK);
+        config::parse(&format!("{service}{}", options_text("service", &check)), "").is_ok()
     }
 
     /// Removes and returns the options in a table.

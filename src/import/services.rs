@@ -82,39 +82,33 @@ impl Service {
         self.options.set_duration(key::SERVICE_TIMEOUT_SERVER, server.unwrap_or(NEVER));
     }
 
-    /// Moves what all health checks have in common from the backends to the service.
-    ///
-    /// A backend without a health check gets the usual one, a TCP connection, unless the others have a special one.
+    /// Moves what all health checks have in common from the backends to the service. Other backends stay without a check.
     pub(super) fn share_checks(&mut self) {
-        let take = |backend: &mut Backend| backend.options.take(key::SERVICE_CHECK);
-        let checks: Vec<Options> = self.backends.iter_mut().map(take).collect();
-        let checked = || {
-            self.backends
-                .iter()
-                .zip(&checks)
-                .filter_map(|(backend, check)| backend.is_checked.then_some(check))
-        };
-        let kind = |check: &Options| check.get(key::SERVICE_CHECK_TYPE).map(str::to_owned);
-        let first = checked().next().cloned().unwrap_or_default();
-        // Most options belong to one type.
-        if checked().all(|check| kind(check) == kind(&first)) {
-            let common = checked().fold(first, Options::common);
-            self.options.extend(common);
-        }
-        let special = [
-            key::SERVICE_CHECK_PORT.setting,
-            key::SERVICE_CHECK_TLS.setting,
-            key::SERVICE_CHECK_STEPS.setting,
-        ];
-        let is_special = self.is_udp()
-            || self.options.get(key::SERVICE_CHECK_TYPE) != Some("\"tcp\"")
-            || special.into_iter().any(|option| self.options.get(option).is_some());
-        for (backend, check) in self.backends.iter_mut().zip(checks) {
-            if backend.is_checked {
-                backend.options.extend(check.without(&self.options));
-            } else if is_special {
-                backend.options.set_text(key::SERVICE_CHECK_TYPE, "none");
+        let mut checks = Vec::new();
+        for backend in &mut self.backends {
+            let mut check = backend.options.take(key::SERVICE_CHECK);
+            if !backend.is_checked {
+                check = Options::default();
+                check.set_text(key::SERVICE_CHECK_TYPE, "none");
             }
+            checks.push(check);
+        }
+        let kind = |check: &Options| check.get(key::SERVICE_CHECK_TYPE).map(str::to_owned);
+        // Most options belong to one type. A backend of the type `none` gets none of them.
+        let is_none = |check: &Options| kind(check).as_deref() == Some("\"none\"");
+        let first =
+            checks.iter().find(|check| !is_none(check)).or(checks.first()).cloned().unwrap_or_default();
+        let alike = || checks.iter().filter(|check| is_none(&first) || !is_none(check));
+        if alike().all(|check| kind(check) == kind(&first)) {
+            self.options.extend(alike().fold(first.clone(), Options::common));
+        }
+        for (backend, check) in self.backends.iter_mut().zip(&checks) {
+            let mut own = check.clone().without(&self.options);
+            if own.get(key::SERVICE_CHECK_TYPE).is_some() {
+                // With another type, it doesn't inherit them.
+                own = check.clone();
+            }
+            backend.options.extend(own);
         }
     }
 

@@ -57,10 +57,11 @@ pub(super) fn options_text(table: &str, options: &Options) -> String {
 fn write_check(out: &mut Lines, script: &Script) {
     out.header("[[check]]");
     out.value("name", quoted(&script.name));
-    if let Some((key, value)) = &script.watched {
-        return out.value(key, quoted(value));
+    match &script.watched {
+        Some(("process", name)) => out.value("process", quoted(name)),
+        Some((key, value)) => return out.value(key, quoted(value)),
+        None => out.value("command", list(&script.command)),
     }
-    out.value("command", list(&script.command));
     out.value("interval", duration(script.interval));
     if let Some(timeout) = script.timeout {
         out.value("timeout", duration(timeout));
@@ -252,7 +253,16 @@ pub(super) fn list(items: impl IntoIterator<Item: Display>) -> String {
 
 /// An entry of a health check's `steps`.
 pub(super) fn step(key: &str, value: &str) -> String {
-    format!("{{ {key} = {} }}", quoted(value))
+    step_with(key, value, &[])
+}
+
+/// An entry of `steps` with further cells, such as `negate = true`.
+pub(super) fn step_with(key: &str, value: &str, cells: &[String]) -> String {
+    format!(
+        "{{ {key} = {}{} }}",
+        quoted(value),
+        cells.iter().map(|cell| format!(", {cell}")).collect::<String>()
+    )
 }
 
 /// A key with a dot needs quotes.

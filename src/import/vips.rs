@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::keepalived::{
-    Instance, Node, Script, Weight, checks_process, needs_haproxy, without_prefix, without_signal,
-};
-use super::report::Report;
+use super::host::{Host, code_of, needs_root};
+use super::keepalived::{Instance, Node, Script, Weight, checks_process, without_prefix, without_signal};
+use super::report::{Report, Severity};
 use super::words::{unique_name, valid_name};
 
 /// The highest effective priority.
@@ -15,6 +14,8 @@ const MAX_PRIORITY: i16 = 254;
 
 /// The priority of nodes that a VIP doesn't name.
 const DEFAULT_PRIORITY: i16 = 100;
+
+const NEEDS_ROOT: &str = "it needs root, but runs as the daemon's user";
 
 /// `[[vip]]`.
 #[derive(Debug)]
@@ -55,12 +56,18 @@ pub(super) struct VipMerger<'a> {
     services: Vec<String>,
     /// Scripts that become checks, by name.
     checks: BTreeMap<String, Script>,
+    host: Host<'a>,
     report: &'a mut Report,
 }
 
 impl<'a> VipMerger<'a> {
-    pub(super) fn new(names: &'a [String], services: Vec<String>, report: &'a mut Report) -> Self {
-        Self { names, services, checks: BTreeMap::new(), report }
+    pub(super) fn new(
+        names: &'a [String],
+        services: Vec<String>,
+        host: Host<'a>,
+        report: &'a mut Report,
+    ) -> Self {
+        Self { names, services, checks: BTreeMap::new(), host, report }
     }
 
     /// Returns the VIPs and the checks that they track.
@@ -73,6 +80,12 @@ impl<'a> VipMerger<'a> {
             let vips_of_other_nodes = vips.len();
             for instance in &node.instances {
                 let track = self.track(index, node, instance);
+                for (keyword, _) in
+                    instance.notify.iter().filter(|(_, command)| needs_root(command, self.host))
+                {
+                    let text = format!("`{keyword}` of instance {}: {NEEDS_ROOT}", instance.name);
+                    self.report.for_file(index).left_out(instance.line, text);
+                }
                 let is_same = |vip: &&mut Vip| {
                     vip.first().name == instance.name
                         || have_common_address(&vip.addresses, &instance.addresses)
@@ -173,7 +186,7 @@ impl<'a> VipMerger<'a> {
                 continue;
             };
             let weight = tracked.weight.unwrap_or(script.weight);
-            let targets = if needs_haproxy(&script.command) && !self.services.is_empty() {
+            let targets = if self.needs_haproxy(script) && !self.services.is_empty() {
                 self.replace_by_services(index, script)
             } else {
                 vec![self.add_check(index, script)]
@@ -187,11 +200,24 @@ impl<'a> VipMerger<'a> {
         track
     }
 
+    /// Whether a script has to do with haproxy, which chinthe replaces. Its name counts if its file is not on this machine.
+    fn needs_haproxy(&self, script: &Script) -> bool {
+        let text = match (&script.watched, script.command.first()) {
+            (Some(("process", name)), _) => name.clone(),
+            (Some(_), _) | (None, None) => return false,
+            (None, Some(program)) if program.starts_with('/') && (self.host.file)(program).is_none() => {
+                format!("{} {}", script.name, script.command.join(" "))
+            }
+            (None, Some(_)) => code_of(&script.command, self.host),
+        };
+        text.to_ascii_lowercase().contains("haproxy")
+    }
+
     fn replace_by_services(&mut self, index: usize, script: &Script) -> Vec<TrackTarget> {
         let names: Vec<String> = self.services.iter().map(|service| format!("`{service}`")).collect();
         let names = names.join(", ");
         let mut report = self.report.for_file(index);
-        if checks_process(&script.command) {
+        if script.watched.is_some() || checks_process(&script.command) {
             let text = format!(
                 "script {}: replaced by tracking {names}, which also notices that all backends are down",
                 script.name
@@ -210,19 +236,26 @@ impl<'a> VipMerger<'a> {
     fn add_check(&mut self, index: usize, script: &Script) -> TrackTarget {
         let mut report = self.report.for_file(index);
         let name = valid_name(&script.name);
-        let mut command = script.command.clone();
-        if let Some(other) = without_signal(&command) {
-            let text = format!(
-                "script {name}: runs `{}`, because only root may send signals to other users' processes",
-                other.join(" ")
-            );
-            report.note(script.line, text);
-            command = other;
+        let (script, remark) = match without_signal(script) {
+            Some((other, is_same)) => {
+                let text = "looks for the process by its name, because only root may send signals to other users' processes";
+                (other, Some((if is_same { Severity::Note } else { Severity::LeftOut }, text)))
+            }
+            None if script.watched.is_some() || checks_process(&script.command) => (script.clone(), None),
+            None if needs_root(&script.command, self.host) => {
+                (script.clone(), Some((Severity::LeftOut, NEEDS_ROOT)))
+            }
+            None => {
+                let text = "runs as the daemon's user; make sure that it works without root";
+                (script.clone(), Some((Severity::Note, text)))
+            }
+        };
+        if let Some((severity, text)) = remark {
+            report.add(script.line, severity, format!("script {name}: {text}"));
         }
         let limit = |time: Duration| time.clamp(Duration::from_millis(10), Duration::from_secs(3600));
         let script = Script {
             name: name.clone(),
-            command,
             interval: limit(script.interval),
             timeout: script.timeout.map(limit),
             ..script.clone()

@@ -6,6 +6,24 @@ use std::str::Chars;
 /// How many characters of a line a remark repeats.
 const MAX_QUOTE: usize = 70;
 
+/// In a word of haproxy.cfg, these characters of private use are around the name of a variable.
+pub(super) const VARIABLE: [char; 2] = ['\u{f800}', '\u{f801}'];
+
+/// A byte from `\x80` to `\xff` is stored as this character of private use plus its value. So it differs from a letter.
+const RAW_BYTES: u32 = 0xf700;
+
+/// The byte that an escape such as `\xff` has named.
+pub(super) fn raw_byte(c: char) -> Option<u8> {
+    u8::try_from(u32::from(c).checked_sub(RAW_BYTES)?).ok()
+}
+
+/// The bytes that a word stands for.
+pub(super) fn bytes(text: &str) -> Vec<u8> {
+    text.chars()
+        .flat_map(|c| raw_byte(c).map_or_else(|| c.to_string().into_bytes(), |byte| vec![byte]))
+        .collect()
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Word {
     /// The text without its quotes.
@@ -83,8 +101,24 @@ fn read_quoted(rest: &mut Peekable<Chars<'_>>, text: &mut String, quote: char, f
                 read_escaped(rest, text, format.escapes);
             }
             '\\' if quote == '"' && rest.peek() == Some(&quote) => text.extend(rest.next()),
+            '$' if quote == '"' && format.escapes == Escapes::Haproxy => read_variable(rest, text),
             _ => text.push(c),
         }
+    }
+}
+
+/// Reads what follows a dollar sign: `NAME` or `{NAME-default}`.
+fn read_variable(rest: &mut Peekable<Chars<'_>>, text: &mut String) {
+    let has_braces = rest.next_if_eq(&'{').is_some();
+    let is_part = |c: &char| if has_braces { *c != '}' } else { c.is_ascii_alphanumeric() || *c == '_' };
+    let name: String = std::iter::from_fn(|| rest.next_if(is_part)).collect();
+    if has_braces {
+        rest.next();
+    }
+    if name.is_empty() {
+        text.push('$');
+    } else {
+        text.extend([VARIABLE[0]].into_iter().chain(name.chars()).chain([VARIABLE[1]]));
     }
 }
 
@@ -100,7 +134,9 @@ fn read_escaped(rest: &mut Peekable<Chars<'_>>, text: &mut String, escapes: Esca
             let digits: String = rest.clone().take(2).filter(char::is_ascii_hexdigit).collect();
             match u8::from_str_radix(&digits, 16) {
                 Ok(byte) if digits.len() == 2 => {
-                    text.push(char::from(byte));
+                    text.extend(char::from_u32(
+                        u32::from(byte) + if byte.is_ascii() { 0 } else { RAW_BYTES },
+                    ));
                     rest.nth(1);
                 }
                 _ => text.push_str("\\x"),
@@ -182,7 +218,7 @@ mod tests {
     fn haproxy_files_have_control_characters_and_regular_expressions() {
         assert_eq!(
             texts(r#"send PING\r\n "a\tb" 'c\n' \x00\xff"#, HAPROXY),
-            ["send", "PING\r\n", "a\tb", r"c\n", "\0\u{ff}"]
+            ["send", "PING\r\n", "a\tb", r"c\n", "\0\u{f7ff}"]
         );
         assert_eq!(texts(r"rstring ^a\.b\d\x1 \", HAPROXY), ["rstring", r"^a\.b\d\x1", ""]);
     }

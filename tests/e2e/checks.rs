@@ -10,7 +10,7 @@ use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test, is_installed};
 use crate::program::Program;
-use crate::scene::{CHINTHE, PATIENCE, sum};
+use crate::scene::{CHINTHE, PATIENCE, holder, sum};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("checks::a_web_server_is_judged_by_status_body_host_and_tls", web_server),
@@ -18,6 +18,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("checks::a_mail_server_does_not_log_its_checks", mail_server).long(),
     Test::inside("checks::postgres_does_not_log_checks_that_it_accepts", postgres).long(),
     Test::inside("checks::mariadb_does_not_block_a_node_because_of_its_checks", mariadb).long(),
+    Test::inside("checks::a_check_for_one_node_is_no_problem_while_one_node_passes_it", one_node),
     Test::inside("checks::a_command_gets_the_backend_and_decides", commands),
 ];
 
@@ -304,13 +305,13 @@ fn postgres(sandbox: Sandbox) -> Outcome {
     }
     let refused = "unexpected answer: no pg_hba.conf entry for host \"192.168.56.21\", user \"postgres\"";
     let cases = [
-        up("accepted", 5432, "type = 'postgres', user = 'open'"),
-        up("asks-for-password", 5432, "type = 'postgres', user = 'closed'"),
+        up("accepted", 5432, "type = 'postgres', user = 'open', database = 'postgres'"),
+        up("asks-for-password", 5432, "type = 'postgres', user = 'closed', database = 'postgres'"),
         down("refused", 5432, "type = 'postgres'", refused),
         down(
             "unknown",
             5432,
-            "type = 'postgres', user = 'missing'",
+            "type = 'postgres', user = 'missing', database = 'postgres'",
             "unexpected answer: role \"missing\" does not exist",
         ),
     ];
@@ -409,4 +410,62 @@ fn commands(sandbox: Sandbox) -> Outcome {
         ),
     ];
     await_verdicts(&start(sandbox, &cases)?, &cases, 2.0)
+}
+
+/// A check and a service ask a server on the node itself.
+const ON_ONE_NODE: &str = r#"
+[cluster]
+name = "checks"
+seeds = ["192.168.56.21", "192.168.56.22"]
+[[check]]
+name = "primary"
+type = "http"
+port = 8008
+interval = "100ms"
+timeout = "5s"
+passes_on = "one"
+[[vip]]
+name = "vi_1"
+address = "192.168.56.69/24"
+interface = "eth1"
+track = [{ check = "primary" }, { service = "db" }]
+[[service]]
+name = "db"
+listen = ["0.0.0.0:5000"]
+check = { interval = "100ms", passes_on = "one" }
+backend = [{ name = "local", address = "127.0.0.1:8008" }]
+"#;
+
+fn one_node(sandbox: Sandbox) -> Outcome {
+    let lab =
+        Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(ON_ONE_NODE.into())).start()?;
+    let problems = |name: &str| -> Vec<String> {
+        let status = lab.node(name).and_then(chinthe_lab::Node::status).unwrap_or_default();
+        status["problems"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|problem| problem["kind"].to_string())
+            .collect()
+    };
+    let has_both = || {
+        ["\"check_fails\"", "\"backend_down\""]
+            .iter()
+            .all(|kind| problems("ha1").iter().any(|found| found == kind))
+    };
+    lab.wait_for("both failures to be problems", PATIENCE, has_both)?;
+    let listener =
+        lab.machine("ha2")?.namespace().within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 8008)))?;
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let _ = std::io::Write::write_all(&mut client, b"HTTP/1.0 200 OK\r\n\r\n");
+        }
+    });
+    for node in lab.nodes() {
+        let is_well =
+            || holder(node).as_deref() == Some("ha2") && node.command().arg("status").succeed().is_ok();
+        let found = lab.wait_for("a status without problems", PATIENCE, is_well);
+        assert!(found.is_ok(), "{}: {:?}", node.name(), problems(node.name()));
+    }
+    Ok(())
 }

@@ -8,7 +8,7 @@ use super::super::options::Options;
 use super::super::report::{FileReport, Severity};
 use super::super::services::{Listener, Service};
 use super::access::{EVERYWHERE, set_networks};
-use super::keywords::{BIND, BIND_WITH_VALUE};
+use super::keywords::{BIND, BIND_WITH_VALUE, Context};
 use super::proxy::Proxy;
 use super::server::Parameters;
 use super::syntax::Line;
@@ -33,7 +33,21 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
         }
         let is_ipv6_only = parameters.has("v6only");
         let mut options = Options::default();
-        parameters.apply(BIND, &format!("`bind {addresses}`"), service, &mut options, report);
+        parameters.apply(
+            (&[BIND], Context::default()),
+            &format!("`bind {addresses}`"),
+            service,
+            &mut options,
+            report,
+        );
+        let has_others = addresses.contains([',', '-'])
+            || lines
+                .iter()
+                .any(|other| other.number != line.number && matches!(other.word(0), "bind" | "maxconn"));
+        if has_others && options.remove(key::SERVICE_MAX_CONNECTIONS).is_some() {
+            let reason = "chinthe limits the connections of a whole service, not those of one address";
+            report.left_out(line.number, format!("`maxconn` of `bind {addresses}`: {reason}"));
+        }
         service.options.extend(options);
         for text in addresses.split(',').filter(|text| !text.is_empty()) {
             add_addresses(text, is_ipv6_only, line.number, service, report);

@@ -1,328 +1,396 @@
-//! The health check of a `backend` or `listen` section: `option httpchk` and its relatives with their rules.
+//! The health check of a `backend` or `listen` section: `option httpchk` and its relatives, and the parameters of each server.
 
 use std::time::Duration;
-
-use chinthe_config::Pattern;
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity, contains};
 use super::super::services::Service;
-use super::super::toml_text::{list, step};
-use super::http_check::{Answer, Request};
-use super::parse_duration;
-use super::proxy::CHECKS;
-use super::server::Parameters;
+use super::super::toml_text::{list, step, step_with};
+use super::super::words::bytes;
+use super::command::Command;
+use super::proxy::{CHECKS, Proxy};
+use super::request::Request;
+use super::rules::{self, CODES, Connect, OTHER_CHECK, Rule, codes_text, parse_address, send_step};
+use super::server::{Parameters, Server};
 use super::syntax::Line;
+use super::{Surroundings, parse_duration};
 use chinthe_config::options as key;
 
-/// haproxy's default interval between health checks.
+/// haproxy's default interval between health checks, and between questions to an agent.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-const OTHER_ADDRESS: &str = "chinthe checks the address that clients are sent to";
-pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the same";
 const UNUSED: &str = "haproxy ignores it, because the section has another kind of health check";
 
+/// `timeout connect` and `timeout check`.
+pub(super) type Timeouts = [Option<Duration>; 2];
+
+/// The parameter of a server that can't be carried over, with the reason.
+type Refusal = (&'static str, &'static str);
+
 /// What all servers of a section have in common.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone)]
 pub(super) struct HealthCheck {
     /// Options of `service.check`.
     options: Options,
-    /// Whether the connection is encrypted, if the servers' `check-ssl` doesn't decide.
-    tls: Option<bool>,
-    connect_timeout: Duration,
-    /// `timeout check`.
-    answer_timeout: Option<Duration>,
+    /// The first connection.
+    connect: Connect,
+    /// What follows on it, and on further connections.
+    rules: Vec<Rule>,
+    command: Option<Command>,
+    timeouts: Timeouts,
 }
 
 impl HealthCheck {
+    /// A connection to the server.
+    pub(super) fn plain(timeouts: Timeouts) -> Self {
+        let connect = Connect { is_default: true, ..Connect::default() };
+        Self { options: Options::default(), connect, rules: Vec::new(), command: None, timeouts }
+    }
+
     /// Reads the lines of a section whose servers have health checks.
     pub(super) fn read(
-        lines: &[&Line],
-        (connect_timeout, answer_timeout): (Duration, Option<Duration>),
+        (back, lines): (&Proxy<'_>, &[&Line]),
+        timeouts: Timeouts,
+        surroundings: Surroundings<'_>,
         service: &mut Service,
         report: &mut FileReport<'_>,
     ) -> Self {
-        let mut check = Self { connect_timeout, answer_timeout, ..Self::default() };
+        let mut check = Self::plain(timeouts);
         let option =
             lines.iter().copied().rfind(|line| line.word(0) == "option" && contains(CHECKS, line.word(1)));
         let name = option.map_or("", |line| line.word(1));
         let rules = if name == "httpchk" { "http-check" } else { name };
-        let is_rule = |line: &&Line| matches!(line.word(0), "tcp-check" | "http-check" | "external-check");
+        let is_rule = |line: &&Line| {
+            matches!(line.word(0), "tcp-check" | "http-check" | "external-check")
+                && line.word(1) != "send-state"
+        };
         let (rules, unused): (Vec<&Line>, Vec<&Line>) =
             lines.iter().copied().filter(is_rule).partition(|line| line.word(0) == rules);
         for line in unused {
             report.note(line.number, format!("{}: {UNUSED}", line.quote()));
         }
-        let arguments: Vec<&str> = option.map(|line| line.after(2).collect()).unwrap_or_default();
-        let unsupported = match name {
-            "tcp-check" => check.read_steps(&rules),
-            "httpchk" => check.read_http(&arguments, &rules),
-            "external-check" => check.read_command(&rules, service),
-            "" => None,
-            _ => (!check.set_preset(name, &arguments)).then_some(OTHER_CHECK).map(|reason| (None, reason)),
+        let Some(option) = option else { return check };
+        let arguments: Vec<&str> = option.after(2).collect();
+        let outcome = match (name, &arguments[..]) {
+            ("tcp-check", []) => rules.iter().try_for_each(|line| {
+                check.rules.extend(rules::read(line).map_err(|reason| (*line, reason))?);
+                Ok(())
+            }),
+            ("httpchk", _) => check.read_http(back, option, &rules),
+            ("external-check", []) => {
+                check.command = Command::read(back, lines, service, surroundings.host, report);
+                check.command.as_ref().map(drop).ok_or((option, "it has no `external-check command`"))
+            }
+            _ => check.set_preset(name, &arguments).then_some(()).ok_or((option, OTHER_CHECK)),
         };
-        let invalid = || (!check.options.is_valid_check()).then_some((None, OTHER_CHECK));
-        if let Some((line, reason)) = unsupported.or_else(invalid)
-            && let Some(line) = line.or(option)
-        {
+        if let Some(Rule::Connect(first)) = check.rules.first() {
+            check.connect = first.clone();
+            check.rules.remove(0);
+        }
+        if let Err((line, reason)) = outcome {
             service.remark(line.number, Severity::Decide, &line.quote(), reason, report);
-            check.options = Options::default();
+            return Self::plain(timeouts);
         }
         check
     }
 
-    /// The health checks of other protocols. Returns whether there is one.
+    /// The health checks of other protocols. Returns whether there is one with these arguments.
     fn set_preset(&mut self, name: &str, arguments: &[&str]) -> bool {
-        let kind = match name {
-            "ssl-hello-chk" => "tls",
-            "smtpchk" => "smtp",
-            "mysql-check" => "mysql",
-            "pgsql-check" => "postgres",
-            "redis-check" => "redis",
-            "ldap-check" => {
-                // An anonymous bind, and its successful result (RFC 4511 section 4.2).
-                let bind = step("send_hex", "30 0c 02 01 01 60 07 02 01 03 04 00 80 00");
-                return self.options.set_steps(&[bind, step("expect", r"(?s-u)^\x30.+\x61.\x0a\x01\x00")]);
+        let (kind, user, login) = match (name, arguments) {
+            ("ssl-hello-chk", []) => ("tls-hello", None, None),
+            ("redis-check", []) => ("redis", None, None),
+            ("pgsql-check", ["user", user]) => ("postgres", Some(user), None),
+            ("mysql-check", []) => ("mysql", None, Some("none")),
+            ("mysql-check", ["user", user]) => ("mysql", Some(user), Some("post-41")),
+            ("mysql-check", ["user", user, login @ ("pre-41" | "post-41")]) => {
+                ("mysql", Some(user), Some(*login))
             }
+            ("smtpchk", [verb @ ("HELO" | "EHLO"), domain]) => {
+                return self.set_steps(smtp_steps(verb, domain));
+            }
+            // haproxy ignores other arguments.
+            ("smtpchk", [] | [_] | [_, _]) => return self.set_steps(smtp_steps("HELO", "localhost")),
+            ("ldap-check", []) => return self.set_steps(ldap_steps()),
             _ => return false,
         };
-        self.options.set_text(key::SERVICE_CHECK_TYPE, kind);
-        match arguments {
-            ["user", user, ..] => self.options.set_text(key::SERVICE_CHECK_USER, user),
-            _ => true,
-        }
+        self.options.set_text(key::SERVICE_CHECK_TYPE, kind)
+            && user.is_none_or(|user| self.options.set_text(key::SERVICE_CHECK_USER, user))
+            && login.is_none_or(|login| self.options.set_text(key::SERVICE_CHECK_LOGIN, login))
     }
 
-    /// Reads `tcp-check` rules. Returns the first one that chinthe can't carry out, with the reason.
-    fn read_steps<'s>(&mut self, rules: &[&'s Line]) -> Unsupported<'s> {
-        let mut steps = Vec::new();
-        let mut is_connected = false;
-        for line in rules {
-            let arguments: Vec<&str> = line.after(2).collect();
-            let step = match (line.word(1), &arguments[..]) {
-                ("comment" | "set-var" | "unset-var", _) => continue,
-                ("connect", _) if is_connected || !steps.is_empty() => {
-                    return Some((Some(line), "chinthe's health checks have one connection"));
-                }
-                ("connect", options) => {
-                    is_connected = true;
-                    if let Err(reason) = self.read_connect(options) {
-                        return Some((Some(line), reason));
-                    }
-                    continue;
-                }
-                ("send" | "send-lf", [text, ..]) if !text.contains("%[") => Some(send_step(text)),
-                ("send-binary", [hex, ..]) => Some(step("send_hex", hex)),
-                ("expect", options) => Expect::read(options).and_then(Expect::into_step),
-                _ => None,
-            };
-            let Some(step) = step else { return Some((Some(line), OTHER_CHECK)) };
-            steps.push(step);
-        }
-        (!self.options.set_steps(&steps)).then_some((None, OTHER_CHECK))
+    fn set_steps(&mut self, steps: Vec<String>) -> bool {
+        self.rules = steps.into_iter().map(Rule::Step).collect();
+        true
     }
 
-    /// Reads the options of a `connect` rule.
-    fn read_connect(&mut self, options: &[&str]) -> Result<(), &'static str> {
-        let mut words = options.iter();
-        let mut is_like_server = options.is_empty();
-        while let Some(word) = words.next() {
-            match *word {
-                "default" => is_like_server = true,
-                "linger" => {}
-                "comment" | "alpn" => drop(words.next()),
-                "ssl" => self.tls = Some(true),
-                "sni" => drop(words.next().map(|name| self.options.set_text(key::SERVICE_CHECK_HOST, name))),
-                "port" => {
-                    let port = words.next().copied().unwrap_or_default();
-                    if !self.options.set(key::SERVICE_CHECK_PORT, port) {
-                        return Err(OTHER_CHECK);
-                    }
+    /// Reads `option httpchk` with its `http-check` rules. Returns the first line that chinthe can't carry out, with the reason.
+    fn read_http<'s>(
+        &mut self,
+        back: &Proxy<'_>,
+        option: &'s Line,
+        lines: &[&'s Line],
+    ) -> Result<(), (&'s Line, &'static str)> {
+        let mut rules = Vec::new();
+        // The rules of a section replace the request of an inherited `option httpchk`, too.
+        let mut is_inherited = !back.contains(option);
+        let mut first_request = None;
+        for line in lines {
+            let own = rules::read(line).map_err(|reason| (*line, reason))?;
+            if line.word(1) == "disable-on-404" {
+                self.options.set(key::SERVICE_CHECK_DRAIN_STATUS, 404);
+            } else if !back.contains(line) {
+                is_inherited = false;
+            }
+            first_request = first_request.or((line.word(1) == "send").then_some(*line));
+            rules.extend(own);
+        }
+        let is_replaced = is_inherited && !rules.is_empty();
+        let of_option =
+            Request::of_option(&option.after(2).collect::<Vec<_>>()).map_err(|reason| (option, reason))?;
+        let start = usize::from(matches!(rules.first(), Some(Rule::Connect(_))));
+        let request = match (rules.get(start).cloned(), first_request) {
+            (Some(Rule::Request(request)), Some(line)) => {
+                rules.remove(start);
+                match (is_replaced, line.number < option.number) {
+                    (true, _) => request,
+                    (false, true) => of_option.or(request),
+                    (false, false) => request.or(of_option),
                 }
-                "addr" => return Err(OTHER_ADDRESS),
-                _ => return Err(OTHER_CHECK),
             }
-        }
-        if !is_like_server {
-            // Without `default`, the server's `check-ssl` doesn't count.
-            self.tls.get_or_insert(false);
-        }
-        Ok(())
-    }
-
-    /// Reads `option httpchk` with its `http-check` rules. Returns the first one that chinthe can't carry out, with the reason.
-    fn read_http<'s>(&mut self, arguments: &[&str], rules: &[&'s Line]) -> Unsupported<'s> {
-        let mut request = Request::new(arguments);
-        let mut answer = Answer::default();
-        let mut has_request = false;
-        for line in rules {
-            let words: Vec<&str> = line.after(2).collect();
-            let result = match line.word(1) {
-                "connect" if !has_request => self.read_connect(&words),
-                "send" if !has_request => {
-                    has_request = true;
-                    request.read(&words)
-                }
-                "connect" | "send" => Err("chinthe's health checks have one request"),
-                "expect" => Expect::read(&words).and_then(|expect| answer.add(&expect)).ok_or(OTHER_CHECK),
-                "send-state" | "disable-on-404" | "comment" | "set-var" | "unset-var" => Ok(()),
-                _ => Err(OTHER_CHECK),
-            };
-            if let Err(reason) = result {
-                return Some((Some(line), reason));
+            _ if is_replaced => {
+                let reason =
+                    "haproxy sends no request, because the section has its own rules: repeat this line there";
+                return Err((option, reason));
             }
-        }
-        let is_set = if request.is_simple() {
-            self.options.set_text(key::SERVICE_CHECK_TYPE, "http");
-            if request.method != "GET" {
-                self.options.set_text(key::SERVICE_CHECK_METHOD, &request.method);
-            }
-            let host = request
-                .headers
-                .first()
-                .is_none_or(|(_, host)| self.options.set_text(key::SERVICE_CHECK_HOST, host));
-            let status = answer
-                .status()
-                .is_none_or(|status| self.options.set_text(key::SERVICE_CHECK_STATUS, &status));
-            let body = answer.body.is_none_or(|body| self.options.set_text(key::SERVICE_CHECK_BODY, &body));
-            host && status && body && self.options.set_text(key::SERVICE_CHECK_PATH, &request.path)
-        } else {
-            // Only a conversation can have other headers, or a body.
-            let mut steps = vec![send_step(&request.text()), step("expect", &answer.status_line())];
-            steps.extend(answer.body.map(|body| step("expect", &body)));
-            self.options.set_steps(&steps)
+            _ => of_option,
         };
-        (!is_set).then_some((None, OTHER_CHECK))
-    }
-
-    /// Reads `external-check command`. haproxy gives the addresses of the listener and of the server to the command.
-    fn read_command<'s>(&mut self, rules: &[&'s Line], service: &Service) -> Unsupported<'s> {
-        let command = rules.iter().rfind(|line| line.word(1) == "command").map(|line| line.word(2));
-        let Some(command) = command.filter(|command| !command.is_empty()) else {
-            return Some((None, OTHER_CHECK));
-        };
-        // In a `backend`, there is no listener.
-        let listener = service.listen.first().filter(|_| service.origin.starts_with("listen "));
-        let (host, port) = listener.map_or(("NOT_USED".to_owned(), "NOT_USED".to_owned()), |listener| {
-            (listener.address.ip().to_string(), listener.address.port().to_string())
-        });
-        let script = r#"exec "$0" "$@" "$CHINTHE_ADDRESS" "$CHINTHE_PORT""#;
-        let command = ["/bin/sh", "-c", script, command, &host, &port];
-        self.options.set_text(key::SERVICE_CHECK_TYPE, "exec");
-        (!self.options.set(key::SERVICE_CHECK_COMMAND, list(command))).then_some((None, OTHER_CHECK))
+        if matches!(rules.last(), Some(Rule::Request(_))) {
+            rules.push(Rule::Status((200..400).collect()));
+        }
+        // The first answer's status is an option. Without any rule about that answer, its default is haproxy's.
+        let count =
+            rules[start..].iter().take_while(|rule| matches!(rule, Rule::Status(_) | Rule::Step(_))).count();
+        let mut codes: Vec<u16> = CODES.collect();
+        for rule in rules.extract_if(start..start + count, |rule| matches!(rule, Rule::Status(_))) {
+            codes.retain(|code| matches!(&rule, Rule::Status(accepted) if accepted.contains(code)));
+        }
+        let text = request.text();
+        let is_set = bytes(&text) == text.as_bytes()
+            && self.options.set_text(key::SERVICE_CHECK_TYPE, "http")
+            && self.options.set_text(key::SERVICE_CHECK_REQUEST, &text)
+            && (count == 0 || self.options.set_text(key::SERVICE_CHECK_STATUS, &codes_text(&codes)));
+        self.rules = rules;
+        is_set.then_some(()).ok_or((option, OTHER_CHECK))
     }
 
     /// Adds the health check of a server to its `options`, which already have the intervals.
-    ///
-    /// `host` and `port` are the server's own. Returns the parameter that can't be carried over, with the reason.
     pub(super) fn add_to(
         &self,
-        parameters: &Parameters<'_>,
-        (host, port): (&str, u16),
+        server: &Server<'_>,
+        surroundings: Surroundings<'_>,
         options: &mut Options,
-    ) -> Option<(&'static str, &'static str)> {
-        let own = std::mem::replace(options, self.options.clone());
-        options.extend(own);
-        if let Some(value) =
-            parameters.value("port").filter(|_| self.options.get(key::SERVICE_CHECK_PORT).is_none())
-        {
-            options.set(key::SERVICE_CHECK_PORT, value);
+    ) -> Result<(), Refusal> {
+        let mut check = options.clone();
+        if !server.parameters.has("check") {
+            check.set_text(key::SERVICE_CHECK_TYPE, "none");
+        } else if let Some(command) = &self.command {
+            check.set_text(key::SERVICE_CHECK_TYPE, "exec");
+            check.set(key::SERVICE_CHECK_COMMAND, list(command.words(server)));
+        } else {
+            check.extend(self.options.clone());
+            self.add_connections(server, surroundings, &mut check)?;
         }
-        if options.get(key::SERVICE_CHECK_PORT) == Some(&port.to_string()) {
-            options.remove(key::SERVICE_CHECK_PORT);
+        self.limit(&mut check)?;
+        if server.parameters.has("agent-check") {
+            add_agent(&server.parameters, &mut check)?;
         }
-        if let Some(name) =
-            parameters.value("check-sni").filter(|_| options.get(key::SERVICE_CHECK_HOST).is_none())
-        {
-            options.set_text(key::SERVICE_CHECK_HOST, name);
+        if check != *options && !check.is_valid_check() {
+            return Err(("check", OTHER_CHECK));
         }
-        let kind = options.get(key::SERVICE_CHECK_TYPE).unwrap_or("\"tcp\"").trim_matches('"').to_owned();
-        let is_connection = kind == "tcp" && options.get(key::SERVICE_CHECK_STEPS).is_none();
-        let mut unsupported =
-            parameters.value("addr").filter(|address| *address != host).map(|_| ("addr", OTHER_ADDRESS));
-        if parameters.has("agent-check") {
-            let port = parameters.value("agent-port").unwrap_or_default();
-            let is_agent = is_connection
-                && options.set(key::SERVICE_CHECK_PORT, port)
-                && options.set_text(key::SERVICE_CHECK_TYPE, "agent");
-            unsupported = unsupported.or((!is_agent).then_some(("agent-check", OTHER_CHECK)));
+        *options = check;
+        Ok(())
+    }
+
+    /// The connections of the check for a server. Its parameters apply where the rules leave something open.
+    fn connections(&self, parameters: &Parameters<'_>) -> Result<Vec<Connect>, Refusal> {
+        let address =
+            parameters.value("addr").map(parse_address).transpose().map_err(|reason| ("addr", reason))?;
+        let port =
+            parameters.value("port").map(str::parse::<u16>).transpose().map_err(|_| ("port", OTHER_CHECK))?;
+        // With its own address or port, a check is not like the connections of clients.
+        let is_like_clients = address.is_none() && port.is_none();
+        let sends_header = parameters.has("send-proxy") || parameters.has("send-proxy-v2");
+        let further = self
+            .rules
+            .iter()
+            .filter_map(|rule| if let Rule::Connect(connect) = rule { Some(connect) } else { None });
+        let resolve = |connect: &Connect| {
+            let mut connect = connect.clone();
+            connect.address = connect.address.or(address.map(|(address, _)| address));
+            connect.port = connect.port.or(port).or(address.and_then(|(_, port)| port));
+            if connect.is_default {
+                connect.tls |= parameters.has("check-ssl") || is_like_clients && parameters.has("ssl");
+                connect.has_header |= parameters.has("check-send-proxy") || is_like_clients && sends_header;
+                connect.server_name =
+                    connect.server_name.or(parameters.value("check-sni").map(str::to_owned));
+                connect.alpn = connect.alpn.or(parameters.value("check-alpn").map(str::to_owned));
+            }
+            connect
+        };
+        Ok(std::iter::once(&self.connect).chain(further).map(resolve).collect())
+    }
+
+    /// Whether the check of a server speaks TLS.
+    pub(super) fn is_encrypted(&self, parameters: &Parameters<'_>) -> bool {
+        let is_connection = parameters.has("check") && self.command.is_none();
+        is_connection && self.connections(parameters).is_ok_and(|all| all.iter().any(|connect| connect.tls))
+    }
+
+    fn add_connections(
+        &self,
+        server: &Server<'_>,
+        surroundings: Surroundings<'_>,
+        check: &mut Options,
+    ) -> Result<(), Refusal> {
+        let parameters = &server.parameters;
+        let connections = self.connections(parameters)?;
+        let (first, encrypted) = (&connections[0], connections.iter().find(|connect| connect.tls));
+        let is_alike = |other: &Connect| {
+            let has_same_names =
+                |tls: &Connect| (&tls.server_name, &tls.alpn) == (&other.server_name, &other.alpn);
+            (other.address, other.has_header) == (first.address, first.has_header)
+                && (!other.tls || encrypted.is_some_and(has_same_names))
+        };
+        if !connections.iter().all(is_alike) {
+            return Err((
+                "check",
+                "the connections of chinthe's health checks differ only in their port and in TLS",
+            ));
         }
-        if self.tls.unwrap_or(parameters.has("check-ssl") || parameters.has("ssl")) {
-            let is_encrypted = match &*kind {
-                "tcp" if is_connection => options.set_text(key::SERVICE_CHECK_TYPE, "tls"),
-                "tcp" | "http" | "redis" | "smtp" => options.set(key::SERVICE_CHECK_TLS, true),
-                "tls" | "exec" => true,
-                _ => false,
-            };
-            unsupported = unsupported.or((!is_encrypted).then_some(("check-ssl", OTHER_CHECK)));
+        let mut further = connections[1..].iter();
+        let steps = self.rules.iter().filter_map(|rule| match rule {
+            Rule::Connect(_) => further.next().map(|Connect { port, tls, .. }| {
+                format!(
+                    "{{ connect = {}{} }}",
+                    port.unwrap_or(server.port),
+                    if *tls { ", tls = true" } else { "" }
+                )
+            }),
+            Rule::Request(request) => Some(send_step(&request.text())),
+            Rule::Status(codes) => Some(step("expect_status", &codes_text(codes))),
+            Rule::Step(step) => Some(step.clone()),
+        });
+        let port = first.port.filter(|port| *port != server.port || server.is_record);
+        let address =
+            first.address.map(|address| address.to_string()).filter(|address| *address != server.host);
+        let is_like_clients = port.is_none() && address.is_none();
+        let header = match (first.has_header, parameters.has("send-proxy-v2")) {
+            (true, true) => Some("v2"),
+            (true, false) => Some("v1"),
+            (false, is_v2) => (is_like_clients && (is_v2 || parameters.has("send-proxy"))).then_some("none"),
+        };
+        let is_set = check.set_steps(&steps.collect::<Vec<_>>())
+            && port.is_none_or(|port| check.set(key::SERVICE_CHECK_PORT, port))
+            && address.is_none_or(|address| check.set_text(key::SERVICE_CHECK_ADDRESS, &address))
+            && header.is_none_or(|header| check.set_text(key::SERVICE_CHECK_SEND_PROXY, header));
+        if !is_set {
+            return Err(("check", OTHER_CHECK));
         }
-        if kind != "http" {
-            options.remove(key::SERVICE_CHECK_HOST);
+        let kind = self.options.get(key::SERVICE_CHECK_TYPE).unwrap_or_default().trim_matches('"');
+        let protocols =
+            ["check-proto", "proto"].into_iter().filter_map(|name| Some((name, parameters.value(name)?)));
+        let offered = encrypted.and_then(|tls| tls.alpn.as_deref()).map(|alpn| ("check-alpn", alpn));
+        let is_other = |(_, names): &(&str, &str)| names.split(',').any(|name| matches!(name, "h2" | "fcgi"));
+        if let Some((parameter, _)) = protocols.chain(offered).find(is_other).filter(|_| kind == "http") {
+            return Err((parameter, "chinthe's health checks speak HTTP/1"));
         }
-        if kind == "exec" {
-            // The command gets the server's own port.
-            options.remove(key::SERVICE_CHECK_PORT);
+        match (first.tls, kind) {
+            (false, _) => {}
+            (true, "mysql" | "postgres") => {
+                return Err(("check-ssl", "chinthe asks a database for TLS, and haproxy doesn't"));
+            }
+            (true, "") if self.rules.is_empty() => _ = check.set_text(key::SERVICE_CHECK_TYPE, "tls"),
+            (true, _) => _ = check.set(key::SERVICE_CHECK_TLS, true),
         }
-        self.limit(is_connection, options);
-        unsupported
+        encrypted.map_or(Ok(()), |connect| add_tls(connect, server, surroundings, check))
     }
 
     /// Without `timeout check`, a health check may take a whole interval, which is chinthe's default. With it, the connection
     /// may take as long as that of a client, but not longer than the interval, and the answer as long as it says.
-    fn limit(&self, is_connection: bool, options: &mut Options) {
-        let Some(answer) = self.answer_timeout else { return };
-        let interval = options.get(key::SERVICE_CHECK_INTERVAL).map(|text| text.trim_matches('"'));
+    fn limit(&self, check: &mut Options) -> Result<(), Refusal> {
+        let [connect, Some(answer)] = self.timeouts else { return Ok(()) };
+        let interval = check.get(key::SERVICE_CHECK_INTERVAL).map(|text| text.trim_matches('"'));
         let interval = interval.and_then(parse_duration).unwrap_or(INTERVAL);
-        let limit = if is_connection { self.connect_timeout.min(interval) } else { answer };
-        if limit != interval {
-            options.set_duration(key::SERVICE_CHECK_TIMEOUT, limit);
-        }
+        let waits_for_answer =
+            self.options != Options::default() || self.rules.iter().any(|rule| matches!(rule, Rule::Step(_)));
+        let limit = if waits_for_answer { answer } else { connect.unwrap_or(interval).min(interval) };
+        let is_set = limit == interval || check.set_duration(key::SERVICE_CHECK_TIMEOUT, limit);
+        is_set.then_some(()).ok_or(("check", "`timeout check` is too long"))
     }
 }
 
-/// The line that chinthe can't carry out, or the whole check, with the reason.
-type Unsupported<'s> = Option<(Option<&'s Line>, &'static str)>;
-
-/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary.
-fn send_step(text: &str) -> String {
-    let bytes: Option<Vec<u8>> = text.chars().map(|c| u8::try_from(c).ok()).collect();
-    let Some(bytes) = bytes.filter(|bytes| !bytes.is_ascii()) else { return step("send", text) };
-    step("send_hex", &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))
+fn add_tls(
+    connect: &Connect,
+    server: &Server<'_>,
+    surroundings: Surroundings<'_>,
+    check: &mut Options,
+) -> Result<(), Refusal> {
+    // chinthe would send the backend's name, and haproxy sends none.
+    let has_name = server.host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err();
+    let name = connect.server_name.as_deref().or(has_name.then_some("off"));
+    if !name.is_none_or(|name| check.set_text(key::SERVICE_CHECK_SERVER_NAME, name)) {
+        return Err(("check-sni", OTHER_CHECK));
+    }
+    if !connect.alpn.as_ref().is_none_or(|alpn| check.set(key::SERVICE_CHECK_ALPN, list(alpn.split(',')))) {
+        return Err(("check-alpn", OTHER_CHECK));
+    }
+    let Some(file) = server.parameters.value("crt") else { return Ok(()) };
+    let folder = surroundings.global("crt-base").filter(|_| !file.starts_with('/'));
+    let file = folder.map_or(file.to_owned(), |folder| format!("{}/{file}", folder.trim_end_matches('/')));
+    if !file.starts_with('/') || !check.set_text(key::SERVICE_CHECK_CERTIFICATE_FILE, &file) {
+        return Err(("crt", "chinthe needs the file's whole path"));
+    }
+    // haproxy looks for the key in a second file.
+    let key_file = format!("{file}.key");
+    if (surroundings.host.file)(&key_file).is_some() {
+        check.set_text(key::SERVICE_CHECK_KEY_FILE, &key_file);
+    }
+    Ok(())
 }
 
-/// An `expect` rule: `! status 500`, or `string PONG`.
-pub(super) struct Expect<'w> {
-    pub(super) is_negated: bool,
-    pub(super) kind: &'w str,
-    pub(super) pattern: &'w str,
+fn add_agent(parameters: &Parameters<'_>, check: &mut Options) -> Result<(), Refusal> {
+    // Without `agent-addr`, the agent is at the address of the health check.
+    let address = parameters.value("agent-addr").or(parameters.value("addr"));
+    let address = address.map(parse_address).transpose().map_err(|reason| ("agent-addr", reason))?;
+    let interval = parameters.value("agent-inter").map_or(Some(INTERVAL), parse_duration);
+    let is_set = check.set(key::SERVICE_CHECK_AGENT_PORT, parameters.value("agent-port").unwrap_or_default())
+        && address.is_none_or(|(address, _)| {
+            check.set_text(key::SERVICE_CHECK_AGENT_ADDRESS, &address.to_string())
+        })
+        && parameters
+            .value("agent-send")
+            .is_none_or(|text| check.set_text(key::SERVICE_CHECK_AGENT_SEND, text))
+        && interval.is_some_and(|interval| check.set_duration(key::SERVICE_CHECK_AGENT_INTERVAL, interval));
+    is_set.then_some(()).ok_or(("agent-check", OTHER_CHECK))
 }
 
-impl<'w> Expect<'w> {
-    fn read(words: &[&'w str]) -> Option<Self> {
-        const WITH_VALUE: &str =
-            "min-recv comment ok-status error-status tout-status on-success on-error status-code";
-        let mut words = words.iter().copied().peekable();
-        while words.next_if(|word| contains(WITH_VALUE, word)).is_some() {
-            words.next();
-        }
-        let is_negated = words.next_if_eq(&"!").is_some();
-        Some(Self { is_negated, kind: words.next()?, pattern: words.next()? })
-    }
+/// haproxy accepts every code of success, but a greeting of one line only.
+fn smtp_steps(verb: &str, domain: &str) -> Vec<String> {
+    let first_line = |pattern| step_with("expect", pattern, &["min_bytes = 4".to_owned()]);
+    vec![
+        first_line(r"^2[0-9][0-9][ \r]"),
+        send_step(&format!("{verb} {domain}\r\n")),
+        step("expect", r"(?-u)^(2[0-9][0-9]-.*\n)*2[0-9][0-9][ \r]"),
+        send_step("QUIT\r\n"),
+        first_line(r"^2[0-9][0-9][ \r-]"),
+    ]
+}
 
-    /// The regular expression for `string` and `rstring`.
-    pub(super) fn expression(&self) -> Option<String> {
-        match self.kind {
-            _ if self.is_negated => None,
-            "string" => Some(Pattern::escape(self.pattern)),
-            "rstring" => Pattern::new(self.pattern).is_ok().then(|| self.pattern.to_owned()),
-            _ => None,
-        }
-    }
-
-    fn into_step(self) -> Option<String> {
-        match self.kind {
-            "binary" if !self.is_negated => Some(step("expect_hex", self.pattern)),
-            _ => Some(step("expect", &self.expression()?)),
-        }
-    }
+/// An anonymous bind, and its successful result (RFC 4511 section 4.2). A length is one byte, or a count and further bytes.
+fn ldap_steps() -> Vec<String> {
+    const LENGTH: &str = r"([\x00-\x7f]|\x81.|\x82..|\x83...|\x84....)";
+    vec![
+        step("send_hex", "30 0c 02 01 01 60 07 02 01 03 04 00 80 00"),
+        step("expect", &format!(r"(?s-u)^\x30{LENGTH}\x02\x01\x01\x61{LENGTH}\x0a\x01\x00")),
+    ]
 }

@@ -5,7 +5,9 @@
 
 use super::super::options::Options;
 use super::super::report::Severity::{self, Decide, LeftOut, Note};
+use super::logs::set_log_server;
 use super::parse_duration;
+use super::rules::OTHER_CHECK;
 
 /// A row of a table: the fate of keywords, which are separated by spaces.
 ///
@@ -19,6 +21,8 @@ pub(super) enum Fate {
     Sets(fn(&[&str], &mut Options) -> bool),
     /// Like `Sets`, for a line that protects the service: if it can't be converted, the service is disabled.
     Protects(fn(&[&str], &mut Options) -> bool),
+    /// Like `Sets`, but chinthe then behaves only similarly. The keyword is reported with this explanation.
+    Approximates(fn(&[&str], &mut Options) -> bool, &'static str),
     /// Like `Sets`, for a line about logs. It is reported with this explanation if they aren't sent to a log server.
     Logs(fn(&[&str], &mut Options) -> bool, &'static str),
     /// The keyword is reported with this explanation. [`Severity::Decide`] disables the service.
@@ -27,13 +31,19 @@ pub(super) enum Fate {
     Http(Severity, &'static str),
     /// Like `Reported`, but the keyword has no effect unless a server has `check`.
     Check(Severity, &'static str),
+    /// Is left out with this explanation, but has no effect unless a health check speaks TLS.
+    Tls(&'static str),
+    /// Changes the lines about connections. That is left out if a log server gets them.
+    LogLines,
     /// `health_check` reads it. It has no effect unless a server has `check`.
     HealthCheck,
     /// The other files of this module read it.
     Structure,
 }
 
-use Fate::{Check, HealthCheck, Http, Logs, Protects, Reported, Sets, Structure};
+use Fate::{
+    Approximates, Check, HealthCheck, Http, LogLines, Logs, Protects, Reported, Sets, Structure, Tls,
+};
 use chinthe_config::options::{self as key, Setting};
 
 /// What decides whether a keyword has an effect.
@@ -43,6 +53,8 @@ pub(super) struct Context {
     pub(super) is_http: bool,
     /// Whether servers have health checks.
     pub(super) is_checked: bool,
+    /// Whether the health check of a server speaks TLS.
+    pub(super) is_encrypted: bool,
     /// Whether logs are sent to a log server.
     pub(super) has_log_server: bool,
 }
@@ -74,7 +86,14 @@ impl<'w> Keyword<'w> {
         match self.fate {
             Sets(set) | Protects(set) if set(self.arguments, options) => None,
             Logs(set, _) if context.has_log_server && set(self.arguments, options) => None,
-            Protects(_) => Some((Decide, NO_ROUTING)),
+            Approximates(set, reason) if set(self.arguments, options) => Some((LeftOut, reason)),
+            Protects(_) | Approximates(..) => Some((Decide, NO_ROUTING)),
+            Tls(reason) if context.is_encrypted => Some((LeftOut, reason)),
+            Tls(_) => Some((Note, ONLY_WITH_TLS)),
+            LogLines if context.has_log_server => {
+                Some((LeftOut, "chinthe logs every connection, in a format of its own"))
+            }
+            LogLines => Some((Note, HAPROXYS_LOGS)),
             Logs(_, reason) => Some((Note, reason)),
             Sets(_) => Some((LeftOut, "not supported; the default applies")),
             Http(..) if !context.is_http => Some((Note, "has no effect without `mode http`")),
@@ -90,8 +109,15 @@ impl<'w> Keyword<'w> {
 /// A line that neither this version nor the reader of the report can judge.
 pub(super) const UNKNOWN: (Severity, &str) = (Decide, "unknown keyword");
 
-fn first<'w>(words: &[&'w str]) -> &'w str {
-    words.first().copied().unwrap_or_default()
+/// The keywords of a table that are carried over.
+pub(super) fn converted(table: &[Row]) -> impl Iterator<Item = &'static str> {
+    let rows = table.iter().filter(|(fate, _)| matches!(fate, Sets(_) | HealthCheck | Structure));
+    rows.flat_map(|(_, keywords)| keywords.split_whitespace())
+}
+
+/// The only word. It is empty if there are several, so that no word is ignored.
+fn only<'w>(words: &[&'w str]) -> &'w str {
+    if let [word] = words { word } else { "" }
 }
 
 pub(super) const NO_ROUTING: &str = "chinthe doesn't look into connections to choose or refuse them";
@@ -109,13 +135,14 @@ const NOT_NEEDED: &str = "not needed";
 pub(super) const FRONT: &[Row] = &[
     (Structure, "bind default_backend use_backend timeout/client"),
     (
-        Sets(|words, options| words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, first(words))),
+        Sets(|words, options| words == ["0"] || options.set(key::SERVICE_MAX_CONNECTIONS, only(words))),
         "maxconn",
     ),
-    (Sets(|words, options| options.set(key::PROXY_BACKLOG, first(words))), "backlog"),
+    (Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))), "backlog"),
     (Reported(LeftOut, "not supported; `timeout client` ends these connections"), "timeout/client-fin"),
     (Http(LeftOut, "an outer load balancer can ask chinthe's `/readyz` or `/active`"), "monitor-uri monitor"),
-    (Reported(Note, NOT_NEEDED), "monitor-net option/tcp-smart-accept"),
+    (Reported(Note, NOT_NEEDED), "option/tcp-smart-accept"),
+    (Reported(LeftOut, "these clients reach the servers, too"), "monitor-net"),
     (Sets(|words, options| set_duration(key::SERVICE_KEEPALIVE, words, options)), "clitcpka-idle"),
     (Reported(Note, KEEPALIVE), "option/clitcpka clitcpka-*"),
     (Reported(Decide, "chinthe doesn't limit the rate of connections"), "rate-limit"),
@@ -126,28 +153,18 @@ pub(super) const FRONT: &[Row] = &[
 pub(super) const BACK: &[Row] = &[
     (
         Structure,
-        "server server-template dispatch default-server timeout/connect timeout/server timeout/check timeout/tunnel \
-         option/tcp-check",
+        "server server-template dispatch default-server timeout/connect timeout/server timeout/tunnel",
     ),
     (Sets(set_balance), "balance"),
     (Reported(Note, RETRIES), "retries retry-on redispatch option/redispatch"),
-    (Check(Note, NOT_NEEDED), "tcp-check/comment http-check/comment external-check/path"),
-    (Check(Note, "a server with this status gets no new connections"), "http-check/disable-on-404"),
-    (Check(LeftOut, "servers don't learn their own state"), "http-check/send-state"),
-    (
-        HealthCheck,
-        "option/httpchk option/ssl-hello-chk option/smtpchk option/mysql-check option/pgsql-check option/redis-check \
-         option/ldap-check option/external-check option/spop-check tcp-check http-check external-check",
-    ),
     (Reported(LeftOut, "chinthe uses one backup at a time"), "option/allbackups"),
+    // The last two are the id of a TLS session. A client that keeps its server can resume its sessions.
     (
-        Sets(|_, options| options.set_text(key::SERVICE_BALANCE, "source")),
-        "stick/on/src stick/match/src stick/store-request/src",
-    ),
-    // The id of a TLS session. A client that keeps its server can resume its sessions.
-    (
-        Sets(|_, options| options.set_text(key::SERVICE_BALANCE, "source")),
-        "stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
+        Approximates(
+            |_, options| options.set_text(key::SERVICE_BALANCE, "source"),
+            "chinthe has no stick tables. With `balance = \"source\"`, a client keeps its server until one fails or returns",
+        ),
+        "stick/on/src stick/match/src stick/store-request/src stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
     ),
     (Reported(Decide, "chinthe doesn't remember which server a client had"), "stick"),
     (Http(Decide, "chinthe doesn't remember which server a client had"), "cookie appsession"),
@@ -164,18 +181,42 @@ pub(super) const BACK: &[Row] = &[
     (Sets(|words, options| set_duration(key::SERVICE_TIMEOUT_QUEUE, words, options)), "timeout/queue"),
     (
         Reported(Note, NOT_NEEDED),
-        "option/tcp-smart-connect option/abortonclose option/prefer-last-server option/persist \
-         fullconn hash-type hash-balance-factor load-server-state-from-file force-persist ignore-persist persist \
+        "option/tcp-smart-connect option/prefer-last-server fullconn hash-type load-server-state-from-file/none \
          max-keep-alive-queue",
+    ),
+    (
+        Reported(LeftOut, "a server also gets the data of a client that has closed its side while it waited"),
+        "option/abortonclose",
+    ),
+    (
+        Reported(LeftOut, "chinthe doesn't remember which server a client had"),
+        "option/persist force-persist ignore-persist persist",
+    ),
+    (Reported(LeftOut, "a client keeps its server under any load"), "hash-balance-factor"),
+    (
+        Reported(LeftOut, "chinthe doesn't read the states of servers from a file"),
+        "load-server-state-from-file",
     ),
     (Http(Note, NOT_NEEDED), "http-reuse http-send-name-header"),
     (Http(Decide, HTTP_UNREAD), "use-fcgi-app"),
 ];
 
+/// Lines of `backend` about health checks. `rules` has the words of `tcp-check` and `http-check`.
+pub(super) const BACK_CHECK: &[Row] = &[
+    (Structure, "option/tcp-check timeout/check"),
+    (
+        HealthCheck,
+        "option/httpchk option/ssl-hello-chk option/smtpchk option/mysql-check option/pgsql-check option/redis-check \
+         option/ldap-check option/external-check tcp-check http-check external-check/command external-check/path",
+    ),
+    (Check(LeftOut, "servers don't learn their own state"), "http-check/send-state"),
+    (Check(Decide, OTHER_CHECK), "option/spop-check"),
+];
+
 /// Lines of all kinds of proxies.
 pub(super) const ANY: &[Row] = &[
-    (Structure, "mode"),
-    (Sets(|_, options| options.set(key::SERVICE_ENABLED, false)), "disabled"),
+    (Structure, "mode/tcp mode/http"),
+    (Sets(|words, options| words.is_empty() && options.set(key::SERVICE_ENABLED, false)), "disabled"),
     (Reported(Note, "has an effect only through the lines that use it"), "acl stick-table declare"),
     (
         Reported(Note, "chinthe has its own status page and metrics"),
@@ -198,22 +239,26 @@ pub(super) const ANY: &[Row] = &[
     (Reported(Note, HAPROXYS_LOGS), "tcp-request/content/capture tcp-request/content/set-log-level"),
     (
         Logs(
-            |_, options| options.set_text(key::SERVICE_LOG, "tcplog"),
+            |words, options| words.is_empty() && options.set_text(key::SERVICE_LOG, "tcplog"),
             "`log = \"tcplog\"` in a service writes the same lines",
         ),
         "option/tcplog",
     ),
     (Logs(set_log_server, HAPROXYS_LOGS), "log"),
-    (Reported(Note, HAPROXYS_LOGS), "log-format* log-tag log-steps error-log-format"),
+    (
+        LogLines,
+        "log-format* log-tag log-steps error-log-format option/dontlog-normal option/logasap option/tcplog/clf",
+    ),
+    (Reported(LeftOut, "chinthe ends connections in an orderly way, not with a reset"), "option/nolinger"),
     (
         Reported(Note, HAPROXYS_LOGS),
-        "option/httplog option/dontlognull option/dontlog-normal option/log-separate-errors \
-         option/logasap option/httpslog option/log-health-checks option/http-no-delay",
+        "option/httplog option/dontlognull option/log-separate-errors \
+         option/httpslog option/log-health-checks option/http-no-delay",
     ),
     (
         Reported(Note, NOT_NEEDED),
         "description id guid enabled grace bind-process option/socket-stats option/contstats option/splice-* \
-         option/nolinger option/idle-close-on-response timeout/http-request timeout/http-keep-alive timeout/tarpit",
+         option/idle-close-on-response timeout/http-request timeout/http-keep-alive timeout/tarpit",
     ),
     (
         Http(Decide, HTTP_UNREAD),
@@ -239,10 +284,10 @@ pub(super) const ANY: &[Row] = &[
 
 /// Lines of `global`.
 pub(super) const GLOBAL: &[Row] = &[
-    (Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, first(words))), "maxconn"),
-    (Sets(|words, options| options.set(key::PROXY_WORKERS, first(words))), "nbthread"),
-    (Sets(|_, options| options.set(key::PROXY_SPLICE, false)), "nosplice"),
-    (Sets(|_, options| options.set_text(key::PROXY_SPIN, "1ms")), "busy-polling"),
+    (Sets(|words, options| options.set(key::PROXY_MAX_CONNECTIONS, only(words))), "maxconn"),
+    (Sets(|words, options| options.set(key::PROXY_WORKERS, only(words))), "nbthread"),
+    (Sets(|words, options| words.is_empty() && options.set(key::PROXY_SPLICE, false)), "nosplice"),
+    (Sets(|words, options| words.is_empty() && options.set_text(key::PROXY_SPIN, "1ms")), "busy-polling"),
     (Logs(set_log_server, DAEMONS_LOG), "log"),
     (Reported(Note, DAEMONS_LOG), "log-tag log-send-hostname"),
     (Reported(Note, "chinthe has its own admin socket"), "stats"),
@@ -250,6 +295,7 @@ pub(super) const GLOBAL: &[Row] = &[
         Reported(Note, "chinthe relays TLS without decrypting it"),
         "ca-base crt-base key-base issuers-chain-path ssl-* tune.ssl* maxsslconn maxsslrate",
     ),
+    (Reported(LeftOut, "the PROXY header of a health check has the command LOCAL"), "pp2-never-send-local"),
     (Reported(LeftOut, "chinthe doesn't limit the rate of connections"), "maxconnrate maxsessrate"),
     (
         Reported(Note, "only concerns haproxy's own process"),
@@ -259,7 +305,7 @@ pub(super) const GLOBAL: &[Row] = &[
          strict-limits spread-checks maxpipes external-check h1-* h2-* fd-hard-limit noepoll nokqueue noevports nopoll \
          nogetaddrinfo noreuseport no-memory-trimming no-quic tune.* lua-* grace \
          expose-* default-path prealloc-fd profiling.* shm-stats-* thread-hard-limit numa-cpu-mapping \
-         limited-quic close-spread-time cluster-secret pp2-never-send-local force-cfg-parser-pause harden.* \
+         limited-quic close-spread-time cluster-secret force-cfg-parser-pause harden.* \
          http-err-codes http-fail-codes wurfl-* 51degrees-* deviceatlas-* dns-accept-family max-spread-checks",
     ),
 ];
@@ -267,9 +313,9 @@ pub(super) const GLOBAL: &[Row] = &[
 /// Parameters of `bind`.
 pub(super) const BIND: &[Row] = &[
     (Structure, "v4v6 v6only accept-proxy"),
-    (Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, first(words))), "maxconn"),
-    (Sets(|words, options| options.set(key::PROXY_BACKLOG, first(words))), "backlog"),
-    (Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, first(words))), "cc"),
+    (Sets(|words, options| options.set(key::SERVICE_MAX_CONNECTIONS, only(words))), "maxconn"),
+    (Sets(|words, options| options.set(key::PROXY_BACKLOG, only(words))), "backlog"),
+    (Sets(|words, options| options.set_text(key::PROXY_CONGESTION_CONTROL, only(words))), "cc"),
     (Reported(Decide, TERMINATION), "ssl"),
     (
         Reported(Decide, "chinthe would relay this header of its clients to the servers"),
@@ -304,27 +350,27 @@ pub(super) const BIND_WITH_VALUE: &str = "alpn backlog ca-file ca-ignore-err ca-
 
 /// Parameters of `server` and `default-server`.
 pub(super) const SERVER: &[Row] = &[
-    (Structure, "check disabled"),
+    (Structure, "disabled"),
     (Sets(set_server_limit), "maxconn"),
-    (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, first(words))), "weight"),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL, words, options)), "inter"),
-    (Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, first(words))), "fall"),
-    (Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, first(words))), "rise"),
-    (Sets(|_, options| options.set(key::SERVICE_BACKEND_BACKUP, true)), "backup"),
-    (Reported(Note, "only concerns the queue of `maxconn`"), "maxqueue minconn"),
+    (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, only(words))), "weight"),
+    (Sets(|words, options| words.is_empty() && options.set(key::SERVICE_BACKEND_BACKUP, true)), "backup"),
+    (Reported(Note, "only concerns the queue of `maxconn`"), "maxqueue"),
+    (Reported(LeftOut, "the limit is always that of `maxconn`"), "minconn"),
     (Reported(Decide, "chinthe doesn't encrypt connections to backends"), "ssl"),
-    (Sets(|_, options| options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")), "send-proxy"),
-    (Sets(|_, options| options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v2")), "send-proxy-v2"),
+    (
+        Sets(|words, options| words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v1")),
+        "send-proxy",
+    ),
+    (
+        Sets(|words, options| words.is_empty() && options.set_text(key::SERVICE_BACKEND_SEND_PROXY, "v2")),
+        "send-proxy-v2",
+    ),
     (Reported(Decide, PROXY_HEADER), "send-proxy* set-proxy-v2-*"),
     (Reported(Decide, "chinthe connects directly"), "socks4"),
     (Reported(Decide, "chinthe connects from its own network namespace"), "namespace"),
-    (HealthCheck, "port addr check-ssl check-sni agent-check agent-port"),
-    (Check(Decide, "only health checks of the server's own port have its PROXY header"), "check-send-proxy"),
     (Sets(set_when_down), "on-marked-down/shutdown-sessions"),
     (Check(LeftOut, "open connections stay where they are"), "on-marked-up/shutdown-backup-sessions"),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_DOWN, words, options)), "downinter"),
     (Sets(|words, options| set_duration(key::SERVICE_CHECK_SLOW_START, words, options)), "slowstart"),
-    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_FAST, words, options)), "fastinter"),
     (
         Reported(
             Decide,
@@ -332,22 +378,53 @@ pub(super) const SERVER: &[Row] = &[
         ),
         "track",
     ),
-    (Reported(Note, RETRIES), "observe on-error error-limit on-marked-down on-marked-up"),
-    (Check(LeftOut, "not supported in health checks"), "agent-* check-*"),
     (Reported(Decide, "backends see the node's address, not the client's"), "usesrc"),
-    (Reported(LeftOut, "connections to backends have the node's own address"), "source"),
-    (Reported(Note, "names are resolved regularly by the host's resolver"), "resolvers init-addr resolve-* "),
+    (Reported(LeftOut, "connections to backends have the node's own address"), "source interface"),
+    (
+        Sets(|words, _| only(words).split(',').all(|method| matches!(method, "last" | "libc" | "none"))),
+        "init-addr",
+    ),
+    (Reported(LeftOut, "chinthe uses all addresses of a name"), "resolve-net"),
+    (
+        Reported(Note, "names are resolved regularly by the host's resolver"),
+        "resolvers resolve-prefer resolve-opts",
+    ),
     (
         Reported(Note, ONLY_WITH_TLS),
-        "allow-0rtt alpn ca-file ciphers ciphersuites client-sigalgs crl-file crt curves force-* npn renegotiate sigalgs sni \
-         sni-auto ssl-max-ver ssl-min-ver ssl-reuse tls-tickets verify verifyhost no-renegotiate",
+        "allow-0rtt ca-file crl-file renegotiate no-renegotiate sni sni-auto ssl-reuse no-ssl-reuse tls-tickets no-tls-tickets \
+         no-sslv3 no-tlsv10 no-tlsv11 verifyhost",
     ),
     (Reported(LeftOut, "not supported"), "tcp-ut cc"),
     (
         Reported(Note, NOT_NEEDED),
-        "cookie enabled guid hash-key id idle-ping init-state interface log-bufsize log-proto max-reuse non-stick \
+        "cookie guid hash-key id idle-ping log-bufsize log-proto max-reuse non-stick \
          pool-* proto redir shard strict-maxconn tfo ws",
     ),
+];
+
+/// Parameters of `server` and `default-server` about health checks.
+pub(super) const SERVER_CHECK: &[Row] = &[
+    (Structure, "check"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL, words, options)), "inter"),
+    (Sets(|words, options| options.set(key::SERVICE_CHECK_FALL, only(words))), "fall"),
+    (Sets(|words, options| options.set(key::SERVICE_CHECK_RISE, only(words))), "rise"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_DOWN, words, options)), "downinter"),
+    (Sets(|words, options| set_duration(key::SERVICE_CHECK_INTERVAL_FAST, words, options)), "fastinter"),
+    (
+        HealthCheck,
+        "port addr check-ssl check-sni check-alpn check-send-proxy crt verify agent-check agent-port agent-addr agent-inter \
+         agent-send",
+    ),
+    (
+        Tls("health checks offer TLS 1.2 and 1.3 with chinthe's own choice of algorithms"),
+        "alpn ciphers ciphersuites client-sigalgs curves force-* no-tlsv12 no-tlsv13 npn sigalgs ssl-max-ver ssl-min-ver",
+    ),
+    (Check(LeftOut, "after a failed connection of a client, chinthe checks the backend at once"), "observe"),
+    (Reported(Note, "has an effect only with `observe`"), "on-error error-limit"),
+    (Check(LeftOut, "the first health check decides"), "init-state"),
+    (Check(Decide, "chinthe connects directly"), "check-via-socks4"),
+    (Check(Decide, OTHER_CHECK), "healthcheck"),
+    (Check(LeftOut, "not supported in health checks"), "agent-* check-*"),
 ];
 
 /// Parameters of `server` that are followed by a value.
@@ -356,40 +433,29 @@ pub(super) const SERVER_WITH_VALUE: &str = "addr agent-addr agent-inter agent-po
      init-state inter interface log-bufsize log-proto max-reuse maxconn maxqueue minconn namespace npn observe on-error \
      on-marked-down on-marked-up pool-conn-name pool-low-conn pool-max-conn pool-purge-delay port proto redir resolve-net \
      resolve-opts resolve-prefer resolvers rise shard sigalgs slowstart sni socks4 source ssl-max-ver ssl-min-ver tcp-ut \
-     track usesrc verify verifyhost weight ws proxy-v2-options";
-
-/// The first word is the address. chinthe uses one log server, and sends it only the lines about connections.
-fn set_log_server(words: &[&str], options: &mut Options) -> bool {
-    let address = first(words);
-    let address =
-        ["udp@", "ipv4@", "ipv6@"].iter().find_map(|kind| address.strip_prefix(kind)).unwrap_or(address);
-    options.set_text(key::LOG_SYSLOG, &format!("udp://{address}"))
-}
-
-/// Whether a `log` line with these arguments names a server that chinthe can send logs to.
-pub(super) fn is_log_server(words: &[&str]) -> bool {
-    set_log_server(words, &mut Options::default())
-}
+     track usesrc verify verifyhost weight ws proxy-v2-options healthcheck";
 
 fn set_balance(words: &[&str], options: &mut Options) -> bool {
     if options.get(key::SERVICE_BALANCE) == Some("\"source\"") {
         // `stick on src` decides before the algorithm.
         return true;
     }
-    let words = if words == ["hash", "src"] { &["source"] } else { words };
-    let algorithm = words.first().copied().unwrap_or("roundrobin");
-    let algorithm = algorithm.split('(').next().unwrap_or(algorithm);
-    options.set_text(key::SERVICE_BALANCE, if algorithm == "static-rr" { "roundrobin" } else { algorithm })
+    let algorithm = match words {
+        [] | ["static-rr"] => "roundrobin",
+        ["hash", "src"] => "source",
+        ["random(2)"] => "random",
+        words => only(words),
+    };
+    options.set_text(key::SERVICE_BALANCE, algorithm)
 }
 
 /// 0 means no limit.
 fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
-    words.first() == Some(&"0") || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, first(words))
+    words == ["0"] || options.set(key::SERVICE_BACKEND_MAX_CONNECTIONS, only(words))
 }
 
 fn set_duration(option: impl Into<&'static Setting>, words: &[&str], options: &mut Options) -> bool {
-    let duration = words.first().and_then(|text| parse_duration(text));
-    duration.is_some_and(|duration| options.set_duration(option, duration))
+    parse_duration(only(words)).is_some_and(|duration| options.set_duration(option, duration))
 }
 
 /// `if { src_conn_cur ge 100 }`. The `sc…` counters include the new connection.

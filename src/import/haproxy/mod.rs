@@ -2,26 +2,31 @@
 //!
 //! ```text
 //!   syntax ── sections ──> proxy (inherits from `defaults`) ──> service ──┬── bind, access
-//!                                                  keywords (tables) ─────┴── server ── health_check ── http_check
+//!                                                  keywords (tables) ─────┴── server ── health_check ── rules, command
 //! ```
 
 mod access;
 mod bind;
+mod command;
 mod health_check;
-mod http_check;
 mod keywords;
+mod logs;
 mod proxy;
+mod request;
+mod rules;
 mod server;
 mod service;
 mod syntax;
 
 use std::time::Duration;
 
+use super::host::Host;
 use super::options::Options;
 use super::report::{FileReport, Severity};
 use super::services::Service;
-use keywords::{Context, GLOBAL, Keyword, is_log_server};
-use syntax::Section;
+use keywords::{Context, GLOBAL, Keyword};
+use logs::is_log_server;
+use syntax::{Line, Section};
 
 /// What a file contains.
 #[derive(Debug, Default)]
@@ -31,9 +36,42 @@ pub(super) struct Proxies {
     pub(super) services: Vec<Service>,
 }
 
+/// What servers use from outside their own section.
+#[derive(Clone, Copy)]
+struct Surroundings<'s> {
+    host: Host<'s>,
+    sections: &'s [Section],
+}
+
+impl<'s> Surroundings<'s> {
+    /// The lines of all sections of a kind.
+    fn lines(self, kind: &'s str) -> impl Iterator<Item = (&'s Line, &'s Line)> {
+        let sections = self.sections.iter().filter(move |section| section.header.word(0) == kind);
+        sections.flat_map(|section| section.lines.iter().map(|line| (&section.header, line)))
+    }
+
+    /// The value of a keyword in `global`.
+    fn global(self, keyword: &str) -> Option<&'s str> {
+        self.lines("global").filter(|(_, line)| line.word(0) == keyword).last().map(|(_, line)| line.word(1))
+    }
+
+    /// Whether a `resolvers` section names its own name servers.
+    fn has_name_servers(self, resolvers: &str) -> bool {
+        self.lines("resolvers")
+            .any(|(header, line)| header.word(1) == resolvers && line.word(0) == "nameserver")
+    }
+}
+
+/// See [`crate::check_keywords`].
+pub(super) fn check_keywords() -> Vec<String> {
+    let of_sections = keywords::converted(keywords::BACK_CHECK).map(|keyword| keyword.replace('/', " "));
+    let of_servers = keywords::converted(keywords::SERVER_CHECK).map(|keyword| format!("server {keyword}"));
+    of_sections.chain(of_servers).chain(rules::keywords()).collect()
+}
+
 /// Reads one file.
-pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Proxies {
-    let sections = syntax::read(text, report);
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> Proxies {
+    let sections = syntax::read(text, host, report);
     let mut options = Options::default();
     for section in &sections {
         let header = &section.header;
@@ -51,7 +89,9 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Proxies {
         }
     }
     let proxies = proxy::inherit(&sections, report);
-    let services = service::services(&proxies, &mut options, report);
+    let services =
+        service::services(&proxies, Surroundings { host, sections: &sections }, &mut options, report);
+    logs::report_differences(&sections, &options, report);
     Proxies { options, services }
 }
 

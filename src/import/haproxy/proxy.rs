@@ -106,8 +106,13 @@ pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut FileReport<'_>) 
 fn merge<'s>(inherited: &[&'s Line], own: &'s [Line], report: &mut FileReport<'_>) -> Vec<&'s Line> {
     let mut lines: Vec<Option<&Line>> = Vec::new();
     let mut latest: HashMap<String, usize> = HashMap::new();
-    for line in inherited.iter().copied().chain(own) {
+    for line in inherited.iter().copied().filter(|line| !is_replaced_rule(line, own)).chain(own) {
         let is_removal = line.word(0) == "no";
+        if is_removal && line.word(1) == "log" {
+            for known in &mut lines {
+                known.take_if(|known| known.word(0) == "log");
+            }
+        }
         let previous = key(line, usize::from(is_removal)).and_then(|key| latest.insert(key, lines.len()));
         if let Some(replaced) = previous.and_then(|previous| lines[previous].take())
             && previous >= Some(inherited.len())
@@ -119,10 +124,25 @@ fn merge<'s>(inherited: &[&'s Line], own: &'s [Line], report: &mut FileReport<'_
     lines.into_iter().flatten().collect()
 }
 
+/// Whether an inherited line is a rule of a health check, and the section begins its own list of rules.
+fn is_replaced_rule(line: &Line, own: &[Line]) -> bool {
+    let is_rule = |line: &Line| {
+        matches!(line.word(0), "tcp-check" | "http-check")
+            && !matches!(line.word(1), "disable-on-404" | "send-state")
+    };
+    // `option tcp-check` keeps the inherited rules.
+    let begins_list = |own: &Line| {
+        is_rule(own) && own.word(0) == line.word(0)
+            || line.word(0) == "http-check" && (own.word(0), own.word(1)) == ("option", "httpchk")
+    };
+    is_rule(line) && own.iter().any(begins_list)
+}
+
 /// Lines with the same key replace each other. The keyword is the word at `start`.
 fn key(line: &Line, start: usize) -> Option<String> {
     match (line.word(start), line.word(start + 1)) {
         ("option", option) if contains(CHECKS, option) => Some("check".to_owned()),
+        ("enabled" | "disabled", _) => Some("disabled".to_owned()),
         (keyword @ ("option" | "timeout"), name) => Some(format!("{keyword} {name}")),
         (keyword, _) => contains(SINGLE, keyword).then(|| keyword.to_owned()),
     }

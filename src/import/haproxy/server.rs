@@ -1,19 +1,37 @@
 //! `server` lines: backends with their health check.
 
-use chinthe_config::parse_endpoint;
+use chinthe_config::{Endpoint, parse_endpoint};
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity, contains};
 use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
+use super::Surroundings;
 use super::health_check::HealthCheck;
-use super::keywords::{Context, Keyword, Row, SERVER, SERVER_WITH_VALUE, UNKNOWN};
+use super::keywords::{Context, Keyword, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE, UNKNOWN};
 use super::syntax::Line;
 use chinthe_config::options as key;
+
+/// A server, as far as its health check depends on it.
+pub(super) struct Server<'s> {
+    pub(super) name: &'s str,
+    /// Its `id`, or its position in the section from 1 on.
+    pub(super) id: usize,
+    /// An IPv6 address has brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// Whether SRV records have the real port.
+    pub(super) is_record: bool,
+    pub(super) parameters: Parameters<'s>,
+}
 
 /// The parameters of a `bind` or `server` line. A later one replaces an earlier one with the same name.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Parameters<'s>(Vec<Parameter<'s>>);
+
+/// The parameters of a server that `no-…` or `enabled` removes.
+const REMOVABLE: &str =
+    "agent-check backup check check-ssl check-send-proxy disabled send-proxy* ssl tfo verifyhost";
 
 #[derive(Debug, Clone)]
 struct Parameter<'s> {
@@ -31,7 +49,8 @@ impl<'s> Parameters<'s> {
         let mut words = line.after(start);
         while let Some(name) = words.next() {
             let value = if contains(with_value, name) { words.next() } else { None };
-            let removed = name.strip_prefix("no-").filter(|_| with_value == SERVER_WITH_VALUE);
+            let removed = if name == "enabled" { Some("disabled") } else { name.strip_prefix("no-") };
+            let removed = removed.filter(|name| with_value == SERVER_WITH_VALUE && contains(REMOVABLE, name));
             let replaced = removed.unwrap_or(name);
             self.0.retain(|known| known.words[0] != replaced);
             if removed.is_none() {
@@ -53,10 +72,10 @@ impl<'s> Parameters<'s> {
         self.0.iter().find(|parameter| parameter.words[0] == name)?.words.get(1).copied()
     }
 
-    /// Converts or reports all parameters of `owner` with the help of `table`.
+    /// Converts or reports all parameters of `owner` with the help of `tables`.
     pub(super) fn apply(
         &self,
-        table: &[Row],
+        (tables, context): (&[&[Row]], Context),
         owner: &str,
         service: &mut Service,
         options: &mut Options,
@@ -65,8 +84,7 @@ impl<'s> Parameters<'s> {
         for Parameter { line, is_default, words } in &self.0 {
             let owner = if *is_default { "`default-server`" } else { owner };
             let quoted = format!("`{}` of {owner}", words.join(" "));
-            let context = Context { is_http: true, is_checked: self.is_checked(), ..Context::default() };
-            let keyword = Keyword::find(&[table], words);
+            let keyword = Keyword::find(tables, words);
             let remark = keyword.map_or(Some(UNKNOWN), |keyword| keyword.convert(context, options));
             if let Some((severity, reason)) = remark {
                 service.remark(*line, severity, &quoted, reason, report);
@@ -91,7 +109,7 @@ pub(super) fn is_checked(line: &Line, defaults: &Parameters<'_>) -> bool {
     parameters(line, defaults).is_checked()
 }
 
-fn parameters<'s>(line: &'s Line, defaults: &Parameters<'s>) -> Parameters<'s> {
+pub(super) fn parameters<'s>(line: &'s Line, defaults: &Parameters<'s>) -> Parameters<'s> {
     let start = match line.word(0) {
         "server" => 3,
         "server-template" => 4,
@@ -111,12 +129,13 @@ fn address(line: &Line) -> &str {
     })
 }
 
-/// Adds the backend of a `server`, `server-template` or `dispatch` line to `service`. `port` is the port of the listener.
+/// Adds the backend of a `server`, `server-template` or `dispatch` line to `service`. `position` is its number in the section, and
+/// `port` that of the listener.
 pub(super) fn read(
     line: &Line,
     defaults: &Parameters<'_>,
-    port: u16,
-    check: &HealthCheck,
+    (position, port): (usize, u16),
+    (check, surroundings): (&HealthCheck, Surroundings<'_>),
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) {
@@ -135,32 +154,49 @@ pub(super) fn read(
         service.remark(line.number, Severity::Decide, &owner, &reason, report);
         return;
     };
-    let has_header = parameters.has("send-proxy") || parameters.has("send-proxy-v2");
-    if has_header && parameters.value("port").is_none_or(|checked| checked.parse() == Ok(port)) {
-        // Such a health check has the header anyway.
-        parameters.0.retain(|parameter| parameter.words != ["check-send-proxy"]);
+    if parameters.has("send-proxy-v2") {
+        parameters.0.retain(|parameter| parameter.words != ["send-proxy"]);
     }
     let mut options = Options::default();
     let is_record = host.starts_with('_') && split_port(address(line)).1.is_none();
     // A service record (SRV) has the ports.
     let address = if is_record { host.clone() } else { format!("{host}:{port}") };
     options.set_text(key::SERVICE_BACKEND_ADDRESS, &address);
-    parameters.apply(SERVER, &owner, service, &mut options, report);
-    if line.word(0) == "server-template" {
-        report
-            .note(line.number, format!("{}: one backend, which has all addresses of the name", line.quote()));
+    let (is_checked, is_encrypted) = (parameters.is_checked(), check.is_encrypted(&parameters));
+    let context = Context { is_http: true, is_checked, is_encrypted, ..Context::default() };
+    parameters.apply((&[SERVER, SERVER_CHECK], context), &owner, service, &mut options, report);
+    let is_name = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err();
+    if is_name
+        && let Some(name) = parameters.value("resolvers").filter(|name| surroundings.has_name_servers(name))
+    {
+        let reason =
+            "chinthe asks the host's resolver, not these name servers; make sure that it finds the name";
+        report.left_out(line.number, format!("`resolvers {name}` of {owner}: {reason}"));
     }
-    let is_checked = parameters.is_checked();
-    if is_checked {
-        if let Some((parameter, reason)) = check.add_to(&parameters, (&host, port), &mut options) {
-            let subject = format!("`{parameter}` of {owner}");
-            service.remark(line.number, Severity::Decide, &subject, reason, report);
-        }
-    } else {
+    if is_encrypted && parameters.value("verify").or(surroundings.global("ssl-server-verify")) != Some("none")
+    {
+        report.left_out(
+            line.number,
+            format!("{owner}: haproxy's `verify` checks its certificate, and chinthe doesn't"),
+        );
+    }
+    if line.word(0) == "server-template" {
+        let (severity, text) = if is_name {
+            (Severity::Note, "one backend, which has all addresses of the name")
+        } else {
+            (Severity::LeftOut, "one backend instead of several with the same address")
+        };
+        report.add(line.number, severity, format!("{}: {text}", line.quote()));
+    } else if is_name {
         report.note(
             line.number,
-            format!("{owner}: it has no `check`; chinthe tests at most that it accepts connections"),
+            format!("{owner}: if its name has several addresses, chinthe uses all of them"),
         );
+    }
+    let id = parameters.value("id").and_then(|id| id.parse().ok()).unwrap_or(position);
+    let server = Server { name, id, host, port, is_record, parameters };
+    if is_checked && let Err((parameter, reason)) = check.add_to(&server, surroundings, &mut options) {
+        service.remark(line.number, Severity::Decide, &format!("`{parameter}` of {owner}"), reason, report);
     }
     let mut own = options.take(key::SERVICE_BACKEND);
     own.extend(options.take(key::SERVICE_CHECK));
@@ -170,7 +206,7 @@ pub(super) fn read(
 }
 
 /// Splits `host:port`. `2001:db8::11:80` is the port 80 at `2001:db8::11`.
-fn split_port(text: &str) -> (&str, Option<&str>) {
+pub(super) fn split_port(text: &str) -> (&str, Option<&str>) {
     match text.rsplit_once(':') {
         Some((host, port)) if !port.is_empty() && !port.contains(']') => (host, Some(port)),
         Some((host, _)) if !text.ends_with(']') => (host, None),
@@ -179,7 +215,7 @@ fn split_port(text: &str) -> (&str, Option<&str>) {
 }
 
 /// Converts an address from haproxy's format into a host and a port.
-fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> {
+pub(super) fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> {
     let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
     let text = prefixes.iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text);
     let (host, port) = split_port(text);
@@ -192,5 +228,8 @@ fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> {
     };
     let host =
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host.to_owned() };
-    parse_endpoint(&format!("{host}:{port}"), None).map(|_| (host, port))
+    // With an unspecified address, haproxy connects to the address that the client has used.
+    let is_usable =
+        |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Address(at) if at.ip().is_unspecified());
+    parse_endpoint(&format!("{host}:{port}"), None).filter(is_usable).map(|_| (host, port))
 }

@@ -1,20 +1,21 @@
 //! Combines frontends with their backends, and `listen` sections, into services.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::super::options::Options;
 use super::super::report::{FileReport, Severity};
 use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
-use super::health_check::HealthCheck;
+use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
-    ANY, BACK, Context, FRONT, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN, is_log_server,
+    ANY, BACK, BACK_CHECK, Context, FRONT, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
 };
+use super::logs::is_log_server;
 use super::proxy::Proxy;
 use super::server::{self, Parameters};
 use super::syntax::Line;
-use super::{access, bind, parse_duration};
+use super::{Surroundings, access, bind, parse_duration};
 use chinthe_config::options as key;
 
 /// Without this timeout, haproxy waits until the kernel gives up after about two minutes.
@@ -33,6 +34,7 @@ struct Route<'p, 's> {
 /// `globals` has the options of `[proxy]` and `[log]`, and gets those that frontends set.
 pub(super) fn services(
     proxies: &[Proxy<'_>],
+    surroundings: Surroundings<'_>,
     globals: &mut Options,
     report: &mut FileReport<'_>,
 ) -> Vec<Service> {
@@ -41,7 +43,8 @@ pub(super) fn services(
     for proxy in proxies.iter().filter(|proxy| proxy.kind() != "frontend") {
         backends.entry(proxy.name()).or_insert(proxy);
     }
-    let mut used = HashSet::new();
+    // The positions of the services that each backend has become.
+    let mut used: HashMap<&str, Vec<usize>> = HashMap::new();
     let mut services: Vec<Service> = Vec::new();
     for front in proxies.iter().filter(|proxy| proxy.kind() != "backend") {
         let lines = front.lines(report);
@@ -58,28 +61,71 @@ pub(super) fn services(
         }
         let has_log_server = lines.iter().filter(|line| line.word(0) == "log").any(|line| {
             let is_global = line.word(1) == "global" && globals.get(key::LOG_SYSLOG).is_some();
-            is_global || is_log_server(&[line.word(1)])
+            is_global || is_log_server(&line.after(1).collect::<Vec<_>>())
         });
+        let first = services.len();
         for (index, route) in routes.iter().enumerate() {
-            used.insert(route.back.name());
             let suffix = if index == 0 { String::new() } else { format!("-{}", route.back.name()) };
             common.name = format!("{}{suffix}", front.name());
-            for mut service in service(front, &lines, route, &common, has_log_server, report) {
+            for mut service in service(front, &lines, route, &common, (has_log_server, surroundings), report)
+            {
                 let is_taken = |name: &str| services.iter().any(|known| known.name == name);
                 service.name = unique_name(&valid_name(&service.name), is_taken);
                 globals.extend(service.options.take(key::PROXY));
                 globals.extend(service.options.take(key::LOG));
+                used.entry(route.back.name()).or_default().push(services.len());
                 services.push(service);
             }
         }
+        let is_limited = |service: &Service| {
+            let limits = [key::SERVICE_MAX_CONNECTIONS, key::SERVICE_MAX_CONNECTIONS_PER_SOURCE];
+            limits.into_iter().any(|limit| service.options.get(limit).is_some())
+        };
+        report_shared_limit(
+            front,
+            "its `maxconn` or its limit per client",
+            services[first..].iter(),
+            is_limited,
+            report,
+        );
     }
-    for proxy in proxies.iter().filter(|proxy| proxy.kind() == "backend" && !used.contains(proxy.name())) {
+    for (name, positions) in &used {
+        let Some(back) = backends.get(name) else { continue };
+        let sharing = positions.iter().map(|position| &services[*position]);
+        report_shared_limit(back, "the `maxconn` of its servers", sharing, has_queue, report);
+    }
+    for proxy in proxies.iter().filter(|proxy| proxy.kind() == "backend" && !used.contains_key(proxy.name()))
+    {
         report.note(
             proxy.header().number,
             format!("{}: not needed, because no frontend uses it", proxy.title()),
         );
     }
     services
+}
+
+/// Reports a limit of `proxy` that counts for all of `services` together in haproxy.
+fn report_shared_limit<'v>(
+    proxy: &Proxy<'_>,
+    limit: &str,
+    services: impl Iterator<Item = &'v Service>,
+    is_limited: impl Fn(&Service) -> bool,
+    report: &mut FileReport<'_>,
+) {
+    let limited = services.filter(|service| service.is_enabled() && is_limited(service));
+    let names: Vec<String> = limited.map(|service| format!("`{}`", service.name)).collect();
+    if names.len() > 1 {
+        let text = format!(
+            "{}: {limit} now counts for each of {} alone; divide it",
+            proxy.title(),
+            names.join(", ")
+        );
+        report.left_out(proxy.header().number, text);
+    }
+}
+
+fn has_queue(service: &Service) -> bool {
+    service.backends.iter().any(|backend| backend.options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some())
 }
 
 /// The backends of `front`: first the one for all clients, then those that depend on conditions.
@@ -90,8 +136,9 @@ fn routes<'p, 's>(
     report: &mut FileReport<'_>,
 ) -> Vec<Route<'p, 's>> {
     let mut conditional: Vec<Route<'_, '_>> = Vec::new();
-    let mut unconditional = front.has_servers().then_some(front);
-    let mut default = None;
+    let mut unconditional = None;
+    // A `default_backend` replaces the servers of a `listen` section.
+    let mut default = front.has_servers().then_some(front);
     // The backend's name can be an expression.
     let mut unknown = Vec::new();
     for line in lines.iter().filter(|line| matches!(line.word(0), "use_backend" | "default_backend")) {
@@ -100,7 +147,10 @@ fn routes<'p, 's>(
             unknown.push(*line);
             continue;
         };
-        let has_condition = line.words.len() > 2 && !matches!(line.word(3), "TRUE" | "always_true");
+        let has_condition = !matches!(
+            line.after(2).collect::<Vec<_>>()[..],
+            [] | ["if", "TRUE"] | ["if", "{", "always_true", "}"]
+        );
         match conditional.iter_mut().find(|route| route.back.name() == back.name()) {
             _ if line.word(0) == "default_backend" => default = Some(back),
             _ if !has_condition => {
@@ -143,7 +193,7 @@ fn service(
     front_lines: &[&Line],
     route: &Route<'_, '_>,
     common: &Service,
-    has_log_server: bool,
+    (has_log_server, surroundings): (bool, Surroundings<'_>),
     report: &mut FileReport<'_>,
 ) -> Vec<Service> {
     let back = route.back;
@@ -174,6 +224,7 @@ fn service(
         is_http: mode(front_lines) || mode(&back_lines),
         is_checked: servers.iter().any(|(line, defaults)| server::is_checked(line, defaults)),
         has_log_server,
+        ..Context::default()
     };
     if context.is_http {
         let text =
@@ -185,16 +236,29 @@ fn service(
     }
     let check_timeouts = set_timeouts(front_lines, &back_lines, &mut service, report);
     if is_one {
-        read_lines(front, front_lines, &[FRONT, BACK, ANY], context, &mut service, report);
+        read_lines(front, front_lines, &[FRONT, BACK, BACK_CHECK, ANY], context, &mut service, report);
     } else {
         read_lines(front, front_lines, &[FRONT, ANY], context, &mut service, report);
-        read_lines(back, &back_lines, &[BACK, ANY], context, &mut service, report);
+        read_lines(back, &back_lines, &[BACK, BACK_CHECK, ANY], context, &mut service, report);
     }
-    let check = if context.is_checked {
-        HealthCheck::read(&back_lines, check_timeouts, &mut service, report)
+    let parameters = || servers.iter().map(|(line, defaults)| (*line, server::parameters(line, defaults)));
+    let check = if parameters().any(|(_, parameters)| parameters.has("check")) {
+        HealthCheck::read((back, &back_lines), check_timeouts, surroundings, &mut service, report)
     } else {
-        HealthCheck::default()
+        HealthCheck::plain(check_timeouts)
     };
+    if parameters().any(|(_, parameters)| parameters.has("on-marked-down")) {
+        for (line, _) in parameters().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
+            let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";
+            report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
+        }
+    }
+    let is_first = service.options.get(key::SERVICE_BALANCE) == Some("\"first\"");
+    if let Some((line, _)) = parameters().find(|(_, own)| is_first && own.has("id")) {
+        let reason = "`balance first` follows the order in the file; sort the backends by their `id`";
+        report.left_out(line.number, format!("`id` of server {}: {reason}", line.word(1)));
+    }
+    report_limit_per_client(front_lines, &service, report);
     let ports: BTreeSet<u16> = common.listen.iter().map(|listener| listener.address.port()).collect();
     let mut is_port_relative =
         ports.len() > 1 && servers.iter().any(|(line, _)| server::has_relative_port(line));
@@ -214,17 +278,15 @@ fn service(
             service.name = format!("{}-{port}", service.name);
             service.listen.retain(|listener| listener.address.port() == port);
         }
-        for (line, defaults) in &servers {
-            server::read(line, defaults, port, &check, &mut service, report);
+        for ((line, defaults), position) in servers.iter().zip(1..) {
+            server::read(line, defaults, (position, port), (&check, surroundings), &mut service, report);
         }
         service.share_checks();
-        let has_queue = service
-            .backends
-            .iter()
-            .any(|backend| backend.options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some());
-        if has_queue && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
+        if has_queue(&service) && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
-            service.options.set_duration(key::SERVICE_TIMEOUT_QUEUE, check_timeouts.0);
+            service
+                .options
+                .set_duration(key::SERVICE_TIMEOUT_QUEUE, check_timeouts[0].unwrap_or(CONNECT_TIMEOUT));
         }
         if service.backends.is_empty() && service.is_enabled() {
             let (line, origin) = (service.line, service.origin.clone());
@@ -238,6 +300,19 @@ fn service(
     services
 }
 
+/// chinthe counts the connections of each client address in one service. haproxy does that only with one kind of rule.
+fn report_limit_per_client(lines: &[&Line], service: &Service, report: &mut FileReport<'_>) {
+    let mut tracking = lines
+        .iter()
+        .filter(|line| line.word(0) == "tcp-request" && line.word(2).starts_with("track-sc"))
+        .peekable();
+    let is_same = tracking.peek().is_some() && tracking.all(|line| line.after(3).eq(["src"]));
+    if service.options.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE).is_some() && !is_same {
+        let reason = "the limit per client counts all connections of an address to this service, unlike its `track-sc` rules";
+        report.left_out(service.line, format!("{}: {reason}", service.origin));
+    }
+}
+
 fn read_lines(
     proxy: &Proxy<'_>,
     lines: &[&Line],
@@ -249,7 +324,7 @@ fn read_lines(
     for line in access::read(lines, service, report) {
         let words: Vec<&str> = line.after(0).collect();
         let keyword = Keyword::find(tables, &words);
-        if keyword.is_none() && Keyword::find(&[FRONT, BACK], &words).is_some() {
+        if keyword.is_none() && Keyword::find(&[FRONT, BACK, BACK_CHECK], &words).is_some() {
             if proxy.contains(line) {
                 report.note(line.number, format!("{}: has no effect in a `{}`", line.quote(), proxy.kind()));
             }
@@ -258,20 +333,28 @@ fn read_lines(
         let remark = keyword.map_or(Some(UNKNOWN), |keyword| keyword.convert(context, &mut service.options));
         if let Some((severity, reason)) = remark {
             service.remark(line.number, severity, &line.quote(), reason, report);
+        } else if let Some(name) = &line.unknown_variable {
+            service.remark(
+                line.number,
+                Severity::Decide,
+                &line.quote(),
+                &format!("{name} has no value"),
+                report,
+            );
         }
     }
 }
 
-/// Returns the timeouts of health checks: for the connection, and for the answer if there is one.
+/// Returns the timeouts that concern health checks.
 fn set_timeouts(
     front: &[&Line],
     back: &[&Line],
     service: &mut Service,
     report: &mut FileReport<'_>,
-) -> (Duration, Option<Duration>) {
+) -> Timeouts {
     let mut timeout = |lines: &[&Line], name: &str| {
         let line = lines.iter().find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
-        let timeout = parse_duration(line.word(2));
+        let timeout = parse_duration(line.word(2)).filter(|_| line.words.len() == 3);
         if timeout.is_none() {
             report.left_out(line.number, format!("{}: not a duration", line.quote()));
         }
@@ -296,7 +379,6 @@ fn set_timeouts(
             format!("{}: no `timeout connect`: set to 5s, then another backend is tried", service.origin);
         report.note(service.line, text);
     }
-    let connect = connect.unwrap_or(CONNECT_TIMEOUT);
-    service.set_timeouts(connect, client, server);
-    (connect, check)
+    service.set_timeouts(connect.unwrap_or(CONNECT_TIMEOUT), client, server);
+    [connect, check]
 }

@@ -1,12 +1,15 @@
 //! The syntax of haproxy.cfg: sections that consist of lines of words.
 
+use std::collections::HashMap;
+
+use super::super::host::Host;
 use super::super::report::{FileReport, contains};
-use super::super::words::{Escapes, Format, Word, quote, split_words};
+use super::super::words::{Escapes, Format, VARIABLE, Word, quote, split_words};
 
 const FORMAT: Format = Format { comments: &['#'], escapes: Escapes::Haproxy };
 
 const SECTIONS: &str = "global defaults frontend backend listen peers resolvers userlist mailers cache program \
-                        http-errors ring log-forward log-profile fcgi-app crt-store traces acme";
+                        http-errors ring log-forward log-profile fcgi-app crt-store traces acme healthcheck";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Section {
@@ -22,6 +25,8 @@ pub(super) struct Line {
     pub(super) number: usize,
     /// Never empty.
     pub(super) words: Vec<Word>,
+    /// A variable of the line whose value is unknown.
+    pub(super) unknown_variable: Option<String>,
 }
 
 impl Line {
@@ -41,7 +46,8 @@ impl Line {
 }
 
 /// Reads all sections. Lines before the first section are reported.
-pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Vec<Section> {
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> Vec<Section> {
+    let mut variables = Variables { host, of_file: HashMap::new() };
     let mut sections: Vec<Section> = Vec::new();
     for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         let mut words = split_words(line, FORMAT);
@@ -58,7 +64,9 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Vec<Section> {
         if let Some(name) = timeout {
             words.splice(..1, split_words(&format!("timeout {name}"), FORMAT));
         }
-        let line = Line { number: index + 1, words };
+        let mut line = Line { number: index + 1, words, unknown_variable: None };
+        variables.resolve(&mut line, report);
+        variables.define(&line);
         if line.words.iter().any(|word| word.has_typographic_quotes) {
             report.repaired(line.number, format!("{}: replaced the typographic quotes", line.quote()));
         }
@@ -71,4 +79,73 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Vec<Section> {
         }
     }
     sections
+}
+
+/// The environment of haproxy at a line of the file.
+struct Variables<'h> {
+    host: Host<'h>,
+    /// What the lines above have set, or removed.
+    of_file: HashMap<String, Option<String>>,
+}
+
+impl Variables<'_> {
+    fn define(&mut self, line: &Line) {
+        let (name, value) = (line.word(1).to_owned(), Some(line.word(2).to_owned()));
+        match line.word(0) {
+            "setenv" => drop(self.of_file.insert(name, value)),
+            "presetenv" if self.value(&name).is_none() => drop(self.of_file.insert(name, value)),
+            "unsetenv" => self.of_file.extend(line.after(1).map(|name| (name.to_owned(), None))),
+            "resetenv" => {
+                self.of_file = line.after(1).map(|name| (name.to_owned(), self.value(name))).collect();
+                self.host.variable = |_| None;
+            }
+            _ => {}
+        }
+    }
+
+    fn value(&self, name: &str) -> Option<String> {
+        self.of_file.get(name).cloned().unwrap_or_else(|| (self.host.variable)(name))
+    }
+
+    /// Replaces the variables by their values. One without a value stays as it is.
+    fn resolve(&self, line: &mut Line, report: &mut FileReport<'_>) {
+        /// Variables that contain each other must not use up the memory.
+        const LONGEST_WORD: usize = 16 * 1024;
+        let address = match line.word(0) {
+            "bind" | "log" | "dispatch" => line.words.get_mut(1),
+            "server" => line.words.get_mut(2),
+            _ => None,
+        };
+        // An address can have variables without quotes.
+        if let Some(address) = address.filter(|address| !address.is_quoted && address.text.contains('$')) {
+            address.text = split_words(&format!("\"{}\"", address.text), FORMAT).swap_remove(0).text;
+        }
+        for word in line.words.iter_mut().filter(|word| word.text.contains(VARIABLE)) {
+            let parts = std::mem::take(&mut word.text);
+            for (index, part) in parts.split(VARIABLE).enumerate() {
+                if index % 2 == 0 {
+                    word.text.push_str(part);
+                    continue;
+                }
+                let (name, default) =
+                    part.split_once('-').map_or((part, None), |(name, default)| (name, Some(default)));
+                let value = self.value(name).or(default.map(str::to_owned));
+                if let Some(value) = value.filter(|value| word.text.len() + value.len() <= LONGEST_WORD) {
+                    word.text.push_str(&value);
+                    if !self.of_file.contains_key(name) {
+                        let text =
+                            "replaced by its value in the environment of this import, or by its default";
+                        report.note(line.number, format!("`${{{name}}}`: {text}"));
+                    }
+                } else {
+                    word.text.extend(["${", part, "}"]);
+                    line.unknown_variable = Some(name.to_owned());
+                    report.left_out(
+                        line.number,
+                        format!("`${{{name}}}`: set this variable as for haproxy, and import again"),
+                    );
+                }
+            }
+        }
+    }
 }

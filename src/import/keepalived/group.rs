@@ -6,7 +6,7 @@ use super::super::report::FileReport;
 use super::super::report::Severity::{LeftOut, Note};
 use super::super::words::{quote, valid_name};
 use super::syntax::Statement;
-use super::{Instance, Node, instance, script};
+use super::{Instance, Node, TrackedScript, instance, script};
 
 /// Puts instances into a group. The first one gets what the group itself tracks and runs.
 pub(super) fn read(block: &Statement, node: &mut Node, report: &mut FileReport<'_>) {
@@ -24,14 +24,29 @@ pub(super) fn read(block: &Statement, node: &mut Node, report: &mut FileReport<'
     for member in &mut members {
         member.group = Some(valid_name(block.argument()));
     }
+    let has_weight = |tracked: &TrackedScript| {
+        let script = node.scripts.iter().find(|script| script.name == tracked.name);
+        tracked.weight.or(script.map(|script| script.weight)).is_some_and(|weight| weight.weight != 0)
+    };
+    let allows_weights =
+        |line: &Statement| matches!(line.keyword(), "sync_group_tracking_weight" | "global_tracking");
+    let differs = lines.len() > 1
+        && !block.children().iter().any(allows_weights)
+        && members.iter().flat_map(|member| &member.tracked_scripts).any(has_weight);
     let Some(first) = members.first_mut() else { return };
-    report.note(block.line, format!("{}: all weights count, for the whole group", quote(&block.words)));
+    let (severity, difference) =
+        if differs { (LeftOut, "; keepalived ignores them in a group") } else { (Note, "") };
+    report.add(
+        block.line,
+        severity,
+        format!("{}: all weights count, for the whole group{difference}", quote(&block.words)),
+    );
     for statement in block.children() {
         let (line, quoted) = (statement.line, quote(&statement.words));
         match statement.keyword() {
             "group" => {}
             keyword if instance::TRACK.contains(&keyword) => {
-                first.tracked_scripts.extend(instance::read_track(statement, &mut node.scripts));
+                first.tracked_scripts.extend(instance::read_track(statement, &mut node.scripts, report));
             }
             keyword if first.notify.contains_key(keyword) => {
                 report.left_out(line, format!("{quoted}: instance {} has such a command, too", first.name));

@@ -86,6 +86,10 @@ pub(super) fn read(
         instance.preempt = true;
         report.repaired(block.line, "removed `nopreempt`, which keepalived ignores beside `state MASTER`");
     }
+    if state == "MASTER" && instance.preempt_delay.take().is_some() {
+        report
+            .repaired(block.line, "removed `preempt_delay`, which keepalived ignores beside `state MASTER`");
+    }
     instance.advertised_on.clone_from(&instance.interface);
     (by_interface(&instance, addresses, report), scripts)
 }
@@ -190,7 +194,7 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             instance.notify.extend(script::read_notify(statement, report));
         }
         keyword if TRACK.contains(&keyword) => {
-            instance.tracked_scripts.extend(read_track(statement, &mut draft.scripts));
+            instance.tracked_scripts.extend(read_track(statement, &mut draft.scripts, report));
         }
         keyword => report.unconverted(line, &quoted, keyword, SETTINGS),
     }
@@ -311,7 +315,21 @@ pub(in super::super) fn without_prefix(address: &str) -> &str {
 pub(super) const TRACK: [&str; 4] = ["track_script", "track_process", "track_file", "track_interface"];
 
 /// Reads one of [`TRACK`]. Adds the checks of interfaces to `scripts`.
-pub(super) fn read_track(block: &Statement, scripts: &mut Vec<Script>) -> Vec<TrackedScript> {
+pub(super) fn read_track(
+    block: &Statement,
+    scripts: &mut Vec<Script>,
+    report: &mut FileReport<'_>,
+) -> Vec<TrackedScript> {
+    for entry in block.children() {
+        let is_read = entry.words.len() == 1
+            || entry.argument() == "weight" && parse_weight(&entry.words[2..]).is_some();
+        if !is_read || block.keyword() == "track_interface" && !is_interface(entry.keyword()) {
+            report.left_out(
+                entry.line,
+                format!("{}: an entry is a name, with or without a weight", quote(&entry.words)),
+            );
+        }
+    }
     let mut entries: Vec<TrackedScript> = block.children().iter().map(tracked_script).collect();
     if block.keyword() == "track_interface" {
         entries.retain(|entry| is_interface(&entry.name));

@@ -1,5 +1,6 @@
 //! Reads keepalived.conf: the scripts and VRRP instances of one node.
 
+mod checker;
 mod group;
 mod instance;
 mod script;
@@ -19,7 +20,7 @@ use super::words::{Word, quote};
 use syntax::Statement;
 
 pub(super) use instance::without_prefix;
-pub(super) use script::{checks_process, needs_haproxy, without_signal};
+pub(super) use script::{checks_process, without_signal};
 
 /// The file of one node.
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ pub(super) struct Script {
     pub(super) line: usize,
     /// Program and arguments. Empty if something is watched instead.
     pub(super) command: Vec<String>,
-    /// The option `interface` or `file`, with its value.
+    /// The option `process`, `interface` or `file`, with its value.
     pub(super) watched: Option<(&'static str, String)>,
     pub(super) interval: Duration,
     pub(super) timeout: Option<Duration>,
@@ -125,9 +126,16 @@ const GLOBALS: &Unconverted = &[
     ),
 ];
 
+/// See [`crate::check_keywords`].
+pub(super) fn check_keywords() -> Vec<String> {
+    let of_scripts = script::SETTINGS.split(' ').map(|keyword| format!("vrrp_script {keyword}"));
+    checker::keywords().chain(of_scripts).collect()
+}
+
 /// Reads the file of one node.
 pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
     let statements = syntax::read(text, report);
+    report_variables(&statements, report);
     let mut node = Node::default();
     // What applies to instances without a setting of their own.
     let mut defaults =
@@ -155,6 +163,17 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
     }
     group::align(&mut node, report);
     node
+}
+
+/// keepalived replaces `${NAME}`, also in commands. Its own variables begin with `_`, and others need a line `$NAME=…`.
+fn report_variables(statements: &[Statement], report: &mut FileReport<'_>) {
+    for statement in statements {
+        if statement.words.iter().any(|word| word.text.contains("${_")) {
+            report
+                .left_out(statement.line, format!("{}: variables are not replaced", quote(&statement.words)));
+        }
+        report_variables(statement.children(), report);
+    }
 }
 
 fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, report: &mut FileReport<'_>) {
@@ -197,6 +216,10 @@ fn parse_seconds(text: &str) -> Option<Duration> {
 /// Parses the words after the keyword `weight`: `2`, `-2` or `2 reverse`.
 fn parse_weight(words: &[Word]) -> Option<Weight> {
     let weight = words.first()?.text.parse::<i16>().ok().filter(|weight| (-254..=254).contains(weight))?;
-    let reverse = words.get(1).is_some_and(|word| word.text == "reverse");
+    let reverse = match &words[1..] {
+        [] => false,
+        [word] if matches!(&*word.text, "reverse" | "noreverse") => word.text == "reverse",
+        _ => return None,
+    };
     Some(Weight { weight, reverse })
 }

@@ -2,25 +2,26 @@
 
 use std::time::Duration;
 
-use super::super::report::FileReport;
 use super::super::report::Severity::Note;
+use super::super::report::{FileReport, contains};
 use super::super::words::{Escapes, Format, Word, quote, split_words};
 use super::syntax::Statement;
 use super::{Script, Weight, parse_seconds, parse_weight};
+
+/// The keywords of a script that are converted. No other one is read.
+pub(super) const SETTINGS: &str = "script interval timeout weight rise fall";
 
 /// Reads one script. Returns `None` if it has no name or no command.
 pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Script> {
     let mut script = empty(block.argument(), block.line);
     for statement in block.children() {
         let argument = statement.argument();
-        let is_valid = match statement.keyword() {
+        let is_valid = match Some(statement.keyword())
+            .filter(|keyword| contains(SETTINGS, keyword))
+            .unwrap_or_default()
+        {
             "script" => {
-                let (command, is_in_shell) = read_command(&statement.words[1..]);
-                script.command = command;
-                if is_in_shell {
-                    let text = "runs in a shell, which its special characters need; keepalived starts none";
-                    report.repaired(statement.line, format!("{}: {text}", quote(&statement.words)));
-                }
+                script.command = read_reported_command(statement, report);
                 true
             }
             "interval" => set(&mut script.interval, parse_seconds(argument)),
@@ -28,7 +29,8 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Scr
             "weight" => set(&mut script.weight, parse_weight(&statement.words[1..])),
             "rise" => set(&mut script.rise, parse_count(argument)),
             "fall" => set(&mut script.fall, parse_count(argument)),
-            keyword => {
+            _ => {
+                let keyword = statement.keyword();
                 let table = &[
                     (Note, "checks run as the daemon's user", "user"),
                     (Note, "not needed; a check without a result does not change the priority", "init_fail"),
@@ -40,6 +42,10 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Scr
         if !is_valid {
             report.left_out(statement.line, format!("{}: invalid value", quote(&statement.words)));
         }
+    }
+    if let Some(line) = block.children().iter().find(|line| line.keyword() == "init_fail" && script.rise > 1)
+    {
+        report.left_out(line.line, "`init_fail`: after a start, the first success is enough, without `rise`");
     }
     if script.name.is_empty() || script.command.is_empty() {
         report.left_out(block.line, format!("{}: it has no name or no command", quote(&block.words)));
@@ -58,8 +64,11 @@ pub(super) fn read_notify(
     report: &mut FileReport<'_>,
 ) -> Option<(String, Vec<String>)> {
     // Further words are user and group.
-    let (command, _) = read_command(statement.words.get(1..2).unwrap_or_default());
+    let (command, is_in_shell) = read_command(statement.words.get(1..2).unwrap_or_default());
     let (line, quoted) = (statement.line, quote(&statement.words));
+    if is_in_shell {
+        report.left_out(line, format!("{quoted}: {IN_SHELL}"));
+    }
     let needs_root = |word: &str| {
         matches!(file_name(word), "sudo" | "systemctl" | "service" | "ip" | "iptables" | "nft" | "conntrackd")
             || word.starts_with("/etc/init.d/")
@@ -94,7 +103,9 @@ pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>)
     for statement in block.children() {
         let argument = statement.argument().to_owned();
         match statement.keyword() {
-            "process" if !is_file => script.command = vec!["pidof".to_owned(), argument],
+            "process" if !is_file && statement.words.len() == 2 && !argument.is_empty() => {
+                script.watched = Some(("process", argument));
+            }
             "file" if is_file && !argument.is_empty() => script.watched = Some(("file", argument)),
             "init_file" if is_file && statement.words.len() <= 2 && matches!(&*argument, "" | "0") => {
                 report.note(statement.line, "`init_file`: not needed, a missing file counts as 0");
@@ -105,9 +116,7 @@ pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>)
             _ => report.left_out(statement.line, format!("{}: not supported", quote(&statement.words))),
         }
     }
-    if script.name.is_empty()
-        || (script.watched.is_none() && script.command.last().is_none_or(String::is_empty))
-    {
+    if script.name.is_empty() || script.watched.is_none() {
         report.left_out(block.line, format!("{}: it has no name, or nothing to track", quote(&block.words)));
         return None;
     }
@@ -147,8 +156,19 @@ fn split_command(words: &[Word]) -> Vec<String> {
     words.map(|word| word.text.replace('\0', "")).filter(|word| !word.is_empty()).collect()
 }
 
+const IN_SHELL: &str = "now runs in a shell, which its special characters need; keepalived passes them to the program as arguments";
+
+/// The command after a keyword. A shell is reported, because the result can then differ.
+pub(super) fn read_reported_command(statement: &Statement, report: &mut FileReport<'_>) -> Vec<String> {
+    let (command, is_in_shell) = read_command(&statement.words[1..]);
+    if is_in_shell {
+        report.left_out(statement.line, format!("{}: {IN_SHELL}", quote(&statement.words)));
+    }
+    command
+}
+
 /// The command of a script. Returns whether it runs in a shell, which keepalived doesn't start, but its author expected.
-pub(super) fn read_command(words: &[Word]) -> (Vec<String>, bool) {
+fn read_command(words: &[Word]) -> (Vec<String>, bool) {
     let command = split_command(words);
     let is_shell = |program: &String| matches!(file_name(program), "sh" | "bash" | "dash" | "ash");
     let needs_shell =
@@ -157,17 +177,32 @@ pub(super) fn read_command(words: &[Word]) -> (Vec<String>, bool) {
         return (command, false);
     }
     let text = words.iter().map(|word| word.text.replace('\0', "")).collect::<Vec<_>>().join(" ");
-    let shell = if text.contains("/dev/tcp/") { "/bin/bash" } else { "/bin/sh" };
+    // Debian's /bin/sh has other meanings for these, or none. With `&>` it runs the command in the background.
+    let needs_bash = ["/dev/tcp/", "/dev/udp/", "&>", ">& ", ">&/", "|&", "[[", "<<<", "<(", "==", "$'"];
+    let shell = if needs_bash.iter().any(|syntax| text.contains(syntax)) { "/bin/bash" } else { "/bin/sh" };
     (vec![shell.to_owned(), "-c".to_owned(), text], true)
 }
 
 /// Replaces a signal that only checks a process. Only root may send signals to the processes of other users.
-pub(in super::super) fn without_signal(command: &[String]) -> Option<Vec<String>> {
-    let is_signal = |word: &String| {
-        word.split_whitespace().any(|word| matches!(file_name(word), "killall" | "pkill" | "kill"))
-    };
-    let process = checked_process(command).filter(|_| command.iter().any(is_signal))?;
-    Some(vec!["pidof".to_owned(), process])
+///
+/// The result is `None` if the script stays as it is. Otherwise it has whether the replacement finds the same processes.
+pub(in super::super) fn without_signal(script: &Script) -> Option<(Script, bool)> {
+    let name = checked_process(&script.command)?;
+    let words: Vec<&str> = script.command.iter().flat_map(|word| word.split_whitespace()).collect();
+    let program = words
+        .iter()
+        .map(|word| file_name(word))
+        .find(|word| matches!(*word, "killall" | "pkill" | "kill"))?;
+    let has_only = |options: &str| words.iter().all(|word| !word.starts_with('-') || contains(options, word));
+    let mut replaced = script.clone();
+    if program == "pkill" && !words.contains(&"-x") {
+        // The name is a regular expression for a part of the name.
+        replaced.command = vec!["pgrep".to_owned(), name];
+    } else {
+        (replaced.command, replaced.watched) = (Vec::new(), Some(("process", name)));
+    }
+    // The name of a file with a process id is only a guess for the name of the process.
+    Some((replaced, program != "kill" && has_only("-0 -s -c -q -x -e --quiet --exact --signal")))
 }
 
 /// Whether a word has a meaning only in a shell.
@@ -192,15 +227,19 @@ fn checked_process(command: &[String]) -> Option<String> {
     let program = file_name(words.next()?);
     let arguments: Vec<&str> = words.collect();
     let has = |argument: &str| arguments.contains(&argument);
-    let only_checks = match program {
-        "pidof" => true,
-        // With `-f` it searches in whole command lines.
-        "pgrep" => !has("-f"),
-        // Other signals end the process.
-        "killall" | "pkill" | "kill" => !has("-f") && (has("-0") || has("0")),
-        "systemctl" => has("is-active") || has("status"),
-        _ => false,
-    };
+    // The exit status can then be another one than that of the program.
+    let has_other_result = command.iter().any(|word| word.contains("&&"))
+        || arguments.windows(2).any(|pair| pair == ["exit", "0"]);
+    let only_checks = !has_other_result
+        && match program {
+            "pidof" => true,
+            // With `-f` it searches in whole command lines.
+            "pgrep" => !has("-f"),
+            // Other signals end the process.
+            "killall" | "pkill" | "kill" => !has("-f") && (has("-0") || has("0")),
+            "systemctl" => has("is-active") || has("status"),
+            _ => false,
+        };
     let is_name = |word: &&&str| {
         let is_number = word.bytes().all(|b| b.is_ascii_digit());
         !word.starts_with('-')
@@ -219,11 +258,6 @@ pub(in super::super) fn checks_process(command: &[String]) -> bool {
     checked_process(command).is_some()
 }
 
-/// Whether a command has to do with haproxy, which chinthe replaces.
-pub(in super::super) fn needs_haproxy(command: &[String]) -> bool {
-    command.iter().any(|word| word.to_ascii_lowercase().contains("haproxy"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -232,22 +266,27 @@ mod tests {
     fn convert(text: &str) -> Vec<String> {
         let word = Word { text: text.to_owned(), is_quoted: true, has_typographic_quotes: false };
         let (command, _) = read_command(&[word]);
-        without_signal(&command).unwrap_or(command)
+        match without_signal(&Script { command: command.clone(), ..empty("", 0) }) {
+            Some((Script { watched: Some((key, name)), .. }, _)) => vec![key.to_owned(), name],
+            Some((replaced, _)) => replaced.command,
+            None => command,
+        }
     }
 
     #[test]
-    fn a_signal_that_checks_a_process_becomes_pidof_which_every_user_may_run() {
+    fn a_signal_that_checks_a_process_becomes_a_check_that_needs_no_root() {
+        assert_eq!(convert("pkill -0 haproxy"), ["pgrep", "haproxy"]);
         for command in [
             "killall -0 haproxy",
             "/usr/bin/killall -0 haproxy",
             "killall -s 0 haproxy",
-            "pkill -0 haproxy",
+            "pkill -x -0 haproxy",
             "kill -0 `cat /var/run/haproxy.pid`",
             "kill -0 $(cat /run/haproxy.pid)",
             "/bin/sh -c 'killall -0 haproxy'",
             "killall -0 haproxy >/dev/null 2>&1 || exit 1",
         ] {
-            assert_eq!(convert(command), ["pidof", "haproxy"], "{command}");
+            assert_eq!(convert(command), ["process", "haproxy"], "{command}");
         }
     }
 
@@ -290,6 +329,7 @@ mod tests {
     fn special_characters_of_a_shell_get_a_shell() {
         assert_eq!(convert("ping -c 1 gw | grep -q ttl"), ["/bin/sh", "-c", "ping -c 1 gw | grep -q ttl"]);
         assert_eq!(convert("</dev/tcp/127.0.0.1/80"), ["/bin/bash", "-c", "</dev/tcp/127.0.0.1/80"]);
+        assert_eq!(convert("false &>/dev/null"), ["/bin/bash", "-c", "false &>/dev/null"]);
         assert_eq!(convert("curl -f http://a/?b&c"), ["curl", "-f", "http://a/?b&c"]);
     }
 }

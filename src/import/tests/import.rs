@@ -4,11 +4,10 @@ use std::fmt::Write as _;
 
 use chinthe_config::options::SETTINGS;
 use chinthe_config::{
-    self as config, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Protocol, Service,
-    Step,
+    self as config, Balance, CheckKind, Config, Endpoint, HealthCheck, HealthCheckKind, Service,
 };
 use chinthe_core::Tracked;
-use chinthe_import::{ImportError, Imported, Severity};
+use chinthe_import::{Host, HostFile, ImportError, Imported, Severity};
 use proptest::prelude::*;
 use toml::de::{DeTable, DeValue};
 
@@ -123,7 +122,7 @@ fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
     assert_eq!(config.cluster.seeds.len(), 2);
     assert_eq!(config.cluster.nodes.keys().collect::<Vec<_>>(), ["ha1"]);
     // Without haproxy.cfg there is no service that could replace the script.
-    assert_eq!(config.checks[0].kind, CheckKind::Command(vec!["pidof".into(), "haproxy".into()]));
+    assert_eq!(config.checks[0].kind, CheckKind::Process("haproxy".into()));
     assert!(imported.is_complete());
 }
 
@@ -229,21 +228,25 @@ fn a_line_that_protects_something_disables_its_service_and_is_named_in_the_new_f
     let server = " server s 10.0.0.3:5432 check";
     for (lines, named) in [
         (
-            " option httpchk GET /\n http-check expect ! string broken\n server s 10.0.0.3:5432 check",
-            "`http-check expect ! string broken`",
+            " option httpchk GET /\n http-check expect string-lf %[srv_name]\n server s 10.0.0.3:5432 check",
+            "`http-check expect string-lf %[srv_name]`",
         ),
         (
-            " option tcp-check\n tcp-check connect\n tcp-check connect port 81\n server s 10.0.0.3:5432 check",
-            "`tcp-check connect port 81`",
+            " option tcp-check\n tcp-check connect\n tcp-check connect addr 10.0.0.4\n server s 10.0.0.3:5432 check",
+            "`check` of server s",
         ),
-        (" option httpchk GET no-slash\n server s 10.0.0.3:5432 check", "`option httpchk GET no-slash`"),
+        (" option redis-check now\n server s 10.0.0.3:5432 check", "`option redis-check now`"),
+        (
+            " option tcp-check\n tcp-check send \"${PASSWORD}\"\n server s 10.0.0.3:5432 check",
+            "PASSWORD has no value",
+        ),
         (" option spop-check\n server s 10.0.0.3:5432 check", "`option spop-check`"),
-        (" server s 10.0.0.3:5432 check addr 10.0.0.4", "`addr` of server s"),
+        (" server s 10.0.0.3:5432 check addr db.example", "`addr` of server s"),
         (" option mysql-check\n server s 10.0.0.3:5432 check check-ssl", "`check-ssl` of server s"),
         (" default-server agent-check\n server s 10.0.0.3:5432 check", "`agent-check` of server s"),
         (" server s 10.0.0.3:5432 send-proxy-v2-ssl", "`send-proxy-v2-ssl` of server s"),
         (" server s 10.0.0.3:5432 ssl verify none", "`ssl` of server s"),
-        (" server s $DB:5432", "server s: `$DB:5432`"),
+        (" server s $DB:5432", "server s: `${DB}:5432`"),
         (
             " acl inside src -f /etc/inside\n tcp-request connection reject if !inside\n server s 10.0.0.3:5432",
             "`tcp-request connection reject if !inside`",
@@ -367,24 +370,15 @@ fn check_of(check: &str) -> HealthCheck {
 #[test]
 fn health_checks_of_haproxy_ask_the_same_questions() {
     for (lines, expected) in [
-        ("option httpchk", "type = 'http', method = 'OPTIONS'"),
-        ("option httpchk /ready", "type = 'http', method = 'OPTIONS', path = '/ready'"),
+        ("option httpchk", r#"type = 'http', request = "OPTIONS / HTTP/1.0\r\n\r\n""#),
         (
             r"option httpchk HEAD /x?y=1 HTTP/1.1\r\nHost:\ db.example\r\nUser-Agent:\ haproxy",
-            "type = 'http', method = 'HEAD', path = '/x?y=1', host = 'db.example'",
+            r#"type = 'http', request = "HEAD /x?y=1 HTTP/1.1\r\nhost: db.example\r\nuser-agent: haproxy\r\nconnection: close\r\n\r\n""#,
         ),
+        // Since haproxy 3.1.
         (
-            "option httpchk\n http-check connect ssl port 8443\n http-check send meth GET uri /p ver HTTP/1.1 hdr Host a\n http-check expect status 200,204",
-            "type = 'http', port = 8443, tls = true, path = '/p', host = 'a', status = '200,204'",
-        ),
-        ("option httpchk GET /\n http-check expect ! rstatus ^5", "type = 'http', status = '100-499'"),
-        (
-            "option httpchk GET /\n http-check expect status 200\n http-check expect string a.b",
-            r"type = 'http', status = '200', body = 'a\.b'",
-        ),
-        (
-            "option httpchk GET /\n http-check send hdr Authorization x body abc",
-            r#"steps = [{ send = "GET / HTTP/1.0\r\nAuthorization: x\r\nContent-Length: 3\r\nConnection: close\r\n\r\nabc" }, { expect = '^HTTP/1.. (?:2..|3..) ' }]"#,
+            "option httpchk GET / HTTP/1.0 a\n http-check connect ssl port 8443\n http-check expect ! rstatus ^5\n default-server verify none",
+            r#"type = 'http', port = 8443, tls = true, request = "GET / HTTP/1.0\r\nhost: a\r\n\r\n", status = '100-499,600-999'"#,
         ),
         (
             r#"option tcp-check
@@ -395,17 +389,15 @@ fn health_checks_of_haproxy_ask_the_same_questions() {
  tcp-check expect rstring ^role:\ ?master$
  tcp-check send-binary 00ff
  tcp-check expect binary 0a"#,
-            r#"steps = [{ send = "PING\r\n" }, { expect = '\+PONG' }, { send = "info replication\r\n" }, { expect = '^role: ?master$' }, { send_hex = '00ff' }, { expect_hex = '0a' }]"#,
+            r#"steps = [{ send = "PING\r\n" }, { expect = '\+PONG' }, { send = "info replication\r\n" }, { expect = '^role: ?master\n?$' }, { send_hex = '00ff' }, { expect_hex = '0a' }]"#,
         ),
         ("option tcp-check\n tcp-check connect port 8008", "port = 8008"),
-        ("option ssl-hello-chk", "type = 'tls'"),
-        ("option smtpchk EHLO a", "type = 'smtp'"),
-        ("option mysql-check", "type = 'mysql'"),
-        ("option mysql-check user u post-41", "type = 'mysql', user = 'u'"),
+        ("option mysql-check", "type = 'mysql', login = 'none'"),
+        ("option mysql-check user u", "type = 'mysql', user = 'u', login = 'post-41'"),
         ("option pgsql-check user u", "type = 'postgres', user = 'u'"),
         ("option redis-check", "type = 'redis'"),
         // The last option counts.
-        ("option httpchk GET /healthz\n option ssl-hello-chk", "type = 'tls'"),
+        ("option httpchk GET /healthz\n option ssl-hello-chk", "type = 'tls-hello'"),
         ("option tcp-check\n no option tcp-check", ""),
     ] {
         assert_eq!(
@@ -414,38 +406,21 @@ fn health_checks_of_haproxy_ask_the_same_questions() {
             "{lines}"
         );
     }
-    let ldap = &checks(" option ldap-check\n server s 10.0.0.3:389 check")[0];
-    let HealthCheckKind::Talk { protocol: Protocol::Steps(steps), .. } = &ldap.kind else {
-        panic!("{ldap:?}")
-    };
-    let Step::Expect(answer) = &steps[1] else { panic!("{ldap:?}") };
-    assert!(answer.is_match(b"0\x0c\x02\x01\x01a\x07\x0a\x01\0\x04\0\x04\0"));
-    assert!(!answer.is_match(b"0\x0c\x02\x01\x01a\x07\x0a\x01\x31\x04\0\x04\0"));
-}
-
-#[test]
-fn a_command_gets_the_arguments_that_haproxy_gives_to_it() {
-    let lines = " option external-check\n external-check command /bin/echo\n server s 10.0.0.3:81 check";
-    let HealthCheckKind::Exec(command) = &checks(lines)[0].kind else { panic!("it has a command") };
-    let mut process = std::process::Command::new(&command[0]);
-    process.args(&command[1..]).env("CHINTHE_ADDRESS", "10.0.0.3").env("CHINTHE_PORT", "81");
-    let output = process.output().expect("the shell runs");
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "0.0.0.0 80 10.0.0.3 81\n");
 }
 
 #[test]
 fn each_server_has_its_own_port_and_intervals() {
-    let lines = " option httpchk GET /\n timeout check 4s\n default-server inter 1s downinter 3s fall 2\n server a 10.0.0.3:80 check port 81 check-ssl\n server b 10.0.0.4:80 check port 80 rise 1\n server c 10.0.0.5:80";
-    let common = "type = 'http', interval = '1s', interval_down = '3s', timeout = '4s', fall = 2";
+    let lines = " option httpchk GET /\n timeout check 4s\n default-server inter 1s downinter 3s fall 2\n server a 10.0.0.3:80 check port 81 check-ssl verify none\n server b 10.0.0.4:80 check port 80 rise 1\n server c 10.0.0.5:80";
+    let common = r#"type = 'http', request = "GET / HTTP/1.0\r\n\r\n", interval = '1s', interval_down = '3s', timeout = '4s', fall = 2"#;
     let expected = [format!("{common}, port = 81, tls = true"), format!("{common}, rise = 1")];
     let all = checks(lines);
     assert_eq!(all[..2], expected.map(|check| check_of(&check)));
     // The request is meant for the servers with `check` only.
     assert_eq!(all[2].kind, HealthCheckKind::None);
-    let plain =
-        checks(" server a 10.0.0.3:80 check\n server b 10.0.0.4:80\n server c 10.0.0.5:80 check check-ssl");
-    assert_eq!(plain, ["", "", "type = 'tls'"].map(check_of));
+    let plain = checks(
+        " server a 10.0.0.3:80 check\n server b 10.0.0.4:80\n server c 10.0.0.5:80 check check-ssl verify none",
+    );
+    assert_eq!(plain, ["", "type = 'none'", "type = 'tls'"].map(check_of));
 }
 
 #[test]
@@ -460,12 +435,12 @@ fn backup_servers_stay_backups() {
 }
 
 #[test]
-fn clients_that_stick_to_a_server_stay_there() {
+fn a_stick_table_becomes_the_balance_by_source_and_is_reported() {
     let imported = listen(
         " stick-table type ip size 1m\n stick on src\n balance roundrobin\n server s 10.0.0.3:80 check",
     );
     assert_eq!(only_service(&imported).balance, Balance::Source);
-    assert_eq!(remarks(&imported, Severity::LeftOut), [""; 0]);
+    assert_eq!(remarks(&imported, Severity::LeftOut).len(), 1);
 }
 
 #[test]
@@ -660,6 +635,12 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "cluster.quorum",
     "cluster.witness",
     "metrics",
+    "service.check.body",
+    "service.check.database",
+    "service.check.host",
+    "service.check.method",
+    "service.check.passes_on",
+    "service.check.path",
     "service.drain_timeout",
     "service.forward",
     "service.send_proxy",
@@ -696,7 +677,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n}\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n track_process { p }\n}\ntrack_process p { process p }\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -717,8 +698,16 @@ listen web
  timeout check 1s
  timeout queue 1s
  option httpchk HEAD /ready HTTP/1.1\r\nHost:\ a
+ http-check connect default
+ http-check send
  http-check expect status 200
- http-check expect string ready
+ http-check expect min-recv 9 ! string broken
+ http-check expect hdr name a value b
+ http-check connect default port 82
+ http-check send
+ http-check disable-on-404
+ default-server check-sni a check-alpn http/1.1 crt /client.pem addr 10.0.0.5 check-send-proxy
+ default-server agent-check agent-port 84 agent-send a
  default-server check port 81 check-ssl inter 3s downinter 4s fastinter 1s rise 5 slowstart 5s on-marked-down shutdown-sessions
  server s 10.0.0.3:80 weight 6 backup maxconn 20 send-proxy
  server t 10.0.0.4:80 fall 4
@@ -747,8 +736,10 @@ listen old
  bind *:81
  server s 10.0.0.3:81
 ";
-    let keepalived = &format!("{keepalived}{UDP_SERVER}");
-    let imported = import_texts(keepalived, haproxy).expect("the files make a configuration");
+    let keepalived = files(&[("keepalived-n1.conf", &format!("{keepalived}{UDP_SERVER}"))]);
+    let host = Host { file: |_| Some(HostFile::default()), .."this-host".into() };
+    let imported = chinthe_import::import(&keepalived, &files(&[("haproxy.cfg", haproxy)]), host)
+        .expect("the files make a configuration");
     let mut found = Vec::new();
     let text = imported.toml.replace("# vrrp", "vrrp");
     config::parse(&text, "with vrrp").expect("the comment is a valid option");
@@ -809,11 +800,7 @@ fn everything_that_keepalived_can_track_becomes_a_check() {
         .collect();
     assert_eq!(
         tracks,
-        [
-            r#"Interface("eth9") -20 false"#,
-            r#"Command(["pidof", "nginx"]) 5 false"#,
-            r#"File("/run/pause") 0 false"#
-        ]
+        [r#"Interface("eth9") -20 false"#, r#"Process("nginx") 5 false"#, r#"File("/run/pause") 0 false"#]
     );
 }
 
@@ -867,33 +854,30 @@ fn health_checks_of_virtual_servers_ask_the_same_questions() {
         import_texts(&text, "").expect("the file has a service")
     };
     for (check, expected) in [
-        ("TCP_CHECK {\n retry 3\n connect_port 81\n}", "port = 81, fall = 4"),
         (
-            "HTTP_GET {\n url {\n path /a\n status_code 200 301-302\n regex ^ok\n}\n connect_timeout 3\n nb_get_retry 2\n delay_before_retry 1\n}",
-            "type = 'http', path = '/a', host = 'v', status = '200,301-302', body = '^ok', timeout = '3s', fall = 3",
+            "TCP_CHECK {\n retry 3\n connect_port 81\n}",
+            "port = 81, rise = 1, fall = 4, timeout = '5s', interval_fast = '1s'",
         ),
         (
-            "SSL_GET {\n url { path /\n virtualhost a }\n}",
-            "type = 'http', path = '/', host = 'a', status = '200-299', tls = true, fall = 2",
+            "connect_timeout 9\n HTTP_GET {\n url {\n path /a\n status_code 200 301-302\n regex ^ok\n}\n connect_timeout 3\n nb_get_retry 2\n}",
+            r#"type = 'http', request = "GET /a HTTP/1.0\r\nUser-Agent: KeepAliveClient\r\nHost: v\r\n\r\n", status = '200,301-302', body = '^ok', timeout = '3s', fall = 3, interval_fast = '3s'"#,
         ),
         (
             "MISC_CHECK {\n misc_path \"/bin/check 'a b' c\"\n misc_timeout 5\n}",
-            "type = 'exec', command = ['/bin/check', 'a b', 'c'], timeout = '5s', fall = 1",
+            "type = 'exec', command = ['/bin/check', 'a b', 'c'], timeout = '5s', rise = 1, fall = 1",
         ),
-        ("SMTP_CHECK {\n helo_name a\n host {\n connect_port 26\n}\n}", "type = 'smtp', port = 26, fall = 2"),
-        ("PING_CHECK {\n}", "fall = 2"),
-        ("", "fall = 2"),
+        (
+            "MISC_CHECK {\n misc_path /bin/check\n}\n retry 2",
+            "type = 'exec', command = ['/bin/check'], rise = 1, fall = 3, interval_fast = '1s'",
+        ),
     ] {
         let service = only_service(&import(check));
-        assert_eq!(
-            service.backends[0].check,
-            check_of(&format!("interval = '6s', rise = 1, {expected}")),
-            "{check}"
-        );
+        assert_eq!(service.backends[0].check, check_of(&format!("interval = '6s', {expected}")), "{check}");
     }
     for check in [
         "HTTP_GET {\n url {\n path /\n digest 9b3a\n}\n}",
-        "HTTP_GET {\n url {\n path /\n}\n url {\n path /b\n}\n}",
+        "HTTP_GET {\n}",
+        "TCP_CHECK {\n helo_name a\n}",
         "MISC_CHECK {\n misc_path /bin/check\n misc_dynamic\n}",
         "MISC_CHECK {\n}",
         "DNS_CHECK {\n}",
@@ -961,6 +945,139 @@ fn files_without_vip_and_service_are_an_error_with_a_report() {
     assert!(matches!(import(&[], &[]), Err(ImportError::NoFile)));
     let large = "#".repeat(config::LARGEST_FILE + 1);
     assert!(matches!(import_texts(&large, ""), Err(ImportError::TooLarge { .. })));
+}
+
+#[test]
+fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
+    let server = "server s 10.0.0.3:80 check";
+    for (lines, named) in [
+        ("option abortonclose", "abortonclose"),
+        ("balance random(3)", "random(3)"),
+        ("balance first\n server t 10.0.0.4:80 id 9", "`id`"),
+        ("balance roundrobin extra", "extra"),
+        ("maxconn 5 6", "maxconn 5 6"),
+        ("timeout check 1s 2s", "1s 2s"),
+        ("mode health", "mode health"),
+        ("use_backend other unless TRUE\n SERVER\nbackend other", "unless TRUE"),
+        ("bind *:81 maxconn 5", "`maxconn` of `bind *:81`"),
+        ("maxconn 5\n bind *:81\n server t 10.0.0.4", "`maxconn`"),
+        (
+            "default-server maxconn 5\n SERVER\nfrontend second\n bind *:81\n default_backend web\nbackend unused",
+            "`maxconn`",
+        ),
+        ("default-server maxconn 5 minconn 1", "minconn"),
+        ("default-server no-such-thing", "no-such-thing"),
+        ("default-server check-ssl ca-file /ca.pem", "`verify`"),
+        ("default-server check-ssl verify none ssl-max-ver TLSv1.1", "ssl-max-ver"),
+        ("default-server check-ssl verify none crt client.pem", "`crt`"),
+        ("default-server observe layer4", "observe"),
+        ("default-server init-addr libc,10.0.0.9", "init-addr"),
+        ("default-server interface eth1", "interface"),
+        ("server t 0.0.0.0:80", "0.0.0.0:80"),
+        ("server t 10.0.0.4:80 check on-marked-down shutdown-sessions", "on-marked-down"),
+        (
+            "server t db.example:80 resolvers r\nresolvers r\n nameserver a 10.0.0.2:8600\nbackend unused",
+            "resolvers r",
+        ),
+        ("tcp-request connection reject if { src_conn_cur ge 10 }", "track-sc"),
+        ("log 10.0.0.8 local0\n log 10.0.0.9 local0", "one log server"),
+        ("log 10.0.0.8 sample 1:10 local0", "sample"),
+        ("log tcp@10.0.0.8:514 local0", "UDP"),
+        ("log 10.0.0.8 local0\n log-format %ci", "log-format"),
+        ("option tcp-check\n tcp-check connect via-socks4", "via-socks4"),
+        ("option tcp-check\n tcp-check send a b", "send a b"),
+        ("option tcp-check\n tcp-check send-lf %ci", "send-lf"),
+        ("option tcp-check\n tcp-check expect string a b", "string a b"),
+        ("option tcp-check\n tcp-check expect ok-status L7OKC string a", "L7OKC"),
+        ("option httpchk\n default-server check-proto h2", "check-proto"),
+        ("option httpchk\n http-check connect ssl alpn h2\n default-server verify none", "HTTP/1"),
+        (
+            "SERVER\ndefaults\n option httpchk\nlisten second\n bind *:81\n http-check expect status 200",
+            "sends no request",
+        ),
+    ] {
+        let imported = listen(&format!(" {}\n {server}", lines.replace("SERVER", server)));
+        let reported =
+            [Severity::LeftOut, Severity::Decide].map(|severity| remarks(&imported, severity)).concat();
+        assert!(reported.iter().any(|line| line.contains(named)), "{lines}: {reported:#?}");
+    }
+}
+
+#[test]
+fn a_default_backend_replaces_the_servers_of_its_section() {
+    let imported =
+        listen(" default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80");
+    assert_eq!(only_service(&imported).backends[0].name, "new");
+}
+
+#[test]
+fn a_log_server_keeps_its_facility_and_gets_only_the_levels_that_it_asks_for() {
+    for (lines, expected) in [
+        ("log 10.0.0.9 len 2048 local2 info", Some(18)),
+        ("log 10.0.0.9 daemon\n log 10.0.0.8 local1 notice", Some(3)),
+        ("log 10.0.0.9 local2 notice", None),
+        ("log 10.0.0.9 local2\n no log", None),
+    ] {
+        let imported = listen(&format!(" {lines}\n option tcplog\n server s 10.0.0.3:80"));
+        let config = config(&imported);
+        assert_eq!(config.syslog.map(|_| config.facility.0), expected, "{lines}");
+        assert!(imported.is_complete(), "{lines}");
+    }
+}
+
+#[test]
+fn variables_have_the_values_of_the_file_or_of_the_environment() {
+    let text = r#"global
+ presetenv PORT 1
+ setenv WORD "a${PORT}"
+listen web
+ bind *:$PORT
+ option tcp-check
+ tcp-check send "$WORD ${OTHER-b} \$PORT "'$PORT '$PORT
+ server s "10.0.0.3:${PORT}" check
+"#;
+    let host = Host { variable: |name| (name == "PORT").then(|| "81".to_owned()), .."this-host".into() };
+    let imported =
+        chinthe_import::import(&[], &files(&[("haproxy.cfg", text)]), host).expect("it has a service");
+    assert!(imported.is_complete(), "{:?}", imported.report);
+    for expected in ["0.0.0.0:81", "10.0.0.3:81", "\"a81 b $PORT $PORT $PORT\""] {
+        assert!(imported.toml.contains(expected), "{expected}:\n{}", imported.toml);
+    }
+}
+
+#[test]
+fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
+    let file = |path: &str| {
+        let script = match path {
+            "/proxy" => "#!/bin/sh\npidof haproxy",
+            "/restart" => "#!/bin/sh\ncurl localhost || systemctl restart nginx",
+            "/plain" | "/private" => {
+                "#!/bin/sh\n# Not for haproxy, and without sudo.\nsystemctl is-active nginx"
+            }
+            _ => return None,
+        };
+        Some(HostFile { is_public: path != "/private", script: script.to_owned() })
+    };
+    for (name, command, expected) in [
+        ("haproxy", "/plain", None),
+        ("c", "/missing", None),
+        ("c", "/proxy", Some("haproxy no longer runs")),
+        ("haproxy", "/missing", Some("haproxy no longer runs")),
+        ("c", "/restart", Some("needs root")),
+        ("c", "/private", Some("needs root")),
+        ("c", "/plain | grep x", Some("shell")),
+        ("c", "killall -0 -r ng.*", Some("by its name")),
+    ] {
+        let text = format!(
+            "vrrp_script {name} {{\n script \"{command}\"\n}}\n{INSTANCE} track_script {{ {name} }}\n}}\n"
+        );
+        let (keepalived, haproxy) = (files(&[("n1.conf", &text)]), files(&[("haproxy.cfg", HAPROXY)]));
+        let imported = chinthe_import::import(&keepalived, &haproxy, Host { file, .."n1".into() })
+            .expect("it has a VIP");
+        let reported = remarks(&imported, Severity::LeftOut);
+        assert_eq!(reported.len(), usize::from(expected.is_some()), "{command}: {reported:?}");
+        assert!(expected.is_none_or(|text| reported[0].contains(text)), "{command}: {reported:?}");
+    }
 }
 
 /// Any input gives a valid configuration, or an error because there is nothing to convert.

@@ -37,7 +37,12 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
     }
     for (index, check) in status.checks.iter().enumerate().filter(|(_, check)| check.health == Verdict::Down)
     {
-        if !is_harmless(config, index, core.check_result(check_id(&check.name))) {
+        let passes_elsewhere = config.checks[index].passes_on_one
+            && source.cluster.others.check_results.iter().any(|(member, results)| {
+                results.get(index).is_some_and(|result| result.verdict == Verdict::Up)
+                    && core.members().get(*member).is_some_and(|member| member.is_present(now))
+            });
+        if !passes_elsewhere && !is_harmless(config, index, core.check_result(check_id(&check.name))) {
             found.push(Problem::CheckFails { check });
         }
     }
@@ -48,7 +53,9 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
         found.extend(of_vip(source, vip, vip_id(&vip.name)));
     }
     for (service, health) in status.services.iter().zip(core.services()) {
-        found.extend(of_service(source, service, health, counters));
+        if !is_served_elsewhere(service, status, config) {
+            found.extend(of_service(source, service, health, counters));
+        }
     }
     describe(found, status)
 }
@@ -122,13 +129,37 @@ fn of_backend<'a>(
 ) -> Option<Problem<'a>> {
     let is_served = service.backends.iter().any(|other| other.usable);
     let (service, has_command) = (&service.name, matches!(configured.check.kind, HealthCheckKind::Exec(_)));
-    if backend.admin == AdminState::Maint || backend.health != Verdict::Down {
+    if backend.admin == AdminState::Maint
+        || backend.health != Verdict::Down
+        || passes_elsewhere(backend, configured)
+    {
         None
     } else if backend.is_unavailable() && is_served {
         Some(Problem::BackendUnavailable { service, backend, has_command })
     } else {
         Some(Problem::BackendDown { service, backend, has_command })
     }
+}
+
+/// Whether a backend is meant to be up on one node only, and there is such a node.
+fn passes_elsewhere(backend: &Backend, configured: &config::Backend) -> bool {
+    configured.check.passes_on_one && backend.views.values().any(|view| *view == Verdict::Up)
+}
+
+/// Whether another node serves the clients of a service that is meant to be up on one node only.
+fn is_served_elsewhere(service: &Service, status: &Status, config: &Config) -> bool {
+    let tracked = Tracked::Service(service_id(&service.name));
+    let Some(configured) = config.position(tracked).map(|index| &config.services[index]) else {
+        return false;
+    };
+    let tracks = |vip: &config::Vip| vip.track.iter().any(|track| track.what == tracked);
+    // The clients of a service that no VIP tracks can use any VIP.
+    let is_tracked = config.vips.iter().any(tracks);
+    let mut held = config.vips.iter().zip(&status.vips).filter(|(_, shown)| shown.state == VipState::Active);
+    !held.any(|(vip, _)| tracks(vip) || !is_tracked)
+        && service.backends.iter().zip(&configured.backends).any(|(backend, configured)| {
+            backend.health == Verdict::Down && passes_elsewhere(backend, configured)
+        })
 }
 
 /// Whether all VIPs track a failing check with `reverse`, or its number only changes priorities.

@@ -268,7 +268,10 @@ impl StatusSource<'_> {
                 health: health.verdict(),
                 reason: match health.verdict() {
                     Verdict::Down => self.incidents.backend_failure(health).map(ToString::to_string),
-                    Verdict::Up if health.is_drained_by_agent() => Some("drained by its agent".into()),
+                    Verdict::Up if health.is_drained_by_agent() => {
+                        let source = if configured.check.agent.is_some() { "agent" } else { "health check" };
+                        Some(format!("drained by its {source}"))
+                    }
                     Verdict::Up | Verdict::Unknown => None,
                 },
                 admin: health.admin(),

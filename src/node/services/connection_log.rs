@@ -41,10 +41,11 @@ pub(crate) struct ConnectionWriter {
 /// Starts the thread.
 pub(crate) fn start(
     syslog: Option<SocketAddr>,
+    facility: chinthe_config::Facility,
     node: &str,
     lines: LineWriter,
 ) -> io::Result<ConnectionWriter> {
-    let lines = Lines::new(lines, syslog.map(|server| Syslog::new(server, node)).transpose()?);
+    let lines = Lines::new(lines, syslog.map(|server| Syslog::new(server, facility, node)).transpose()?);
     let (sender, records) = mpsc::sync_channel(QUEUE);
     let missing = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&missing);

@@ -97,6 +97,7 @@ pub(crate) fn validate(
     } else {
         vip_interfaces(&config, &identity.name, before)?
     };
+    chinthe_health::read_client_certificates(&mut config, open)?;
     check_forwarding(&config, &identity.name, before)?;
     let check_ports =
         |own: &Ports| listeners::configured(&config).try_for_each(|listener| listener.check_is_free(own));

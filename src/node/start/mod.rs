@@ -197,7 +197,7 @@ fn assemble(
 
     let sender = inbox_sender.clone();
     let report = move |report| sender.send(Notification::Proxy(report));
-    let connections = connection_log::start(config.syslog, &identity.name, log.lines())?;
+    let connections = connection_log::start(config.syslog, config.facility, &identity.name, log.lines())?;
     let log_connection = move |record| connections.add(record);
     let mut listeners = ProxyListeners::new(config, failures);
     let sockets = listeners.reconcile(opened, count_workers(&config.proxy), |_| false).opened;

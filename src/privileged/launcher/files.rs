@@ -4,6 +4,7 @@
 //! uses only copies that it has read itself. The daemon only chooses one of them, by its digest.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek, Write};
@@ -47,7 +48,7 @@ impl Files {
     pub fn read(path: &Path) -> Self {
         let mut files = Self { config: FileCopy::read(path), named: Vec::new() };
         if let Ok((config, _)) = files.load() {
-            files.named = named_files(&config).iter().map(|path| FileCopy::read(path)).collect();
+            files.named = named_files(config).iter().map(|path| FileCopy::read(path)).collect();
         }
         files
     }
@@ -107,11 +108,13 @@ impl FileCopy {
     }
 }
 
-fn named_files(config: &Config) -> Vec<PathBuf> {
-    let secret = config::secret_path(config);
+fn named_files(mut config: Config) -> Vec<PathBuf> {
+    let of_checks: BTreeSet<PathBuf> =
+        config.client_certificates().flat_map(|client| client.files.clone()).collect();
+    let secret = config::secret_path(&config);
     let tls_files = config.admin.node_port.iter().filter_map(|node| node.tls_files.clone()).flatten();
     let secrets = [config::next_secret_path(&secret), secret];
-    secrets.into_iter().chain(config.admin.token_file.clone()).chain(tls_files).collect()
+    secrets.into_iter().chain(config.admin.token_file.clone()).chain(tls_files).chain(of_checks).collect()
 }
 
 /// The copies that the launcher has read. They outlast its upgrade as JSON, so a new field needs a default.

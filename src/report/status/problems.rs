@@ -349,7 +349,9 @@ impl Problem<'_> {
                 text(vip, format!("`notify` of `{vip}` has failed on `{node}`: {reason}"), &hint)
             }
             Self::CheckFails { check: Check { name, reason, .. } } => {
-                let hint = format!("try its command, file or interface on that node; {RESTRICTIONS}");
+                let hint = format!(
+                    "try its command, server, process, file or interface on that node; {RESTRICTIONS}"
+                );
                 text(name, format!("check `{name}` fails on `{node}`{}", list(": ", reason, "")), &hint)
             }
             Self::BackendDown { service, backend, has_command }

@@ -3,6 +3,8 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use chinthe_config::Facility;
+
 use super::record::Record;
 
 /// Sends records to a syslog server by UDP: one datagram per record (RFC 5426 section 3.1).
@@ -10,16 +12,17 @@ use super::record::Record;
 pub struct Syslog {
     socket: UdpSocket,
     server: SocketAddr,
+    facility: Facility,
     node: String,
 }
 
 impl Syslog {
     /// `node` is the host name in the messages.
-    pub fn new(server: SocketAddr, node: &str) -> io::Result<Self> {
+    pub fn new(server: SocketAddr, facility: Facility, node: &str) -> io::Result<Self> {
         let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
         socket.set_nonblocking(true)?;
-        Ok(Self { socket, server, node: node.to_owned() })
+        Ok(Self { socket, server, facility, node: node.to_owned() })
     }
 
     /// Never blocks. An unreachable server gets nothing.
@@ -29,9 +32,9 @@ impl Syslog {
 
     /// The message format of RFC 5424 section 6, without structured data.
     fn message(&self, record: &Record) -> String {
-        let Self { node, .. } = self;
+        let (node, priority) = (&self.node, self.facility.0 * 8 + INFORMATIONAL);
         format!(
-            "<{PRIORITY}>1 {:.6} {node} chinthe {} - - {}",
+            "<{priority}>1 {:.6} {node} chinthe {} - - {}",
             record.at,
             std::process::id(),
             record.summary()
@@ -39,8 +42,8 @@ impl Syslog {
     }
 }
 
-/// The facility `local0` and the severity `informational` (RFC 5424 section 6.2.1).
-const PRIORITY: u8 = 16 * 8 + 6;
+/// The severity of all messages (RFC 5424 section 6.2.1).
+const INFORMATIONAL: u8 = 6;
 
 #[cfg(test)]
 mod tests {
@@ -51,14 +54,15 @@ mod tests {
     #[test]
     fn a_record_reaches_the_server_in_the_format_of_rfc_5424() {
         let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
-        let syslog = Syslog::new(server.local_addr().expect("an address"), "ha1").expect("a socket");
+        let syslog =
+            Syslog::new(server.local_addr().expect("an address"), Facility(18), "ha1").expect("a socket");
         let mut record = Record::message("connection", Map::from_iter([("retries".to_owned(), 1.into())]));
         record.at = "2026-12-23T04:05:06.5Z".parse().expect("a time");
         syslog.send(&record);
         let mut message = [0; 200];
         let length = server.recv(&mut message).expect("a datagram");
         let expected = format!(
-            "<134>1 2026-12-23T04:05:06.500000Z ha1 chinthe {} - - connection retries=1",
+            "<150>1 2026-12-23T04:05:06.500000Z ha1 chinthe {} - - connection retries=1",
             std::process::id()
         );
         assert_eq!(String::from_utf8_lossy(&message[..length]), expected);

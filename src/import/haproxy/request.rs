@@ -1,0 +1,101 @@
+//! The request of an HTTP check: `option httpchk` and `http-check send`.
+
+use super::rules::{OTHER_CHECK, Words, without_format};
+
+/// The parts of a request that a line has named.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Request {
+    method: Option<String>,
+    path: Option<String>,
+    version: Option<String>,
+    headers: Vec<(String, String)>,
+    body: Option<String>,
+}
+
+impl Request {
+    /// Reads the arguments of `option httpchk`: nothing, the path, or the method, the path, the version and the host. Old files
+    /// have headers and a body after the version.
+    pub(super) fn of_option(arguments: &[&str]) -> Result<Self, &'static str> {
+        let mut request = Self::default();
+        let (method, path, rest) = match arguments {
+            [] => return Ok(request),
+            [path] => (None, *path, &[][..]),
+            [method, path, rest @ ..] => (Some((*method).to_owned()), *path, rest),
+        };
+        (request.method, request.path) = (method, Some(path.to_owned()));
+        match rest {
+            [] => {}
+            [version, ..] if version.contains("\r\n") => {
+                let text = rest.join(" ");
+                let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
+                let mut lines = head.split("\r\n").filter(|line| !line.is_empty());
+                request.version = lines.next().map(|version| version.trim().to_owned());
+                for line in lines {
+                    let (name, value) = line.split_once(':').ok_or(OTHER_CHECK)?;
+                    request.headers.push((name.to_owned(), without_format(value.trim())?));
+                }
+                request.body = Some(body.to_owned()).filter(|body| !body.is_empty());
+            }
+            [version, host @ ..] if host.len() < 2 => {
+                request.version = Some((*version).to_owned());
+                request.headers.extend(host.iter().map(|host| ("host".to_owned(), (*host).to_owned())));
+            }
+            _ => return Err(OTHER_CHECK),
+        }
+        Ok(request)
+    }
+
+    /// Reads the arguments of `http-check send`.
+    pub(super) fn of_rule(mut words: Words<'_>) -> Result<Self, &'static str> {
+        let mut request = Self::default();
+        while let Some(word) = words.keyword()? {
+            let value = words.value()?.to_owned();
+            match word {
+                "meth" => request.method = Some(value),
+                "uri" => request.path = Some(value),
+                "uri-lf" => request.path = Some(without_format(&value)?),
+                "ver" => request.version = Some(value),
+                "hdr" => request.headers.push((value, without_format(words.value()?)?)),
+                "body" => request.body = Some(value),
+                "body-lf" => request.body = Some(without_format(&value)?),
+                _ => {}
+            }
+        }
+        Ok(request)
+    }
+
+    /// This request, with the parts that it doesn't name from an earlier line.
+    pub(super) fn or(self, earlier: Self) -> Self {
+        Self {
+            method: self.method.or(earlier.method),
+            path: self.path.or(earlier.path),
+            version: self.version.or(earlier.version),
+            headers: if self.headers.is_empty() { earlier.headers } else { self.headers },
+            body: self.body.or(earlier.body),
+        }
+    }
+
+    /// The text that haproxy sends.
+    pub(super) fn text(&self) -> String {
+        let method = self.method.as_deref().unwrap_or("OPTIONS");
+        let (path, body) = (self.path.as_deref().unwrap_or("/"), self.body.as_deref().unwrap_or_default());
+        let is_old = self.version.as_deref().is_none_or(|version| version < "HTTP/1.1");
+        let mut lines = vec![format!("{method} {path} HTTP/1.{}", u8::from(!is_old))];
+        // The header is left out if it names what the version does anyway.
+        let usual_connection = if is_old { "close" } else { "keep-alive" };
+        for (name, value) in self.headers.iter().filter(|(_, value)| !value.is_empty()) {
+            match &*name.to_ascii_lowercase() {
+                "content-length" | "transfer-encoding" => {}
+                "connection" if value.eq_ignore_ascii_case(usual_connection) => {}
+                name => lines.push(format!("{name}: {value}")),
+            }
+        }
+        if !body.is_empty() || !matches!(method, "GET" | "HEAD" | "OPTIONS" | "DELETE") {
+            lines.push(format!("content-length: {}", body.len()));
+        }
+        if !is_old && !self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("connection")) {
+            lines.push("connection: close".to_owned());
+        }
+        format!("{}\r\n\r\n{body}", lines.join("\r\n"))
+    }
+}

@@ -1,0 +1,272 @@
+//! The rules of `tcp-check` and `http-check`. Each word of a rule is converted, or the rule is refused.
+
+use std::net::IpAddr;
+
+use chinthe_config::Pattern;
+
+use super::super::patterns::{from_pcre, literal};
+use super::super::report::contains;
+use super::super::toml_text::{quoted, step, step_with};
+use super::super::words::bytes;
+use super::request::Request;
+use super::syntax::Line;
+
+pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the same";
+const NO_FORMAT: &str = "chinthe doesn't evaluate log formats";
+
+const CONNECT: &str = "default port addr send-proxy ssl sni alpn linger comment";
+
+/// The rules that are converted, each with the keywords that it can have. No other keyword is read.
+const RULES: [(&str, &str); 12] = [
+    ("tcp-check connect", CONNECT),
+    ("tcp-check send", "comment"),
+    ("tcp-check send-lf", "comment"),
+    ("tcp-check send-binary", "comment"),
+    ("tcp-check send-binary-lf", "comment"),
+    (
+        "tcp-check expect",
+        "! min-recv comment ok-status error-status tout-status on-success on-error status-code string rstring binary",
+    ),
+    ("tcp-check comment", ""),
+    ("http-check connect", CONNECT),
+    ("http-check send", "meth uri uri-lf ver hdr body body-lf comment"),
+    (
+        "http-check expect",
+        "! min-recv comment ok-status error-status tout-status on-success on-error status-code status rstatus string rstring \
+         hdr fhdr name value -m str beg end sub reg",
+    ),
+    ("http-check comment", ""),
+    ("http-check disable-on-404", ""),
+];
+
+/// All rules, alone and with each of their keywords.
+pub(super) fn keywords() -> impl Iterator<Item = String> {
+    RULES.iter().flat_map(|(rule, words)| {
+        std::iter::once((*rule).to_owned())
+            .chain(words.split_whitespace().map(move |word| format!("{rule} {word}")))
+    })
+}
+
+/// The rest of a rule.
+pub(super) struct Words<'s> {
+    /// The next word is the last one.
+    rest: Vec<&'s str>,
+    keywords: &'static str,
+}
+
+impl<'s> Words<'s> {
+    /// The next word, which has to be a keyword of the rule. `!string` is two words.
+    pub(super) fn keyword(&mut self) -> Result<Option<&'s str>, &'static str> {
+        let Some(mut word) = self.rest.pop() else { return Ok(None) };
+        if let Some(negated) = word.strip_prefix('!').filter(|negated| !negated.is_empty()) {
+            self.rest.push(negated);
+            word = "!";
+        }
+        if contains(self.keywords, word) { Ok(Some(word)) } else { Err(OTHER_CHECK) }
+    }
+
+    pub(super) fn value(&mut self) -> Result<&'s str, &'static str> {
+        self.rest.pop().ok_or("a value is missing")
+    }
+
+    fn take(&mut self, keyword: &str) -> bool {
+        self.rest.pop_if(|word| *word == keyword).is_some()
+    }
+}
+
+/// The text of a log format that has no variable parts.
+pub(super) fn without_format(format: &str) -> Result<String, &'static str> {
+    if format.replace("%%", "").contains('%') { Err(NO_FORMAT) } else { Ok(format.replace("%%", "%")) }
+}
+
+/// A converted rule.
+#[derive(Debug, Clone)]
+pub(super) enum Rule {
+    Connect(Connect),
+    Request(Request),
+    /// The accepted status codes of HTTP.
+    Status(Vec<u16>),
+    /// An entry of `steps`.
+    Step(String),
+}
+
+/// The options of a connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Connect {
+    /// Whether the server's parameters for TLS and for the PROXY header apply.
+    pub(super) is_default: bool,
+    pub(super) address: Option<IpAddr>,
+    pub(super) port: Option<u16>,
+    pub(super) has_header: bool,
+    pub(super) tls: bool,
+    pub(super) server_name: Option<String>,
+    pub(super) alpn: Option<String>,
+}
+
+/// The status codes that an answer can have.
+pub(super) const CODES: std::ops::Range<u16> = 100..1000;
+
+/// Converts one line. The error is the reason why chinthe can't carry it out.
+pub(super) fn read(line: &Line) -> Result<Vec<Rule>, &'static str> {
+    let name = format!("{} {}", line.word(0), line.word(1));
+    let (_, keywords) = RULES.iter().find(|(known, _)| *known == name).ok_or(OTHER_CHECK)?;
+    let mut words = Words { rest: line.after(2).collect(), keywords };
+    words.rest.reverse();
+    let is_http = line.word(0) == "http-check";
+    let rules = match line.word(1) {
+        "connect" => return Ok(vec![Rule::Connect(read_connect(words)?)]),
+        "send" if is_http => return Ok(vec![Rule::Request(Request::of_rule(words)?)]),
+        "expect" => return read_expect(words, is_http),
+        "send" => vec![send_step(words.value()?)],
+        "send-lf" => vec![send_step(&without_format(words.value()?)?)],
+        "send-binary" | "send-binary-lf" => vec![step("send_hex", &without_format(words.value()?)?)],
+        "comment" => words.value().map(|_| Vec::new())?,
+        _ => Vec::new(),
+    };
+    // Only comments are left.
+    while words.keyword()?.is_some() {
+        words.value()?;
+    }
+    Ok(rules.into_iter().map(Rule::Step).collect())
+}
+
+/// Reads `addr`: an IP address, with or without a port.
+pub(super) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
+    const NO_ADDRESS: &str = "the address of a health check has to be an IP address";
+    let (host, port) =
+        super::server::parse_address(&text.replacen("localhost", "127.0.0.1", 1), 1).ok_or(NO_ADDRESS)?;
+    let address = host.trim_matches(['[', ']']).parse().map_err(|_| NO_ADDRESS)?;
+    Ok((address, super::server::split_port(text).1.map(|_| port)))
+}
+
+fn read_connect(mut words: Words<'_>) -> Result<Connect, &'static str> {
+    let mut connect = Connect::default();
+    while let Some(word) = words.keyword()? {
+        match word {
+            "default" => connect.is_default = true,
+            "ssl" => connect.tls = true,
+            "send-proxy" => connect.has_header = true,
+            "sni" => connect.server_name = Some(words.value()?.to_owned()),
+            "alpn" => connect.alpn = Some(words.value()?.to_owned()),
+            "port" => connect.port = Some(words.value()?.parse().map_err(|_| OTHER_CHECK)?),
+            "addr" => {
+                let (address, port) = parse_address(words.value()?)?;
+                (connect.address, connect.port) = (Some(address), connect.port.or(port));
+            }
+            "comment" => _ = words.value()?,
+            // chinthe always ends a conversation in an orderly way.
+            _ => {}
+        }
+    }
+    Ok(connect)
+}
+
+fn read_expect(mut words: Words<'_>, is_http: bool) -> Result<Vec<Rule>, &'static str> {
+    let (mut is_negated, mut least, mut test) = (false, None, None);
+    let mut cells = Vec::new();
+    while let Some(word) = words.keyword()? {
+        match word {
+            "!" => is_negated = !is_negated,
+            "min-recv" => {
+                least = usize::try_from(words.value()?.parse::<i32>().map_err(|_| OTHER_CHECK)?).ok();
+            }
+            "ok-status" if words.value()? == "L7OKC" => {
+                return Err("chinthe drains only by `http-check disable-on-404`");
+            }
+            "ok-status" => {}
+            // These only change haproxy's logs.
+            "comment" | "error-status" | "tout-status" | "on-success" | "on-error" | "status-code" => {
+                _ = words.value()?;
+            }
+            _ if test.is_some() => return Err(OTHER_CHECK),
+            "hdr" | "fhdr" => test = Some((word, read_header(&mut words, word == "hdr", &mut cells)?)),
+            _ => test = Some((word, words.value()?.to_owned())),
+        }
+    }
+    let (kind, pattern) = test.ok_or(OTHER_CHECK)?;
+    let key = if is_http { "expect_body" } else { "expect" };
+    // haproxy doesn't decide before the answer is as long as a fixed text.
+    let (key, value, length) = match kind {
+        "status" | "rstatus" => {
+            return Ok(vec![Rule::Status(codes(kind, &pattern, is_negated).ok_or(OTHER_CHECK)?)]);
+        }
+        "hdr" | "fhdr" => ("expect_header", pattern, None),
+        "string" => (key, literal(&pattern), Some(bytes(&pattern).len())),
+        "rstring" => (key, from_pcre(&pattern).ok_or("chinthe can't read this regular expression")?, Some(1)),
+        "binary" => ("expect_hex", pattern.clone(), Some(pattern.len() / 2)),
+        _ => return Err(OTHER_CHECK),
+    };
+    cells.extend(is_negated.then(|| "negate = true".to_owned()));
+    cells
+        .extend(least.zip(length).map(|(least, length)| format!("min_bytes = {}", least.max(length).max(1))));
+    // An answer without a body fails every rule about the body.
+    let accepts_empty = Pattern::new(&value).is_ok_and(|pattern| pattern.is_match(b"") != is_negated);
+    let any_body = (key == "expect_body" && accepts_empty).then(|| step(key, "(?s-u)."));
+    Ok(any_body.into_iter().chain([step_with(key, &value, &cells)]).map(Rule::Step).collect())
+}
+
+/// Reads `name [-m METHOD] NAME [value [-m METHOD] VALUE]`. Returns the expression for the name, and adds those for the value.
+fn read_header(
+    words: &mut Words<'_>,
+    is_list: bool,
+    cells: &mut Vec<String>,
+) -> Result<String, &'static str> {
+    // Returns the expression, and whether it has to be at the start and at the end.
+    let read = |words: &mut Words<'_>| {
+        let method = if words.take("-m") { words.keyword()? } else { Some("str") };
+        let text = words.value()?;
+        Ok(match method {
+            Some("str") => (literal(text), true, true),
+            Some("beg") => (literal(text), true, false),
+            Some("end") => (literal(text), false, true),
+            Some("sub") => (literal(text), false, false),
+            Some("reg") => (format!("(?:{})", from_pcre(text).ok_or(OTHER_CHECK)?), false, false),
+            _ => return Err(OTHER_CHECK),
+        })
+    };
+    if !words.take("name") {
+        return Err(OTHER_CHECK);
+    }
+    let (name, starts, ends) = read(words)?;
+    if words.take("value") {
+        let (value, starts, ends) = read(words)?;
+        let value = [if starts { "^" } else { "" }, &value, if ends { "$" } else { "" }].concat();
+        cells.push(format!("value = {}", quoted(&value)));
+        cells.extend(is_list.then(|| "list = true".to_owned()));
+    }
+    Ok([if starts { "" } else { ".*" }, &name, if ends { "" } else { ".*" }].concat())
+}
+
+/// The codes that `status` or `rstatus` accepts.
+fn codes(kind: &str, pattern: &str, is_negated: bool) -> Option<Vec<u16>> {
+    if kind == "rstatus" {
+        let pattern = Pattern::new(&from_pcre(pattern)?).ok()?;
+        return Some(
+            CODES.filter(|code| pattern.is_match(code.to_string().as_bytes()) != is_negated).collect(),
+        );
+    }
+    let range = |part: &str| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        Some(first.trim().parse::<u16>().ok()?..=last.trim().parse().ok()?)
+    };
+    let ranges = pattern.split(',').map(range).collect::<Option<Vec<_>>>()?;
+    Some(CODES.filter(|code| ranges.iter().any(|range| range.contains(code)) != is_negated).collect())
+}
+
+/// The codes as numbers and ranges: `200,300-399`.
+pub(super) fn codes_text(codes: &[u16]) -> String {
+    let ranges = codes.chunk_by(|one, next| one + 1 == *next).map(|range| match range {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => range[0].to_string(),
+    });
+    ranges.collect::<Vec<_>>().join(",")
+}
+
+/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary.
+pub(super) fn send_step(text: &str) -> String {
+    let bytes = bytes(text);
+    if bytes == text.as_bytes() {
+        return step("send", text);
+    }
+    step("send_hex", &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))
+}

@@ -1,0 +1,81 @@
+//! The machine on which the import runs. Its variables and scripts show what the imported files mean.
+
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+
+/// The part of a script that is read, in bytes.
+const LONGEST_SCRIPT: u64 = 64 * 1024;
+
+/// What the importer can ask the machine.
+#[derive(Debug, Clone, Copy)]
+pub struct Host<'n> {
+    /// The hostname. It names the node of a single keepalived.conf that doesn't name it.
+    pub name: &'n str,
+    /// Returns the value of an environment variable.
+    pub variable: fn(&str) -> Option<String>,
+    /// Returns the regular file at an absolute path.
+    pub file: fn(&str) -> Option<HostFile>,
+}
+
+/// A file that a configuration names.
+#[derive(Debug, Clone, Default)]
+pub struct HostFile {
+    /// Whether every user may run it.
+    pub is_public: bool,
+    /// The beginning of its text if it is a readable script, otherwise empty.
+    pub script: String,
+}
+
+impl<'n> Host<'n> {
+    /// This machine, with the environment of this process.
+    pub fn this(name: &'n str) -> Self {
+        Self { name, variable: |name| std::env::var(name).ok(), file: read_file }
+    }
+}
+
+/// A machine with this name, without variables and files.
+impl<'n> From<&'n str> for Host<'n> {
+    fn from(name: &'n str) -> Self {
+        Self { name, variable: |_| None, file: |_| None }
+    }
+}
+
+fn read_file(path: &str) -> Option<HostFile> {
+    let metadata = std::fs::metadata(path).ok().filter(|file| file.is_file() && path.starts_with('/'))?;
+    let mut start = Vec::new();
+    // The permissions are known even if the file is unreadable.
+    let _ = std::fs::File::open(path).and_then(|file| file.take(LONGEST_SCRIPT).read_to_end(&mut start));
+    let is_script = start.starts_with(b"#!");
+    // The interpreter has to read a script.
+    let needed = if is_script { 0o005 } else { 0o001 };
+    Some(HostFile {
+        is_public: metadata.permissions().mode() & needed == needed,
+        script: if is_script { String::from_utf8_lossy(&start).into_owned() } else { String::new() },
+    })
+}
+
+/// The words of a command and the lines of the scripts that it names, without comments.
+pub(super) fn code_of(command: &[String], host: Host<'_>) -> String {
+    let words = command.iter().flat_map(|word| word.split_whitespace());
+    let scripts: Vec<String> = words.filter_map(host.file).map(|file| file.script).collect();
+    let lines =
+        scripts.iter().flat_map(|script| script.lines()).filter(|line| !line.trim_start().starts_with('#'));
+    lines.fold(command.join(" "), |code, line| code + "\n" + line)
+}
+
+/// Whether a command shows that it needs root: by the permissions of its program, or by the programs that it runs.
+pub(super) fn needs_root(command: &[String], host: Host<'_>) -> bool {
+    let is_private =
+        command.first().and_then(|program| (host.file)(program)).is_some_and(|file| !file.is_public);
+    let has =
+        |words: &[&str], wanted: &str| words.iter().any(|word| wanted.split(' ').any(|one| one == *word));
+    is_private
+        || code_of(command, host).split(['\n', ';', '|', '&', '(', '`']).any(|statement| {
+            let words: Vec<&str> =
+                statement.split_whitespace().map(|word| word.rsplit('/').next().unwrap_or(word)).collect();
+            let is_service = has(&words, "systemctl service") || statement.contains("/etc/init.d/");
+            has(&words, "sudo su runuser iptables nft conntrackd killall pkill docker")
+                || is_service && has(&words, "start stop restart reload")
+                || has(&words, "ip") && has(&words, "add del delete replace set flush")
+        })
+}
