@@ -67,6 +67,7 @@ mod reload_vips;
 mod restart;
 mod routes;
 mod routing;
+mod same_checks;
 mod scene;
 mod secrets;
 mod session_process;
@@ -119,6 +120,7 @@ fn main() -> ExitCode {
             names::TESTS,
             checks::TESTS,
             like_haproxy::TESTS,
+            same_checks::TESTS,
             connections::TESTS,
             differential::TESTS,
             udp::TESTS,
