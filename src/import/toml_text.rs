@@ -95,6 +95,9 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         let entries: Vec<String> = vip.track.iter().map(track_entry).collect();
         out.value("track", format_args!("[{}]", entries.join(", ")));
     }
+    if !first.routes.is_empty() {
+        out.value("routes", format_args!("[{}]", first.routes.join(", ")));
+    }
     for (key, command) in &first.notify {
         out.value(key, list(command));
     }

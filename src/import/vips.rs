@@ -159,6 +159,10 @@ impl<'a> VipMerger<'a> {
             report
                 .left_out(line, format!("instance {name}: the first node has other groups, which are used"));
         }
+        if instance.routes != vip.first().routes {
+            report
+                .left_out(line, format!("instance {name}: the first node has other routes, which are used"));
+        }
         if instance.notify != vip.first().notify {
             let text =
                 format!("instance {name}: the first node has other commands of `notify`, which are used");

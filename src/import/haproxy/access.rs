@@ -1,4 +1,4 @@
-//! `tcp-request` rules about the addresses of clients. They become `allow` and `accept_proxy`.
+//! `tcp-request` rules about the addresses of clients. They become `allow`, `deny` and `accept_proxy`.
 
 use super::super::report::{FileReport, Severity};
 use super::super::services::Service;
@@ -39,6 +39,7 @@ pub(super) fn read<'s>(
             converted.push(rule);
         }
     }
+    let mut denied = Vec::new();
     for phase in ["connection", "session", "content"] {
         let rules: Vec<&Line> = rules(phase, &["accept", "reject"]).collect();
         if phase == "connection" && service.options.get(key::SERVICE_ACCEPT_PROXY).is_some() {
@@ -47,7 +48,18 @@ pub(super) fn read<'s>(
                 service.remark(rule.number, Severity::Decide, &rule.quote(), reason, report);
                 converted.push(rule);
             }
-        } else if let Some((networks, used)) = allowed(&rules, lines)
+            continue;
+        }
+        // A client that a rule accepts is exempt from the later ones.
+        for rule in rules.iter().take_while(|rule| rule.word(2) == "reject") {
+            if let Some(Clients::Within(networks)) = clients(rule, 3, lines)
+                && service.options.set(key::SERVICE_DENY, list(denied.iter().chain(&networks)))
+            {
+                denied.extend(networks);
+                converted.push(rule);
+            }
+        }
+        if let Some((networks, used)) = allowed(&rules, lines)
             && set_networks(key::SERVICE_ALLOW, &networks, service)
         {
             converted.extend(used);

@@ -369,7 +369,10 @@ pub(super) const SERVER: &[Row] = &[
     (Reported(Decide, "chinthe connects directly"), "socks4"),
     (Reported(Decide, "chinthe connects from its own network namespace"), "namespace"),
     (Sets(set_when_down), "on-marked-down/shutdown-sessions"),
-    (Check(LeftOut, "open connections stay where they are"), "on-marked-up/shutdown-backup-sessions"),
+    (
+        Sets(|_, options| options.set_text(key::SERVICE_WHEN_BACKEND_RETURNS, "close")),
+        "on-marked-up/shutdown-backup-sessions",
+    ),
     (Sets(|words, options| set_duration(key::SERVICE_CHECK_SLOW_START, words, options)), "slowstart"),
     (
         Reported(

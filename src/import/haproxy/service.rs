@@ -247,6 +247,16 @@ fn service(
     } else {
         HealthCheck::plain(check_timeouts)
     };
+    if parameters().any(|(_, parameters)| parameters.has("on-marked-up")) {
+        let backups = parameters().filter(|(_, own)| own.has("backup")).count();
+        // In haproxy the parameter has no effect on a backup. The last backup replaces no other one.
+        let mut others = parameters().filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
+        let first_backup = || parameters().find(|(_, own)| backups > 1 && own.has("backup"));
+        if let Some((line, _)) = others.next().filter(|_| backups > 0).or_else(first_backup) {
+            let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
+            report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
+        }
+    }
     if parameters().any(|(_, parameters)| parameters.has("on-marked-down")) {
         for (line, _) in parameters().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
             let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";

@@ -42,7 +42,7 @@ const SETTINGS: &Unconverted = &[
     (
         LeftOut,
         "not supported",
-        "track_bfd virtual_routes virtual_rules use_vmac use_ipvlan vmac_xmit_base no_accept dont_track_primary",
+        "track_bfd virtual_rules use_vmac use_ipvlan vmac_xmit_base no_accept dont_track_primary",
     ),
 ];
 
@@ -91,7 +91,9 @@ pub(super) fn read(
             .repaired(block.line, "removed `preempt_delay`, which keepalived ignores beside `state MASTER`");
     }
     instance.advertised_on.clone_from(&instance.interface);
-    (by_interface(&instance, addresses, report), scripts)
+    let mut vips = by_interface(&instance, addresses, report);
+    super::routes::read(block, &mut vips, report);
+    (vips, scripts)
 }
 
 /// Copies `instance` for each interface that has some of the `addresses`.
@@ -147,7 +149,8 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             None => report.left_out(line, format!("{quoted}: a priority is a number from 1 to 255")),
         },
         "nopreempt" => instance.preempt = false,
-        "preempt" => {}
+        // The routes are read when the addresses are known.
+        "preempt" | "virtual_routes" => {}
         "preempt_delay" => match parse_seconds(argument) {
             // chinthe's longest delay.
             Some(delay) => instance.preempt_delay = Some(delay.min(Duration::from_secs(3600))),

@@ -3,6 +3,7 @@
 mod checker;
 mod group;
 mod instance;
+mod routes;
 mod script;
 mod syntax;
 mod virtual_server;
@@ -77,6 +78,8 @@ pub(super) struct Instance {
     pub(super) advertised_on: String,
     /// Valid addresses for a VIP, with a prefix length if the file has one.
     pub(super) addresses: Vec<String>,
+    /// The entries of `routes`, as TOML.
+    pub(super) routes: Vec<String>,
     pub(super) tracked_scripts: Vec<TrackedScript>,
     pub(super) group: Option<String>,
     /// The commands of `notify`, `notify_master` and so on, by their keyword.

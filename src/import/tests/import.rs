@@ -500,12 +500,27 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
     ] {
         assert_eq!(text(only_service(&with(rules)).allow), "10.0.0.0/8 ::1/128", "{rules}");
     }
+    for (rules, allow, deny) in [
+        (
+            "connection reject if in; content reject if { src 192.0.2.1 }",
+            "",
+            "10.0.0.0/8 ::1/128 192.0.2.1/32",
+        ),
+        (
+            "connection reject if { src 10.0.0.1 }; connection reject if !in",
+            "10.0.0.0/8 ::1/128",
+            "10.0.0.1/32",
+        ),
+    ] {
+        let service = only_service(&with(rules));
+        assert_eq!([text(service.allow), text(service.deny)], [allow, deny], "{rules}");
+    }
     assert_eq!(
         text(only_service(&with("connection expect-proxy layer4 if in")).accept_proxy),
         "10.0.0.0/8 ::1/128"
     );
     for rules in [
-        "connection reject if in",
+        "connection accept if { src 10.0.0.1 }; connection reject if in",
         "connection reject if !unknown",
         "connection reject if !in; connection reject if !{ src 10.0.0.1 }",
         "connection reject if !in; content reject if !{ src 10.0.0.1 }",
@@ -513,6 +528,45 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
         "connection expect-proxy layer4; connection reject if !in",
     ] {
         assert_eq!(config(&with(rules)).disabled_services, ["web"], "{rules}");
+    }
+}
+
+#[test]
+fn virtual_routes_become_routes_and_each_difference_is_reported() {
+    for (line, expected, is_same) in [
+        ("default via 203.0.113.9 dev eth1", "default via 203.0.113.9", true),
+        ("src 203.0.113.10 to 10.1.2.3/16 gw 10.0.0.254 dev eth0", "10.1.0.0/16 via 10.0.0.254", true),
+        ("default6 via fe80::1 dev eth1", "default via fe80::1", true),
+        ("10.1.0.0/16 via 10.0.0.254", "10.1.0.0/16 via 10.0.0.254", false),
+        ("10.1.0.0/16 dev eth0", "", false),
+        ("default via 203.0.113.9 table 7", "", false),
+        ("default via 203.0.113.9 or 203.0.113.11", "", false),
+        ("blackhole 10.1.0.0/16", "", false),
+    ] {
+        let text = format!(
+            "vrrp_instance v {{\n interface eth1\n virtual_routes {{\n {line}\n }}\n\
+             virtual_ipaddress {{\n 203.0.113.10/29\n 2001:db8::10/64\n }}\n}}\n"
+        );
+        let imported = import_texts(&text, "").expect("the file has a VIP");
+        let routes: String = config(&imported).vips[0].routes.iter().map(ToString::to_string).collect();
+        let is_reported = remarks(&imported, Severity::LeftOut).iter().any(|text| text.contains("route "));
+        assert_eq!((routes.as_str(), !is_reported), (expected, is_same), "{line}");
+    }
+}
+
+#[test]
+fn on_marked_up_closes_the_backups_connections_and_a_wider_effect_is_reported() {
+    let servers = " server a 10.0.0.3:80 check on-marked-up shutdown-backup-sessions\n server b 10.0.0.4:80 check backup";
+    for (more, is_same) in [
+        ("", true),
+        ("\n server c 10.0.0.5:80 check", false),
+        ("\n server c 10.0.0.5:80 check backup", false),
+    ] {
+        let imported = listen(&format!("{servers}{more}"));
+        assert!(only_service(&imported).close_when_backend_returns);
+        let is_reported =
+            remarks(&imported, Severity::LeftOut).iter().any(|text| text.contains("on-marked-up"));
+        assert_eq!(!is_reported, is_same, "{more}");
     }
 }
 
@@ -653,9 +707,6 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "vip.preempt_when_connections_below",
     "vip.probe",
     "service.share_port",
-    "service.deny",
-    "service.when_backend_returns",
-    "vip.routes",
 ];
 
 /// Adds the paths of all keys in a table, as in the table of options.
@@ -677,7 +728,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n track_process { p }\n}\ntrack_process p { process p }\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n virtual_routes {\n default via 10.0.0.254 metric 5\n }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n track_process { p }\n}\ntrack_process p { process p }\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -693,6 +744,7 @@ listen web
  maxconn 500
  tcp-request connection reject if { src_conn_cur ge 50 }
  tcp-request connection reject unless { src 10.0.0.0/8 }
+ tcp-request connection reject if { src 10.9.0.0/16 }
  balance roundrobin
  timeout connect 1s
  timeout check 1s
@@ -708,7 +760,7 @@ listen web
  http-check disable-on-404
  default-server check-sni a check-alpn http/1.1 crt /client.pem addr 10.0.0.5 check-send-proxy
  default-server agent-check agent-port 84 agent-send a
- default-server check port 81 check-ssl inter 3s downinter 4s fastinter 1s rise 5 slowstart 5s on-marked-down shutdown-sessions
+ default-server check port 81 check-ssl inter 3s downinter 4s fastinter 1s rise 5 slowstart 5s on-marked-down shutdown-sessions on-marked-up shutdown-backup-sessions
  server s 10.0.0.3:80 weight 6 backup maxconn 20 send-proxy
  server t 10.0.0.4:80 fall 4
 listen redis
