@@ -65,18 +65,18 @@ impl Output {
     }
 }
 
-/// Sends queries from 200 ports for so many `seconds`, with at most `open` ones at a time. `meanwhile` gets a function that waits
-/// until a share of this time is over.
+/// Sends queries from 200 ports for so many `seconds`. `meanwhile` gets a function that waits until a share of this time is over.
+///
+/// dnsperf has at most 100 open queries. They fit into the receive buffer of one dnsmasq, also when dnsperf catches up after a pause.
 fn send_queries(
     lab: &Lab,
-    [rate, seconds, open]: [u64; 3],
+    [rate, seconds]: [u64; 2],
     meanwhile: impl FnOnce(&dyn Fn(f64)) -> Outcome,
 ) -> Result<Output, Box<dyn Error>> {
     let client = lab.machine("client")?;
     let names = client.run_folder().join("names");
     fs::write(&names, "www.test A\n")?;
-    let options =
-        format!("-oL dnsperf -s {VIP} -c 200 -Q {rate} -l {seconds} -q {open} -t {} -d", TIMEOUT.as_secs());
+    let options = format!("-oL dnsperf -s {VIP} -c 200 -Q {rate} -l {seconds} -t {} -d", TIMEOUT.as_secs());
     let mut command = client.command("stdbuf");
     let mut dnsperf = Running(command.args(options.split(' ')).arg(names).stdout(Stdio::piped()).spawn()?);
     let (began, lines) =
@@ -121,8 +121,7 @@ fn queries(sandbox: Sandbox, forward: &str) -> Outcome {
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || holder(ha2).as_deref() == Some("ha1"))?;
     await_none(&lab, &["ha1", "ha2"])?;
 
-    // The receive buffer of dnsmasq has room for 200 queries, also while it waits for a core.
-    let output = send_queries(&lab, [rate, seconds, 200], |await_share| {
+    let output = send_queries(&lab, [rate, seconds], |await_share| {
         await_share(0.3);
         tell(&lab, &["upgrade"])?;
         await_share(0.6);
@@ -134,7 +133,7 @@ fn queries(sandbox: Sandbox, forward: &str) -> Outcome {
 
     let mut noticed_at = None;
     let began = Instant::now();
-    let output = send_queries(&lab, [rate, SECONDS_WITH_FAULT, 200], |await_share| {
+    let output = send_queries(&lab, [rate, SECONDS_WITH_FAULT], |await_share| {
         await_share(0.1);
         drop(web1);
         let is_down = || backend(ha2, "web1").is_ok_and(|backend| backend["health"] == "down");
