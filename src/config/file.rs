@@ -76,6 +76,11 @@ impl Section {
         T::from_value(self.value(key.setting), key.setting)
     }
 
+    /// Whether `key` has its default value, also if the file sets it.
+    pub(super) fn is_default<T: FromValue + PartialEq>(&self, key: Key<T>) -> bool {
+        self.get(key) == T::from_value(None, key.setting)
+    }
+
     /// The single value of `key` with its position, unless it is missing or wrong.
     pub(super) fn get_at<T: FromValue>(&self, key: Key<T>) -> Option<At<T::Item>> {
         let Value::Scalar(scalar) = self.value(key.setting)? else { return None };

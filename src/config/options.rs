@@ -423,7 +423,7 @@ settings! {
     SERVICE_SHARE_PORT: Option<bool> = "service.share_port", Kind::Flag, Commented("true"), Reload,
         "Serve the port at the virtual IPs only, and leave it to another program at all other addresses. That program may listen on 0.0.0.0. Default: true if a backend with the same port has the address or the name of a node.";
     SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
-        "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`; with `forward = \"kernel\"` for two minutes.";
+        "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`.";
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: this program. kernel: the kernel. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS, &["hash"]), Default("\"roundrobin\""), Reload,
@@ -453,7 +453,7 @@ settings! {
     SERVICE_LOG: ConnectionLog = "service.log", Kind::Word(ConnectionLog::WORDS, &[]), Default("\"none\""), Reload,
         "Log each finished connection. connections: client, backend, times, bytes, retries and how it ended, as named fields. tcplog: the same in HAProxy's format, for tools that read it.";
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
-        "Timeouts, with HAProxy's meaning.";
+        "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for UDP sessions and half-closed connections.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
         "For one attempt to connect to a backend. If all backends refuse, the attempts are repeated for this time in total.";
     SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,

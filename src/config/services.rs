@@ -61,6 +61,8 @@ pub struct Service {
     pub log: ConnectionLog,
     /// Timeouts of its connections.
     pub timeout: Timeouts,
+    /// Whether `timeout.client` or `timeout.server` differs from its default. Otherwise the kernel uses its own timeouts.
+    pub has_idle_timeout: bool,
     /// The backends in the file's order; may be empty.
     pub backends: Vec<Backend>,
 }
@@ -191,6 +193,8 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
             server: timeout.get(key::SERVICE_TIMEOUT_SERVER),
             queue: timeout.get(key::SERVICE_TIMEOUT_QUEUE),
         },
+        has_idle_timeout: !timeout.is_default(key::SERVICE_TIMEOUT_CLIENT)
+            || !timeout.is_default(key::SERVICE_TIMEOUT_SERVER),
         backends: backends(section, findings),
     }
 }
@@ -221,7 +225,6 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (key::SERVICE_KEEPALIVE.setting, "the kernel adds nothing to connections"),
     (key::SERVICE_DRAIN_TIMEOUT.setting, "the new holder of the virtual IP continues all connections"),
     (key::SERVICE_LOG.setting, "the kernel doesn't report finished connections"),
-    (key::SERVICE_TIMEOUT.setting, "the kernel has its own timeouts for connections"),
 ];
 
 /// Whether a service may have a backend with the same IP version as a listener. The addresses of names aren't known yet.
@@ -274,6 +277,17 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
         for &(key, reason) in PROXY_ONLY.iter().filter(|(key, _)| service.mentions(*key)) {
             let message = format!("`service.{key}` excludes `forward = \"kernel\"`: {reason}");
             findings.problem(&service.span_of(key), message, REMOVE_ONE);
+        }
+        let timeout = service.section(key::SERVICE_TIMEOUT);
+        for (name, key) in
+            [("connect", key::SERVICE_TIMEOUT_CONNECT.setting), ("queue", key::SERVICE_TIMEOUT_QUEUE.setting)]
+        {
+            if timeout.mentions(key) {
+                let message = format!(
+                    "`service.timeout.{name}` excludes `forward = \"kernel\"`: the client decides how long it tries to connect"
+                );
+                findings.problem(&timeout.span_of(key), message, REMOVE_ONE);
+            }
         }
         let ranges = service.list_at(key::SERVICE_LISTEN).into_iter().filter(|at| at.value.is_range());
         let kept =

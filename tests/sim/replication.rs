@@ -18,8 +18,8 @@ use crate::world::World;
 /// A message between forwarders takes one step.
 const STEP: Duration = Duration::from_millis(2);
 const FRONTEND: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 69)), 80);
-/// A younger connection may end with its holder, because its copy can be lost several times.
-const YOUNG: Duration = Duration::from_millis(80);
+/// A younger connection may end with its holder, because its copy is sent after 30 ms and can be lost several times.
+const YOUNG: Duration = Duration::from_millis(110);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The forwarder of one daemon.
@@ -111,8 +111,9 @@ impl Cluster {
     }
 
     fn report(&mut self, connection: Connection, state: EntryState) {
+        let now = self.epoch + self.world.now.since(Time::ZERO);
         let forwarder = self.forwarders[self.holder.0].as_mut().expect("the holder runs");
-        forwarder.replica.handle_entry(&Entry { connection, state });
+        forwarder.replica.handle_entry(&Entry { connection, state }, now);
     }
 
     fn step(&mut self) {
@@ -149,7 +150,7 @@ impl Cluster {
             replica.set_frontends([(Transport::Tcp, FRONTEND)].into());
             let left =
                 kernel.values().map(|connection| Entry { connection: *connection, state: EntryState::Open });
-            replica.handle_list(&left.collect::<Vec<_>>());
+            replica.handle_list(&left.collect::<Vec<_>>(), now);
             Forwarder { incarnation, replica, reported: None }
         });
         replica.set_peers(&daemon.core.replication_peers(local), || stream);

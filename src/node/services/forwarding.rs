@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use crate::services::pools::pools;
 use crate::setup::vip_addresses;
-use chinthe_config::{Config, Forward, Service};
-use chinthe_core::{
-    self as core, Backend, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers, Verdict,
-};
+use chinthe_config::identity::{Host, ThisHost};
+use chinthe_config::{Config, Forward, Service, Transport};
+use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Task};
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -47,6 +46,12 @@ pub(crate) struct Forwarding {
     reported: Option<Transfers>,
     /// The service and the backend of the connections from a frontend to an address.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
+    /// The addresses of all nodes that have been peers.
+    nodes: BTreeSet<IpAddr>,
+    /// Whether the backends' addresses belong to this machine. Each answer takes some system calls.
+    is_local: BTreeMap<IpAddr, bool>,
+    /// The backends that get no clients because they are on a node, with that address.
+    on_nodes: Vec<(BackendId, IpAddr)>,
 }
 
 impl Forwarding {
@@ -64,6 +69,9 @@ impl Forwarding {
             state: Self::initial_state(),
             reported: None,
             owners: BTreeMap::new(),
+            nodes: BTreeSet::new(),
+            is_local: BTreeMap::new(),
+            on_nodes: Vec::new(),
         }
     }
 
@@ -75,34 +83,56 @@ impl Forwarding {
         let key = |frontend: &Frontend| (frontend.transport, frontend.address);
         let configured: BTreeSet<_> = self.task.frontends.iter().map(key).collect();
         retired.retain(|frontend| !configured.contains(&key(frontend)));
-        self.task
-            .frontends
-            .extend(retired.into_iter().map(|frontend| Frontend { backends: Vec::new(), ..frontend }));
+        self.task.frontends.extend(retired.into_iter().map(|frontend| Frontend {
+            backends: Vec::new(),
+            alive: BTreeSet::new(),
+            has_unchecked: false,
+            ..frontend
+        }));
     }
 
     fn add_frontends(&mut self, core: &Core, config: &Config, node: &str) {
         let services: Vec<&Service> =
             config.services.iter().filter(|service| service.forward == Forward::Kernel).collect();
+        self.on_nodes.clear();
         if services.is_empty() {
             return;
         }
         let pools = pools(core, config);
         let nowhere = Pool::default();
+        let was_local = std::mem::take(&mut self.is_local);
+        let mut of_nodes = self.nodes.clone();
+        of_nodes.extend(config.cluster.nodes.values().copied().chain(vip_addresses(config)));
         self.task.interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
         for service in services {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
+            let mut all_backends = BTreeSet::new();
+            for (backend, address) in core.service(id).into_iter().flat_map(endpoints) {
+                // `chinthe check` finds only some of these: a backend can have a name, and a node several addresses.
+                let ip = address.ip();
+                let is_local = was_local.get(&ip).copied().unwrap_or_else(|| ThisHost.is_local(ip));
+                self.is_local.insert(ip, is_local);
+                if is_local || of_nodes.contains(&ip) {
+                    self.on_nodes.push((backend, ip));
+                } else {
+                    all_backends.insert(address);
+                }
+            }
+            let mut backends = pool.turns();
+            backends.retain(|backend| all_backends.contains(backend));
             for address in frontends(service, config) {
                 let owners =
                     pool.targets.iter().map(|target| ((address, target.address), (id, target.backend)));
                 self.owners.extend(owners);
-                let down = core.service(id).map(down).unwrap_or_default();
                 self.task.frontends.push(Frontend {
                     transport: service.transport,
                     address,
-                    backends: pool.turns(),
-                    all_backends: core.service(id).map(all_backends).unwrap_or_default(),
-                    down,
+                    backends: backends.clone(),
+                    all_backends: all_backends.clone(),
+                    alive: pool.alive.iter().copied().collect(),
+                    has_unchecked: pool.has_unchecked,
+                    timeout: timeout(service),
                 });
             }
         }
@@ -129,7 +159,7 @@ impl Forwarding {
     }
 
     /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
-    pub(crate) fn update(&mut self, core: &Core, config: &Config, now: Time) {
+    pub(crate) fn update(&mut self, core: &Core, config: &Config, node: &str, now: Time) {
         self.supervise_stop(now);
         if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
@@ -142,6 +172,10 @@ impl Forwarding {
             return;
         }
         self.task.peers = core.replication_peers(now);
+        if !self.task.peers.is_subset(&self.nodes) {
+            self.nodes.extend(&self.task.peers);
+            self.set_services(core, config, node);
+        }
         let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
@@ -249,9 +283,21 @@ impl Forwarding {
         })
     }
 
-    pub(crate) fn problem(&self) -> Option<Problem<'_>> {
-        let Missing { reason, hint } = self.state.missing.as_ref().filter(|_| self.is_needed())?;
-        Some(Problem::ForwardingMissing { reason, hint })
+    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> Vec<Problem<'a>> {
+        if !self.is_needed() {
+            return Vec::new();
+        }
+        let missing = self
+            .state
+            .missing
+            .iter()
+            .map(|Missing { reason, hint }| Problem::ForwardingMissing { reason, hint });
+        let overridden = self.state.overridden.map(|address| Problem::ForwardingOverridden { address });
+        let on_nodes = self.on_nodes.iter().filter_map(|&(id, address)| {
+            let (service, backend) = core.backend(id)?;
+            Some(Problem::BackendOnNode { service: service.name(), backend: backend.name(), address })
+        });
+        missing.chain(overridden).chain(on_nodes).collect()
     }
 
     /// Readable when a report has arrived or the forwarder has ended.
@@ -268,14 +314,20 @@ impl Forwarding {
     }
 }
 
-fn all_backends(service: &core::Service) -> BTreeSet<SocketAddr> {
-    service.backends().iter().flat_map(Backend::endpoints).filter_map(Endpoint::address).collect()
+/// The addresses of all backends.
+fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
+    service.backends().iter().flat_map(|backend| {
+        backend.endpoints().iter().filter_map(Endpoint::address).map(|address| (backend.id(), address))
+    })
 }
 
-/// The addresses of the backends that are down.
-fn down(service: &core::Service) -> BTreeSet<SocketAddr> {
-    let endpoints = service.backends().iter().flat_map(Backend::endpoints);
-    endpoints.filter(|endpoint| endpoint.verdict() == Verdict::Down).filter_map(Endpoint::address).collect()
+/// How long a UDP session or a half-closed connection lasts without a packet; `None` with the default timeouts.
+fn timeout(service: &Service) -> Option<Duration> {
+    let (client, server) = (service.timeout.client, service.timeout.server);
+    service.has_idle_timeout.then(|| match service.transport {
+        Transport::Tcp => client.max(server),
+        Transport::Udp => client.min(server),
+    })
 }
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
@@ -294,7 +346,6 @@ fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_config::Transport;
 
     #[test]
     fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {
@@ -303,8 +354,8 @@ mod tests {
              [[vip]]\nname = 'one'\naddresses = ['192.0.2.69', '2001:db8::69']\ninterface = 'eth1'\n\
              [[vip]]\nname = 'two'\naddress = '192.0.2.70'\ninterface = 'eth2'\n\
              [[service]]\nname = 'web'\nlisten = ['0.0.0.0:80', '192.0.2.70:81']\nforward = 'kernel'\n\
-             [[service.backend]]\nname = 'a'\naddress = '192.0.2.1:8080'\nweight = 2\n\
-             [[service.backend]]\nname = 'b'\naddress = '192.0.2.2:8080'\n\
+             [[service.backend]]\nname = 'a'\naddress = '198.51.100.1:8080'\nweight = 2\n\
+             [[service.backend]]\nname = 'b'\naddress = '198.51.100.2:8080'\n\
              [[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:82']\n",
         );
         for index in [0, 1] {
@@ -314,15 +365,18 @@ mod tests {
         }
         let mut forwarding = Forwarding::new(Arc::new(Launcher::missing()), 1);
         forwarding.set_services(&core, &config, &identity.name);
-        let backends: Vec<SocketAddr> =
-            ["192.0.2.1:8080", "192.0.2.2:8080", "192.0.2.1:8080"].map(|text| text.parse().unwrap()).into();
+        let backends: Vec<SocketAddr> = ["198.51.100.1:8080", "198.51.100.2:8080", "198.51.100.1:8080"]
+            .map(|text| text.parse().unwrap())
+            .into();
         let expected: Vec<Frontend> = ["192.0.2.69:80", "192.0.2.70:80", "192.0.2.70:81"]
             .map(|address| Frontend {
                 transport: Transport::Tcp,
                 address: address.parse().unwrap(),
                 backends: backends.clone(),
                 all_backends: backends.iter().copied().collect(),
-                down: BTreeSet::new(),
+                alive: backends.iter().copied().collect(),
+                has_unchecked: false,
+                timeout: None,
             })
             .into();
         assert_eq!(forwarding.task.frontends, expected);

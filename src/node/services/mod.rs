@@ -106,7 +106,7 @@ impl Services {
         if self.old_daemons.update(now) {
             self.count_other_connections();
         }
-        self.forwarding.update(core, &node.config, now);
+        self.forwarding.update(core, &node.config, &node.identity.name, now);
     }
 
     /// The services for which the core has to learn whether this node accepts their clients.
@@ -147,6 +147,6 @@ impl Services {
                 hint: hint.as_deref().unwrap_or_default(),
             })
         });
-        missing.chain(self.forwarding.problem())
+        missing.chain(self.forwarding.problems(core))
     }
 }

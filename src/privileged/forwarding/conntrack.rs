@@ -13,7 +13,7 @@ use chinthe_wire::to_ipv6;
 
 use super::protocol::{Connection, Key};
 use super::replica::KernelChange;
-use super::table::ENDED;
+use super::table::{CLIENT_ENDED, ENDED};
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
 const IPCTNL_MSG_CT_NEW: u16 = 0;
@@ -36,13 +36,14 @@ const IPS_ASSURED: u32 = 1 << 2;
 const IPS_CONFIRMED: u32 = 1 << 3;
 
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
 const TCP_CONNTRACK_CLOSE: u8 = 8;
 /// Accept any sequence number. This node has not seen all packets of a connection that another one has forwarded.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
 /// How long the kernel keeps the entry of a silent connection, as it does by default.
-const fn lifetime(transport: Transport) -> Duration {
+pub(super) const fn lifetime(transport: Transport) -> Duration {
     Duration::from_secs(match transport {
         Transport::Tcp => 432_000,
         Transport::Udp => 120,
@@ -61,56 +62,101 @@ pub struct Entry {
 /// The stages in the life of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryState {
-    /// The handshake is not complete.
+    /// The handshake of a TCP connection is not complete.
     Opening,
     /// The connection is established.
     Open,
     /// Both sides have ended it.
     Ended,
-    /// The kernel has removed the entry.
-    Removed,
+    /// The kernel has removed the entry by itself.
+    Expired,
+    /// Another program has removed the entry, for example `conntrack -F`.
+    Deleted,
 }
 
-/// Reads a report or a part of a list. `None` if it is about something else than a forwarded connection, or repeats an earlier report.
-pub(super) fn read(report: &Message<'_>) -> Option<Entry> {
-    let is_removal = report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE;
-    let is_entry = is_removal || report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_NEW;
-    let mut entry = read_entry(report.body).filter(|_| is_entry)?;
-    if is_removal {
-        // The end was reported before. By now the same client port can have a new connection.
-        if entry.state == EntryState::Ended {
-            return None;
+/// Any entry of TCP or UDP in the kernel, also one that the forwarder's rules have not translated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct KernelEntry {
+    /// The addresses of the first packet.
+    pub(super) key: Key,
+    /// The target after the translation.
+    pub(super) target: SocketAddr,
+    /// The source after the translation.
+    pub(super) source: SocketAddr,
+    pub(super) state: EntryState,
+    /// The target has sent a packet.
+    pub(super) is_answered: bool,
+    /// One side has ended its direction, and the other one has acknowledged that. Only lists have this.
+    pub(super) is_half_closed: bool,
+    /// The time until the entry expires without a packet.
+    pub(super) time_left: Option<Duration>,
+}
+
+impl KernelEntry {
+    /// Reads a report. `None` if it is about something else, or repeats an earlier report.
+    pub(super) fn of_report(report: &Message<'_>) -> Option<Self> {
+        let is_removal = report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE;
+        let is_entry = is_removal || report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_NEW;
+        let mut entry = Self::read(report.body).filter(|_| is_entry)?;
+        if is_removal {
+            // The end was reported before. By now the same client port can have a new connection.
+            if entry.state == EntryState::Ended {
+                return None;
+            }
+            entry.state = if report.port == 0 { EntryState::Expired } else { EntryState::Deleted };
         }
-        entry.state = EntryState::Removed;
+        Some(entry)
     }
-    Some(entry)
+
+    /// Reads an entry without the netlink header.
+    pub(super) fn read(body: &[u8]) -> Option<Self> {
+        // Family, version and resource come first.
+        let entry = body.get(4..)?;
+        let (transport, client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
+        let (_, target, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
+        let number = |kind| {
+            let value = attributes(entry, kind).next()?.first_chunk()?;
+            Some(u32::from_be_bytes(*value))
+        };
+        let status = number(CTA_STATUS).unwrap_or(0);
+        let state = if transport == Transport::Udp {
+            EntryState::Open
+        } else if number(CTA_MARK).unwrap_or(0) & ENDED == ENDED {
+            EntryState::Ended
+        } else if status & IPS_ASSURED != 0 {
+            EntryState::Open
+        } else {
+            EntryState::Opening
+        };
+        Some(Self {
+            key: Key { transport, client, frontend },
+            target,
+            source,
+            state,
+            is_answered: status & IPS_SEEN_REPLY != 0,
+            is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
+            time_left: number(CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),
+        })
+    }
+
+    /// Whether a rule has replaced the target.
+    pub(super) fn is_translated(&self) -> bool {
+        self.target != self.key.frontend
+    }
+
+    /// The connection, if its backend answers to the VIP. Other software, for example Docker, only translates the target.
+    pub(super) fn forwarded(&self) -> Option<Entry> {
+        let Key { transport, client, frontend } = self.key;
+        let connection =
+            Connection { transport, client, frontend, backend: self.target, source_port: self.source.port() };
+        (self.is_translated() && self.source.ip() == frontend.ip())
+            .then_some(Entry { connection, state: self.state })
+    }
 }
 
-/// Reads an entry without the netlink header.
-pub(super) fn read_entry(body: &[u8]) -> Option<Entry> {
-    // Family, version and resource come first.
-    let entry = body.get(4..)?;
-    let (transport, client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
-    let (_, backend, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
-    // The backend answers to the VIP. Other software, for example Docker, only translates the target.
-    if backend == frontend || source.ip() != frontend.ip() {
-        return None;
-    }
-    let number = |kind| {
-        let value = attributes(entry, kind).next()?.first_chunk()?;
-        Some(u32::from_be_bytes(*value))
-    };
-    let state = if number(CTA_MARK).unwrap_or(0) & ENDED == ENDED {
-        EntryState::Ended
-    } else if number(CTA_STATUS).unwrap_or(0) & IPS_ASSURED != 0 {
-        EntryState::Open
-    } else {
-        EntryState::Opening
-    };
-    Some(Entry {
-        connection: Connection { transport, client, frontend, backend, source_port: source.port() },
-        state,
-    })
+fn tcp_state(entry: &[u8]) -> Option<u8> {
+    let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, 1).next()?;
+    attributes(tcp, 1).next()?.first().copied()
 }
 
 /// The transport, the source and the target of one direction.
@@ -129,22 +175,26 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(Transport, SocketAddr, SocketA
     Some((transport, SocketAddr::new(source, port(2)?), SocketAddr::new(target, port(3)?)))
 }
 
-/// A request for all entries.
-pub(super) fn list() -> Vec<u8> {
-    message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
+/// Requests for all entries except those of ended connections, which are most on a busy node. An entry that changes between the
+/// requests can be in both answers, but not in none.
+pub(super) fn list_open() -> [Vec<u8>; 2] {
+    [list_marked(0, CLIENT_ENDED), list_marked(CLIENT_ENDED, ENDED)]
 }
 
 /// A request for the entries of connections that both sides have ended.
 pub(super) fn list_ended() -> Vec<u8> {
-    let ended = Attributes::new().number(CTA_MARK, ENDED).number(CTA_MARK_MASK, ENDED);
-    message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &ended)
+    list_marked(ENDED, ENDED)
+}
+
+fn list_marked(mark: u32, mask: u32) -> Vec<u8> {
+    let filter = Attributes::new().number(CTA_MARK, mark).number(CTA_MARK_MASK, mask);
+    message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter)
 }
 
 /// A request that removes a listed entry, but no newer one of the same client port. `None` if a last acknowledgement is still due.
 pub(super) fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     let (header, entry) = body.split_first_chunk()?;
-    let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, 1).next()?;
-    if !matches!(attributes(tcp, 1).next()?, [TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE]) {
+    if !matches!(tcp_state(entry)?, TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE) {
         return None;
     }
     let (transport, client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
@@ -232,6 +282,10 @@ mod tests {
         text.parse().expect("an address")
     }
 
+    fn read_entry(body: &[u8]) -> Option<Entry> {
+        KernelEntry::read(body)?.forwarded()
+    }
+
     /// An entry as the kernel describes it.
     fn entry(connection: &Connection, status: u32, mark: u32) -> Vec<u8> {
         let source = SocketAddr::new(connection.frontend.ip(), connection.source_port);
@@ -257,9 +311,13 @@ mod tests {
                 assert_eq!(entry.connection, connection);
                 entry.state
             };
-            assert_eq!(state(IPS_CONFIRMED, 0), EntryState::Opening);
-            assert_eq!(state(IPS_ASSURED, 0), EntryState::Open);
-            assert_eq!(state(IPS_ASSURED, ENDED), EntryState::Ended);
+            let states = [state(IPS_CONFIRMED, 0), state(IPS_ASSURED, 0), state(IPS_ASSURED, ENDED)];
+            match transport {
+                Transport::Tcp => {
+                    assert_eq!(states, [EntryState::Opening, EntryState::Open, EntryState::Ended])
+                }
+                Transport::Udp => assert_eq!(states, [EntryState::Open; 3]),
+            }
             let direct = Connection { backend: frontend, ..connection };
             assert_eq!(read_entry(&entry(&direct, IPS_ASSURED, 0)), None);
             let foreign = tuple(CTA_TUPLE_ORIG, transport, client, frontend).append(&tuple(

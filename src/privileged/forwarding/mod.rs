@@ -7,13 +7,15 @@
 //!
 //! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`), and copies the kernel's
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
-//! (`conntrack`). Its messages travel sealed, in the daemon's datagrams.
+//! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
+//! kernel's entries with what should be, and repairs the difference (`reconcile`).
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
 mod conntrack;
 mod process;
 mod protocol;
+mod reconcile;
 mod replica;
 mod settings;
 mod stream;
@@ -53,7 +55,7 @@ pub fn fuzz(bytes: &[u8]) {
         replica.handle_message(peer, message, now);
         let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes()));
     }
-    let _ = conntrack::read_entry(bytes);
+    let _ = conntrack::KernelEntry::read(bytes);
 }
 
 /// The daemon's handle on its forwarder process.

@@ -1,6 +1,5 @@
 //! The forwarder's own process.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -9,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::netlink::NETFILTER;
-use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use rustix::net::{RecvFlags, recv};
 use rustix::thread::CapabilitySet;
 
@@ -17,12 +16,12 @@ use crate::launcher::channel::{Channel, Received, decode, encode};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
-use crate::netlink::{MAX_PACKET, adopt_socket, discard_packets, messages, open_socket, port, request};
-use chinthe_config::Transport;
+use crate::netlink::{MAX_PACKET, adopt_socket, messages, open_socket, port, request};
 use chinthe_wire::random;
 
-use super::conntrack::{self, Entry, EntryState};
-use super::protocol::{Connection, ForwarderReport, ForwarderState, Frontend, Message, Missing, Order, Task};
+use super::conntrack::{self, Entry, EntryState, KernelEntry};
+use super::protocol::{Connection, ForwarderReport, ForwarderState, Message, Missing, Order, Task};
+use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{dropping_chains, has_flowtables, missing_setting};
 use super::table::{FAMILY, Table};
@@ -33,8 +32,8 @@ const CONNECTION_REPORTS: u32 = 0b111;
 const REPORT_BUFFER: usize = 32 << 20;
 /// After a report the process waits this long for more reports, which saves most of its work under load. So other nodes get a new
 /// connection this much later.
-const GATHERING_TIME: Duration = Duration::from_millis(2);
-/// The longest sleep while a peer has not confirmed a message.
+const GATHERING_TIME: Duration = Duration::from_millis(5);
+/// The longest sleep while a connection is young, or a peer has not confirmed a message.
 const SHORT_SLEEP: Duration = Duration::from_millis(5);
 /// The longest sleep with nothing to do.
 const LONG_SLEEP: Duration = Duration::from_millis(100);
@@ -46,6 +45,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_LEASE: Duration = Duration::from_secs(4);
 /// The shortest time between two reports that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry for 60 s.
+const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
+/// Within these limits, the process compares for one of so many parts of its time.
+const COMPARE_SHARE: u32 = 100;
+/// The same for comparisons after the kernel's reports, which other programs can cause at any rate.
+const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
@@ -61,15 +67,25 @@ fn write(socket: &OwnedFd, table: Batch) -> io::Result<()> {
     send(&table).or_else(|_| send(&table.after_removal()))
 }
 
-/// The backends that `select` returns, each with the transport and the address of its frontend.
-fn backends_of<'a, Backends: IntoIterator<Item = &'a SocketAddr>>(
-    task: &'a Task,
-    select: impl Fn(&'a Frontend) -> Backends,
-) -> BTreeSet<(Transport, SocketAddr, SocketAddr)> {
-    let of_one = |frontend: &'a Frontend| {
-        select(frontend).into_iter().map(|backend| (frontend.transport, frontend.address, *backend))
-    };
-    task.frontends.iter().flat_map(of_one).collect()
+/// Waits until a socket is readable, for less than a second.
+fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
+    match poll(sockets, Some(&Timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() })) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// What the kernel has shown since the last comparison.
+#[derive(Default)]
+struct Findings {
+    /// There were too many reports, and some are lost.
+    has_lost_reports: bool,
+    /// Another program has removed the entry of an open connection.
+    has_deletions: bool,
+    /// A connection through another node's VIP was still waiting for its last acknowledgement.
+    has_closing_connections: bool,
+    /// See [`ForwarderState::overridden`].
+    overridden: Option<SocketAddr>,
 }
 
 struct Forwarder {
@@ -93,8 +109,15 @@ struct Forwarder {
     is_flowtable_due: bool,
     /// `None` until the kernel was asked.
     has_flowtables: Option<bool>,
-    /// The kernel may have connections that are not known yet.
-    is_list_due: bool,
+    /// The entries that `task` allows.
+    expected: Expected,
+    /// When to compare the kernel's entries with those.
+    compare_at: Instant,
+    /// The time instead of that if the findings are urgent.
+    urgent_compare_at: Instant,
+    findings: Findings,
+    /// The overridden frontend at the last comparison.
+    overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
     has_closed_connections: bool,
     /// The unsent requests that remove those entries.
@@ -112,8 +135,10 @@ impl Forwarder {
     fn open(channel: Channel) -> io::Result<Self> {
         let requests = open_socket(Some(NETFILTER), 0)?;
         let reports = open_socket(Some(NETFILTER), CONNECTION_REPORTS)?;
-        // In a user namespace the kernel does not allow a large buffer.
-        let _ = set_socket_recv_buffer_size_force(&reports, REPORT_BUFFER);
+        if set_socket_recv_buffer_size_force(&reports, REPORT_BUFFER).is_err() {
+            // In a user namespace the kernel reduces the size to `net.core.rmem_max`.
+            set_socket_recv_buffer_size(&reports, REPORT_BUFFER)?;
+        }
         Ok(Self {
             channel,
             port: port(&requests)?,
@@ -125,7 +150,11 @@ impl Forwarder {
             is_spare_due: false,
             is_flowtable_due: false,
             has_flowtables: None,
-            is_list_due: false,
+            expected: Expected::default(),
+            compare_at: Instant::now(),
+            urgent_compare_at: Instant::now(),
+            findings: Findings::default(),
+            overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
             task: Task::default(),
@@ -151,6 +180,9 @@ impl Forwarder {
             self.maintain_rules();
             self.change_kernel()?;
             self.send();
+            if self.is_comparison_due() {
+                self.compare()?;
+            }
             self.remove_closed_connections()?;
             self.wait()?;
         }
@@ -178,20 +210,12 @@ impl Forwarder {
     }
 
     fn wait(&self) -> io::Result<()> {
-        let sleep = if self.replica.unconfirmed() > 0 || !self.removals.is_empty() {
-            SHORT_SLEEP
-        } else {
-            LONG_SLEEP
-        };
-        let timeout = Timespec { tv_sec: 0, tv_nsec: sleep.subsec_nanos().into() };
-        let sockets = [self.channel.as_fd(), self.reports.as_fd(), self.rule_changes.as_fd()];
+        let is_busy = self.replica.unconfirmed() > 0 || self.replica.has_young() || !self.removals.is_empty();
+        let sockets = [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
-        match poll(&mut polled, Some(&timeout)) {
-            Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-        }
-        if !polled[1].revents().is_empty() {
-            std::thread::park_timeout(GATHERING_TIME);
+        poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
+        if !polled[2].revents().is_empty() {
+            poll_for(&mut polled[..2], GATHERING_TIME)?;
         }
         Ok(())
     }
@@ -205,12 +229,7 @@ impl Forwarder {
                         self.spare_owner = adopt_socket(socket).ok();
                     }
                     for order in orders {
-                        self.carry_out(order);
-                        // Before the next order: another node may ask for all connections.
-                        if std::mem::take(&mut self.is_list_due) {
-                            self.change_kernel()?;
-                            self.read_list()?;
-                        }
+                        self.carry_out(order)?;
                     }
                 }
                 Received::Nothing => return Ok(true),
@@ -219,20 +238,9 @@ impl Forwarder {
         }
     }
 
-    fn carry_out(&mut self, order: Order) {
+    fn carry_out(&mut self, order: Order) -> io::Result<()> {
         match order {
-            Order::SetTask(task) => {
-                self.replica.set_peers(&task.peers, || u64::from_ne_bytes(random()));
-                let frontends = task.frontends.iter().map(|frontend| (frontend.transport, frontend.address));
-                self.is_list_due |= self.replica.set_frontends(frontends.collect());
-                self.replica.set_held(&task.held, Instant::now());
-                let before = std::mem::replace(&mut self.task, task);
-                if before.frontends != self.task.frontends || !self.has_rules {
-                    self.install_rules();
-                }
-                self.end_unusable(&before);
-                self.has_closed_connections |= !before.held.is_subset(&self.task.held);
-            }
+            Order::SetTask(task) => self.set_task(task)?,
             Order::Stop => self.is_stopped = true,
             Order::UseSpareOwner => {}
             Order::Deliver { from, message } => {
@@ -242,46 +250,108 @@ impl Forwarder {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn set_task(&mut self, task: Task) -> io::Result<()> {
+        self.replica.set_peers(&task.peers, || u64::from_ne_bytes(random()));
+        let frontends = task.frontends.iter().map(|frontend| (frontend.transport, frontend.address));
+        let has_other_frontends = self.replica.set_frontends(frontends.collect());
+        self.replica.set_held(&task.held, Instant::now());
+        let before = std::mem::replace(&mut self.task, task);
+        if before.frontends != self.task.frontends || !self.has_rules {
+            self.install_rules();
+        }
+        self.has_closed_connections |= !before.held.is_subset(&self.task.held);
+        let expected_before = std::mem::replace(&mut self.expected, Expected::new(&self.task));
+        if has_other_frontends {
+            // Before the next order: another node may ask for all connections.
+            self.compare()?;
+        } else if self.expected != expected_before && !self.expected.is_standby() {
+            self.compare_at = Instant::now();
+        }
+        Ok(())
     }
 
     fn read_reports(&mut self) -> io::Result<()> {
-        let mut packet = vec![0; MAX_PACKET];
+        let (mut packet, now) = (vec![0; MAX_PACKET], Instant::now());
         loop {
             match recv(&self.reports, &mut *packet, RecvFlags::DONTWAIT) {
                 Ok((length, _)) => {
                     // Not what this process has changed itself.
-                    let reports = messages(&packet[..length.min(MAX_PACKET)]);
-                    let foreign = reports.filter(|report| report.port != self.port);
-                    for entry in foreign.filter_map(|report| conntrack::read(&report)) {
-                        self.replica.handle_entry(&entry);
-                        self.has_closed_connections |=
-                            entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
+                    let own_port = self.port;
+                    let foreign =
+                        messages(&packet[..length.min(MAX_PACKET)]).filter(|report| report.port != own_port);
+                    for entry in foreign.filter_map(|report| KernelEntry::of_report(&report)) {
+                        self.handle_report(&entry, now);
                     }
                 }
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Ok(()),
-                // There were too many, and some are lost.
-                Err(Errno::NOBUFS) => {
-                    // The list below is newer than the remaining reports.
-                    discard_packets(&self.reports)?;
-                    self.change_kernel()?;
-                    self.read_list()?;
-                }
+                Err(Errno::NOBUFS) => self.findings.has_lost_reports = true,
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
-    fn read_list(&mut self) -> io::Result<()> {
-        let entries = self.list()?;
-        self.replica.handle_list(&entries);
-        Ok(())
+    fn handle_report(&mut self, reported: &KernelEntry, now: Instant) {
+        let Some(entry) = reported.forwarded() else {
+            if self.expected.is_overridden(reported) {
+                self.findings.overridden = Some(reported.key.frontend);
+            }
+            return;
+        };
+        self.findings.has_deletions |=
+            entry.state == EntryState::Deleted && self.replica.has(&entry.connection);
+        self.replica.handle_entry(&entry, now);
+        self.has_closed_connections |=
+            entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
     }
 
-    /// All forwarded connections that the kernel knows.
-    fn list(&self) -> io::Result<Vec<Entry>> {
-        let entries = request(&self.requests, &conntrack::list())?.accepted()?;
-        Ok(entries.iter().filter_map(|entry| conntrack::read_entry(entry)).collect())
+    fn is_comparison_due(&self) -> bool {
+        let (now, is_urgent) =
+            (Instant::now(), self.findings.has_lost_reports || self.findings.has_deletions);
+        !self.task.frontends.is_empty()
+            && (now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
+    }
+
+    /// Compares the kernel's entries with the open connections and with the task, and repairs the difference.
+    fn compare(&mut self) -> io::Result<()> {
+        let began = Instant::now();
+        self.read_reports()?;
+        self.change_kernel()?;
+        let mut findings = std::mem::take(&mut self.findings);
+        let mut entries = Vec::new();
+        for list in conntrack::list_open() {
+            let answer = request(&self.requests, &list)?.accepted()?;
+            entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
+        }
+        let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
+        let missing = self.replica.handle_list(&forwarded, began);
+        for entry in &entries {
+            if self.expected.is_overridden(entry) {
+                findings.overridden = Some(entry.key.frontend);
+            }
+            match self.expected.repair(entry) {
+                Some(Repair::Remove) => self.replica.end(entry.key),
+                Some(Repair::Renew) => self.replica.renew(entry.key),
+                None => {}
+            }
+        }
+        self.change_kernel()?;
+        self.read_reports()?;
+        // The reports of the other missing entries are lost.
+        let has_deletions = findings.has_deletions || self.findings.has_deletions;
+        let state = if has_deletions { EntryState::Deleted } else { EntryState::Expired };
+        for connection in missing {
+            self.replica.handle_entry(&Entry { connection, state }, began);
+        }
+        self.overridden = findings.overridden;
+        self.has_closed_connections |= findings.has_closing_connections;
+        let time = began.elapsed();
+        self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
+        self.compare_at = began + (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
+        self.change_kernel()
     }
 
     fn table(&self) -> Table {
@@ -348,40 +418,17 @@ impl Forwarder {
         self.check_at = Instant::now() + CHECK_INTERVAL;
     }
 
-    /// Lets clients try another backend if theirs is not used any more. The kernel would send all their packets to the same one:
-    /// while a TCP client repeats its first packet, and for as long as a UDP client sends.
-    fn end_unusable(&mut self, before: &Task) {
-        let in_use = |task| backends_of(task, |frontend| &frontend.backends);
-        let unused = &in_use(before) - &in_use(&self.task);
-        let down_before = backends_of(before, |frontend| &frontend.down);
-        let mut down = backends_of(&self.task, |frontend| &frontend.down);
-        // The earlier holder of a VIP may have reached a backend that is down here.
-        let is_taken = |vip| self.task.held.contains(&vip) && !before.held.contains(&vip);
-        down.retain(|backend @ (transport, frontend, _)| {
-            *transport == Transport::Udp && (!down_before.contains(backend) || is_taken(frontend.ip()))
-        });
-        if unused.is_empty() && down.is_empty() {
-            return;
-        }
-        for entry in self.list().unwrap_or_default() {
-            let Connection { transport, frontend, backend, .. } = entry.connection;
-            let backend = (transport, frontend, backend);
-            let is_attempt = entry.state == EntryState::Opening && unused.contains(&backend);
-            if is_attempt || down.contains(&backend) {
-                self.replica.end(entry.connection.key());
-            }
-        }
-    }
-
     /// Removes closed connections through VIPs that have moved away. Their clients may use the same ports again on the new holder.
     /// If the VIP returned before such a connection is replicated, the old entry would send its packets to the wrong backend.
     fn remove_closed_connections(&mut self) -> io::Result<()> {
         if self.removals.is_empty() && std::mem::take(&mut self.has_closed_connections) {
             let mut entries = request(&self.requests, &conntrack::list_ended())?.accepted()?;
             entries.retain(|entry| {
-                conntrack::read_entry(entry).is_some_and(|entry| self.is_held_elsewhere(&entry.connection))
+                let entry = KernelEntry::read(entry).and_then(|entry| entry.forwarded());
+                entry.is_some_and(|entry| self.is_held_elsewhere(&entry.connection))
             });
             self.removals = entries.iter().filter_map(|entry| conntrack::remove_if_closed(entry)).collect();
+            self.findings.has_closing_connections |= self.removals.len() < entries.len();
         }
         // Only some at a time, because the replication is more urgent.
         for removal in self.removals.split_off(self.removals.len().saturating_sub(MAX_CHANGES)) {
@@ -429,6 +476,7 @@ impl Forwarder {
         let state = ForwarderState {
             missing: self.missing.clone(),
             dropping_chains: self.dropping_chains.clone(),
+            overridden: self.findings.overridden.or(self.overridden),
             transfers: self.replica.transfers(now),
             delay: self.replica.delay(now),
             copies: self.replica.copies(),

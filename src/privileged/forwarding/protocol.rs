@@ -35,8 +35,12 @@ pub struct Frontend {
     pub backends: Vec<SocketAddr>,
     /// All backends, also those that get no new connections but may have open ones.
     pub all_backends: BTreeSet<SocketAddr>,
-    /// Backends that are down. UDP clients change to another one, because they notice nothing.
-    pub down: BTreeSet<SocketAddr>,
+    /// The backends that keep their UDP sessions: they are neither down nor in maintenance.
+    pub alive: BTreeSet<SocketAddr>,
+    /// A backend waits for its first health check. Without `backends`, clients then get no answer instead of a refusal, and try again.
+    pub has_unchecked: bool,
+    /// How long a UDP session or a half-closed TCP connection lasts without a packet; `None` for the default.
+    pub timeout: Option<Duration>,
 }
 
 /// A message from the daemon.
@@ -75,6 +79,8 @@ pub struct ForwarderState {
     pub missing: Option<Missing>,
     /// The chains of the host's firewall that dropped forwarded packets by default when the forwarder started.
     pub dropping_chains: Vec<String>,
+    /// A frontend with connections that a rule of another program has translated.
+    pub overridden: Option<SocketAddr>,
     /// The state of the copies of connections between this node and its peers.
     pub transfers: Transfers,
     /// The time until the slowest peer confirms a change.

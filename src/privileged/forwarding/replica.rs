@@ -1,9 +1,10 @@
 //! This node's copy of all connections of the cluster.
 //!
 //! Each node has the kernel's entries of all connections, also of those that another node forwards. So a takeover costs no time,
-//! however many there are: the kernel has an entry for each packet that arrives.
+//! however many there are: the kernel has an entry for each packet that arrives. The exception are *young* connections. Many end
+//! within milliseconds, so a holder sends a connection only after [`COPY_AGE`], or when it releases the VIP.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,11 @@ use chinthe_core::Transfers;
 /// The last changes of a failed holder may have reached only some nodes. So its successor transfers all connections again, after this
 /// time, when none of these changes is on its way any more.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// A holder sends a connection to the other nodes at this age.
+const COPY_AGE: Duration = Duration::from_millis(30);
+/// A peer's transfer can lack the connections of this time before its arrival: they were on their way, or the peer's forwarder was
+/// being replaced.
+const TRANSFER_LAG: Duration = Duration::from_secs(2);
 
 /// What the kernel has to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +49,9 @@ impl KernelChange {
 /// The connections, and the streams of their changes from and to other nodes.
 #[derive(Default)]
 pub struct Replica {
-    open: HashMap<Key, Connection>,
+    open: HashMap<Key, Known>,
+    /// The young connections with their start, the oldest first. Some have ended.
+    young: VecDeque<(Instant, Key)>,
     /// By frontend and backend. `open` includes the copies of other nodes' connections.
     counts: BTreeMap<(SocketAddr, SocketAddr), Count>,
     peers: BTreeMap<IpAddr, Peer>,
@@ -62,14 +70,31 @@ pub struct Replica {
     replies: Vec<(IpAddr, Message)>,
 }
 
+/// An open connection.
+#[derive(Clone, Copy)]
+struct Known {
+    connection: Connection,
+    /// When this node's kernel has established it; `None` for a copy.
+    began: Option<Instant>,
+    /// The other nodes don't have it yet.
+    is_young: bool,
+}
+
+impl Known {
+    /// Whether this node's kernel has established the connection so recently that a transfer of that time may lack it.
+    fn is_newer_than(&self, transfer: Instant) -> bool {
+        self.began.is_some_and(|began| began + TRANSFER_LAG > transfer)
+    }
+}
+
 struct Peer {
     /// `None` until the peer asks for it.
     outgoing: Option<Outgoing>,
     incoming: Incoming,
     /// The addresses of the VIPs that the peer holds.
     held: BTreeSet<IpAddr>,
-    /// The connections in the transfer that is arriving.
-    transferred: Option<BTreeSet<Key>>,
+    /// When the arriving transfer began, and its connections.
+    transferred: Option<(Instant, BTreeSet<Key>)>,
     /// A transfer has arrived.
     is_complete: bool,
 }
@@ -119,6 +144,9 @@ impl Replica {
         if !taken.is_empty() {
             self.transfer_at = Some(now + SETTLE_TIME);
         }
+        if !self.held.is_subset(held) {
+            self.send_young(now);
+        }
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
@@ -127,42 +155,80 @@ impl Replica {
     }
 
     /// Handles the kernel's report of a connection.
-    pub fn handle_entry(&mut self, entry: &Entry) {
-        let Entry { connection, state } = entry;
+    pub fn handle_entry(&mut self, entry: &Entry, now: Instant) {
+        let Entry { connection, state } = *entry;
         let key = connection.key();
+        let is_held = self.held.contains(&key.frontend.ip());
         match state {
             EntryState::Opening => {}
-            EntryState::Open if self.open.get(&key) == Some(connection) => {}
-            // Other software on this host translates addresses, too.
-            EntryState::Open if !self.frontends.contains(&(connection.transport, connection.frontend)) => {}
-            EntryState::Open => {
-                self.insert(*connection);
-                self.count(connection).begun += 1;
-                if connection.transport == Transport::Tcp {
-                    self.kernel_changes.push(KernelChange::AcceptAnySequence(key));
-                }
-                self.send_to_peers(&Change::Open(*connection));
-            }
+            EntryState::Open => self.begin(Known { connection, began: Some(now), is_young: is_held }),
             // The kernel has guessed a backend for a packet that came before the copy.
-            EntryState::Ended | EntryState::Removed if self.open.get(&key) != Some(connection) => {}
+            _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
-            // The kernel removes an entry that sees no packets for days. On the holder the connection has ended.
-            EntryState::Removed if self.held.contains(&key.frontend.ip()) => self.close_everywhere(key),
-            EntryState::Removed => self.kernel_changes.push(KernelChange::Add(*connection)),
+            // A copy sees no packets, so it expires although its connection continues.
+            EntryState::Expired if is_held => self.close_everywhere(key),
+            EntryState::Expired | EntryState::Deleted => {
+                self.kernel_changes.push(KernelChange::Add(connection))
+            }
         }
     }
 
-    /// The kernel has these entries and no others. Some reports were lost.
-    pub fn handle_list(&mut self, entries: &[Entry]) {
-        let keys: BTreeSet<Key> = entries.iter().map(|entry| entry.connection.key()).collect();
-        let missing: Vec<Connection> =
-            self.open.values().filter(|known| !keys.contains(&known.key())).copied().collect();
-        for connection in missing {
-            self.handle_entry(&Entry { connection, state: EntryState::Removed });
+    /// Handles the kernel's list of all connections that have not ended. Returns the connections that it lacks.
+    ///
+    /// The kernel may have reported the reason meanwhile. So the caller handles the waiting reports, and then each of these
+    /// connections as expired or deleted.
+    pub fn handle_list(&mut self, entries: &[Entry], now: Instant) -> Vec<Connection> {
+        let open = || entries.iter().filter(|entry| entry.state == EntryState::Open);
+        for Entry { connection, .. } in open() {
+            // On a node without the VIP, an earlier forwarder has added the entry.
+            let began = self.held.contains(&connection.frontend.ip()).then_some(now);
+            self.begin(Known { connection: *connection, began, is_young: false });
         }
-        for entry in entries {
-            self.handle_entry(entry);
+        let listed: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
+        self.open.iter().filter(|(key, _)| !listed.contains(key)).map(|(_, known)| known.connection).collect()
+    }
+
+    /// Whether this connection is open.
+    pub(super) fn has(&self, connection: &Connection) -> bool {
+        self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
+    }
+
+    /// Stores a connection of this node's kernel, unless it is known.
+    fn begin(&mut self, known: Known) {
+        let (connection, key) = (known.connection, known.connection.key());
+        // Other software on this host translates addresses, too.
+        if self.has(&connection) || !self.frontends.contains(&(key.transport, key.frontend)) {
+            return;
         }
+        self.close_everywhere(key);
+        self.insert(known);
+        self.count(&connection).begun += u64::from(known.began.is_some());
+        match known.began.filter(|_| known.is_young) {
+            Some(began) => self.young.push_back((began, key)),
+            None => self.send_connection(connection),
+        }
+    }
+
+    /// Sends the young connections that have begun until then.
+    fn send_young(&mut self, until: Instant) {
+        while let Some((began, key)) = self.young.front().copied().filter(|(began, _)| *began <= until) {
+            self.young.pop_front();
+            if let Some(known) =
+                self.open.get_mut(&key).filter(|known| known.is_young && known.began == Some(began))
+            {
+                known.is_young = false;
+                let connection = known.connection;
+                self.send_connection(connection);
+            }
+        }
+    }
+
+    fn send_connection(&mut self, connection: Connection) {
+        // The entry misses packets while another node holds the VIP.
+        if connection.transport == Transport::Tcp {
+            self.kernel_changes.push(KernelChange::AcceptAnySequence(connection.key()));
+        }
+        self.send_to_peers(&Change::Open(connection));
     }
 
     /// Handles a message of another node's forwarder.
@@ -211,37 +277,55 @@ impl Replica {
         match change {
             Change::Held(held) => peer.held = held,
             Change::Begin => {
-                peer.transferred = Some(BTreeSet::new());
+                peer.transferred = Some((now, BTreeSet::new()));
                 self.lacks_connections |= !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
             }
             Change::Open(connection) => {
-                let key = connection.key();
-                if let Some(transferred) = &mut peer.transferred {
-                    transferred.insert(key);
-                    // The connection may have ended while the peer's forwarder did not run.
-                    if !peer.held.contains(&key.frontend.ip()) && self.is_known_by_holder(key.frontend.ip()) {
-                        return;
-                    }
+                let (key, vip) = (connection.key(), connection.frontend.ip());
+                let transfer = peer.transferred.as_mut().map(|(began, keys)| {
+                    keys.insert(key);
+                    *began
+                });
+                // The connection may have ended while the peer's forwarder did not run.
+                if transfer.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip) {
+                    return;
                 }
-                if self.insert(connection) != Some(connection) {
+                let is_held = self.held.contains(&vip);
+                let stays = |known: &Known| {
+                    known.connection == connection
+                        || transfer.or(is_held.then_some(now)).is_some_and(|at| known.is_newer_than(at))
+                };
+                if !self.open.get(&key).is_some_and(stays) {
+                    self.insert(Known { connection, began: None, is_young: false });
                     self.kernel_changes.push(KernelChange::Add(connection));
+                    if is_held && transfer.is_none() {
+                        // This node's last transfer may have removed the connection from a third node.
+                        self.transfer_at.get_or_insert(now + SETTLE_TIME);
+                    }
                 }
             }
             Change::Closed(key) => self.remove_copy(key),
             Change::Complete => {
-                let Some(transferred) = peer.transferred.take() else { return };
+                let Some((began, transferred)) = peer.transferred.take() else { return };
                 peer.is_complete = true;
                 if std::mem::take(&mut self.lacks_connections) && !self.held.is_empty() {
                     // Its earlier transfers have removed the missing connections from the other nodes.
                     self.transfer_at.get_or_insert(now);
                 }
-                let is_over = |key: &&Key| {
+                let is_absent = |key: &Key| {
                     let ip = key.frontend.ip();
-                    peer.held.contains(&ip) && !self.held.contains(&ip) && !transferred.contains(*key)
+                    peer.held.contains(&ip) && !self.held.contains(&ip) && !transferred.contains(key)
                 };
-                let ended: Vec<Key> = self.open.keys().filter(is_over).copied().collect();
-                for key in ended {
-                    self.remove_copy(key);
+                let mut absent: Vec<Known> =
+                    self.open.iter().filter(|(key, _)| is_absent(key)).map(|(_, known)| *known).collect();
+                // The simulator needs the same order in each run.
+                absent.sort_unstable_by_key(|known| known.connection);
+                for known in absent {
+                    if known.is_newer_than(began) {
+                        self.send_to_peers(&Change::Open(known.connection));
+                    } else {
+                        self.remove_copy(known.connection.key());
+                    }
                 }
             }
         }
@@ -249,6 +333,9 @@ impl Replica {
 
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
+        if let Some(until) = now.checked_sub(COPY_AGE) {
+            self.send_young(until);
+        }
         if self.transfer_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
             let changes = transfer(&self.held, &self.open);
             for outgoing in self.peers.values_mut().filter_map(|peer| peer.outgoing.as_mut()) {
@@ -311,6 +398,11 @@ impl Replica {
         peers.map(Outgoing::unconfirmed).max().unwrap_or(0)
     }
 
+    /// Whether a connection may still be young.
+    pub(super) fn has_young(&self) -> bool {
+        !self.young.is_empty()
+    }
+
     pub(super) fn counts(&self) -> Vec<Count> {
         let without_copies = |count: &Count| {
             if self.held.contains(&count.frontend.ip()) { *count } else { Count { open: 0, ..*count } }
@@ -318,36 +410,42 @@ impl Replica {
         self.counts.values().map(without_copies).collect()
     }
 
-    /// Returns the connection that had the same client and frontend.
-    fn insert(&mut self, connection: Connection) -> Option<Connection> {
-        let before = self.open.insert(connection.key(), connection);
-        if let Some(before) = &before {
-            self.count(before).open -= 1;
+    /// Replaces the connection with the same client and frontend.
+    fn insert(&mut self, known: Known) {
+        if let Some(before) = self.open.insert(known.connection.key(), known) {
+            self.count(&before.connection).open -= 1;
         }
-        self.count(&connection).open += 1;
-        before
+        self.count(&known.connection).open += 1;
     }
 
-    /// Ends a connection whose backend is unusable, if this node holds its VIP. Another holder may still reach the backend.
+    /// Removes an entry from the kernel, and ends its connection on all nodes.
     pub(super) fn end(&mut self, key: Key) {
-        if self.held.contains(&key.frontend.ip()) {
-            self.kernel_changes.push(KernelChange::Remove(key));
-            self.close_everywhere(key);
+        self.kernel_changes.push(KernelChange::Remove(key));
+        self.close_everywhere(key);
+    }
+
+    /// Restarts the timeout of an open connection's entry.
+    pub(super) fn renew(&mut self, key: Key) {
+        if self.open.contains_key(&key) {
+            self.kernel_changes.push(KernelChange::Renew(key));
         }
     }
 
     /// A connection of this node has ended.
     fn close_everywhere(&mut self, key: Key) {
-        if let Some(connection) = self.open.remove(&key) {
-            self.count(&connection).open -= 1;
-            self.send_to_peers(&Change::Closed(key));
+        if let Some(known) = self.open.remove(&key) {
+            self.count(&known.connection).open -= 1;
+            if !known.is_young {
+                self.send_to_peers(&Change::Closed(key));
+            }
         }
     }
 
-    /// A connection of another node has ended.
+    /// A connection of another node has ended. If the client's port has a young one here, that is a later connection.
     fn remove_copy(&mut self, key: Key) {
-        if let Some(connection) = self.open.remove(&key) {
-            self.count(&connection).open -= 1;
+        if let Some(known) = self.open.get(&key).copied().filter(|known| !known.is_young) {
+            self.open.remove(&key);
+            self.count(&known.connection).open -= 1;
             self.kernel_changes.push(KernelChange::Remove(key));
         }
     }
@@ -364,8 +462,9 @@ impl Replica {
 }
 
 /// The changes that give a peer all connections.
-fn transfer(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Connection>) -> Vec<Change> {
-    let mut connections: Vec<Connection> = open.values().copied().collect();
+fn transfer(held: &BTreeSet<IpAddr>, open: &HashMap<Key, Known>) -> Vec<Change> {
+    let mut connections: Vec<Connection> =
+        open.values().filter(|known| !known.is_young).map(|known| known.connection).collect();
     // The simulator needs the same order in each run.
     connections.sort_unstable();
     let connections = connections.into_iter().map(Change::Open);
@@ -409,7 +508,7 @@ mod tests {
             for host in hosts {
                 cluster.start(*host);
             }
-            cluster.node(hosts[0]).set_held(&[VIP].into(), Instant::now());
+            cluster.hold(hosts[0], &[VIP]);
             cluster.settle();
             cluster
         }
@@ -427,6 +526,16 @@ mod tests {
 
         fn node(&mut self, host: u8) -> &mut Replica {
             self.nodes.get_mut(&address(host, 0).ip()).expect("the node runs")
+        }
+
+        fn report(&mut self, host: u8, entry: Entry) {
+            let now = self.now;
+            self.node(host).handle_entry(&entry, now);
+        }
+
+        fn hold(&mut self, host: u8, vips: &[IpAddr]) {
+            let now = self.now;
+            self.node(host).set_held(&vips.iter().copied().collect(), now);
         }
 
         fn settle(&mut self) {
@@ -473,12 +582,12 @@ mod tests {
     fn each_node_has_the_entries_of_all_open_connections() {
         let mut cluster = Cluster::new(&[21, 22, 23]);
         let (one, two) = (connection(1, 11), connection(2, 12));
-        cluster.node(21).handle_entry(&open(one));
-        cluster.node(21).handle_entry(&open(two));
+        cluster.report(21, open(one));
+        cluster.report(21, open(two));
         for other in [22, 23] {
             assert_eq!(cluster.kernel_changes(other), [KernelChange::Add(one), KernelChange::Add(two)]);
         }
-        cluster.node(21).handle_entry(&Entry { state: EntryState::Ended, ..open(one) });
+        cluster.report(21, Entry { state: EntryState::Ended, ..open(one) });
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
         cluster.start(24);
         assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 0);
@@ -490,11 +599,11 @@ mod tests {
     fn an_entry_ends_on_the_holder_and_is_kept_on_the_other_nodes() {
         let mut cluster = Cluster::new(&[21, 22]);
         let one = connection(1, 11);
-        cluster.node(21).handle_entry(&open(one));
+        cluster.report(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        cluster.node(22).handle_entry(&Entry { state: EntryState::Removed, ..open(one) });
+        cluster.report(22, Entry { state: EntryState::Expired, ..open(one) });
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        cluster.node(21).handle_entry(&Entry { state: EntryState::Removed, ..open(one) });
+        cluster.report(21, Entry { state: EntryState::Expired, ..open(one) });
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
     }
 
@@ -502,12 +611,12 @@ mod tests {
     fn connections_that_the_holder_has_closed_meanwhile_are_removed_by_its_transfer() {
         let mut cluster = Cluster::new(&[21, 22]);
         let (one, two) = (connection(1, 11), connection(2, 12));
-        cluster.node(21).handle_entry(&open(one));
+        cluster.report(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         // The holder's forwarder starts again. Its kernel has another connection now.
         cluster.start(21);
-        cluster.node(21).set_held(&[VIP].into(), Instant::now());
-        cluster.node(21).handle_entry(&open(two));
+        cluster.hold(21, &[VIP]);
+        cluster.report(21, open(two));
         let changes = cluster.kernel_changes(22);
         assert_eq!(changes, [KernelChange::Add(two), KernelChange::Remove(one.key())]);
         assert_eq!(cluster.kernel_changes(21), [KernelChange::AcceptAnySequence(two.key())]);
@@ -517,8 +626,8 @@ mod tests {
     fn connections_that_other_software_translates_are_ignored_also_after_a_reload() {
         let mut cluster = Cluster::new(&[21, 22]);
         let (own, other) = (connection(1, 11), Connection { frontend: address(69, 81), ..connection(2, 11) });
-        cluster.node(21).handle_entry(&open(own));
-        cluster.node(21).handle_entry(&open(other));
+        cluster.report(21, open(own));
+        cluster.report(21, open(other));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(own)]);
         // From now on the kernel forwards only the other one.
         let frontends = || [(other.transport, other.frontend)].into();
@@ -532,39 +641,83 @@ mod tests {
     fn a_standby_that_starts_again_does_not_bring_back_closed_connections() {
         let mut cluster = Cluster::new(&[21, 22, 23]);
         let one = connection(1, 11);
-        cluster.node(21).handle_entry(&open(one));
+        cluster.report(21, open(one));
         assert_eq!(cluster.kernel_changes(23), [KernelChange::Add(one)]);
-        cluster.node(21).handle_entry(&Entry { state: EntryState::Ended, ..open(one) });
+        cluster.report(21, Entry { state: EntryState::Ended, ..open(one) });
         assert_eq!(cluster.kernel_changes(23), [KernelChange::Remove(one.key())]);
         // The forwarder of this node did not run when the connection ended.
         cluster.start(22);
-        cluster.node(22).handle_list(&[open(one)]);
+        cluster.node(22).handle_list(&[open(one)], Instant::now());
         assert_eq!(cluster.kernel_changes(23), []);
         assert!(cluster.kernel_changes(22).contains(&KernelChange::Remove(one.key())));
         assert_eq!(cluster.node(21).counts()[0].open, 0);
     }
 
     #[test]
-    fn a_node_that_sees_a_backend_down_does_not_end_the_connections_of_the_holder() {
+    fn a_holder_sends_a_young_connection_only_when_it_releases_the_vip() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let (short, young) = (connection(1, 11), connection(2, 12));
+        cluster.report(21, open(short));
+        cluster.report(21, open(young));
+        cluster.exchange(2);
+        cluster.report(21, Entry { state: EntryState::Ended, ..open(short) });
+        assert_eq!(cluster.node(22).take_kernel_changes(), []);
+        cluster.hold(21, &[]);
+        cluster.exchange(1);
+        assert_eq!(cluster.node(22).take_kernel_changes(), [KernelChange::Add(young)]);
+        assert_eq!(cluster.node(21).counts().iter().map(|count| count.begun).sum::<u64>(), 2);
+    }
+
+    #[test]
+    fn a_holder_adds_an_entry_again_that_another_program_has_deleted() {
         let mut cluster = Cluster::new(&[21, 22]);
         let one = connection(1, 11);
-        cluster.node(21).handle_entry(&open(one));
+        cluster.report(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        cluster.node(22).end(one.key());
+        // The report is lost, and the kernel has guessed a backend for the client's next packet.
+        let guessed = Entry { connection: connection(1, 12), state: EntryState::Opening };
+        assert_eq!(cluster.node(21).handle_list(&[guessed], Instant::now()), [one]);
+        cluster.report(21, Entry { state: EntryState::Deleted, ..open(one) });
+        assert!(cluster.kernel_changes(21).contains(&KernelChange::Add(one)));
         assert_eq!(cluster.kernel_changes(22), []);
-        assert_eq!(cluster.node(21).counts()[0].open, 1);
-        cluster.node(21).end(one.key());
-        assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+    }
+
+    #[test]
+    fn the_transfer_of_a_new_holder_erases_no_connection_that_it_has_missed() {
+        let mut cluster = Cluster::new(&[21, 22, 23]);
+        let missed = connection(1, 11);
+        // The next forwarder of this node starts after the connection, and takes the VIP before its first transfer.
+        cluster.nodes.remove(&address(22, 0).ip());
+        cluster.report(21, open(missed));
+        cluster.hold(21, &[]);
+        cluster.exchange(2);
+        cluster.start(22);
+        cluster.hold(22, &[VIP]);
+        assert_eq!(cluster.kernel_changes(21), [KernelChange::AcceptAnySequence(missed.key())]);
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(missed)]);
+        assert!(cluster.node(23).has(&missed));
+    }
+
+    #[test]
+    fn a_second_holder_does_not_replace_a_new_connection_of_the_same_client_port() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let (earlier, live) = (connection(1, 11), connection(1, 12));
+        cluster.hold(22, &[VIP]);
+        cluster.report(21, open(earlier));
+        cluster.report(22, open(live));
+        cluster.hold(21, &[]);
+        assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(live.key())]);
+        assert!(cluster.node(21).has(&live));
     }
 
     #[test]
     fn the_end_of_an_entry_with_a_guessed_backend_does_not_end_the_connection() {
         let mut cluster = Cluster::new(&[21, 22]);
         let (real, guessed) = (connection(1, 11), connection(1, 12));
-        cluster.node(22).handle_entry(&open(real));
+        cluster.report(22, open(real));
         assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
-        for state in [EntryState::Ended, EntryState::Removed] {
-            cluster.node(21).handle_entry(&Entry { connection: guessed, state });
+        for state in [EntryState::Ended, EntryState::Expired] {
+            cluster.report(21, Entry { connection: guessed, state });
         }
         assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(real.key())]);
     }
@@ -572,7 +725,8 @@ mod tests {
     #[test]
     fn a_node_that_takes_a_vip_during_its_first_transfer_gets_the_rest_when_the_old_holder_continues() {
         let mut cluster = Cluster::new(&[21]);
-        (1..=5000).for_each(|port| cluster.node(21).handle_entry(&open(connection(port, 11))));
+        (1..=5000).for_each(|port| cluster.report(21, open(connection(port, 11))));
+        cluster.settle();
         cluster.start(22);
         cluster.exchange(2);
         assert!((1..5000).contains(&cluster.node(22).copies()));
@@ -589,10 +743,10 @@ mod tests {
     fn open_connections_are_counted_by_backend() {
         let mut cluster = Cluster::new(&[21, 22]);
         for port in 1..=3 {
-            cluster.node(21).handle_entry(&open(connection(port, 11 + (port % 2) as u8)));
+            cluster.report(21, open(connection(port, 11 + (port % 2) as u8)));
         }
         // The client uses its port again.
-        cluster.node(21).handle_entry(&open(connection(1, 11)));
+        cluster.report(21, open(connection(1, 11)));
         cluster.settle();
         let counts = |node: &Replica| -> Vec<(u64, u64)> {
             node.counts().iter().map(|count| (count.open, count.begun)).collect()

@@ -3,14 +3,18 @@
 //! ```text
 //!   tcp_frontends4, udp_frontends6, …   the VIPs with the ports of the services
 //!   tcp_backends4, udp_backends6, …     the backends with their ports
+//!   tcp_vips4, udp_vips6, …             the VIPs
+//!   reset_ports                         the ports of clients that have just reset a handshake
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
 //!
 //! ```text
 //!   client ──> track ──> to_backend: new target ──> from_vip: new source ──> backend
-//!   client <──────────────────────── refusals <── track <──────────────────── backend
+//!   client <───────────────────────────────────── track <──────────────────── backend
 //! ```
+//!
+//! Each packet passes `track`, so that chain has only two rules. They lead to `unmatched` and to `ending`.
 //!
 //! The backend answers to the VIP, so its answer reaches the node that holds the VIP at that time.
 //!
@@ -19,32 +23,43 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_PORT, TableName, element, pair,
+    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_PORT, TableName,
+    element, pair,
 };
-use crate::netlink::rule::{Header, Meta, Rule, Tracked, Translate, Verdict};
+use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, Meta, Rule, Tracked, Translate, Verdict};
 use crate::netlink::{Attributes, octets};
 use chinthe_config::Transport;
 
 use super::protocol::Frontend;
+use super::reconcile::MAX_TIMEOUT;
 
 /// The table sees IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
 
 /// The bit of a connection's mark that is set when the client has ended its direction. Other software may use lower bits.
-const CLIENT_ENDED: u32 = 1 << 29;
+pub(super) const CLIENT_ENDED: u32 = 1 << 29;
 /// The bit that is set when the backend has ended its direction.
 const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
-/// The changes of a connection that the kernel reports: its removal, the completed handshake, and its mark.
-const EVENTS: u32 = 1 << 2 | 1 << 4 | 1 << 7;
+/// Bits of [`Tracked::Events`]. Each report costs about as much as a packet, so a short TCP connection has only two: its completed
+/// handshake, and the mark of its end.
+const EVENT_NEW: u32 = 1;
+const EVENT_REMOVED: u32 = 1 << 2;
+const EVENT_ASSURED: u32 = 1 << 4;
+const EVENT_MARK: u32 = 1 << 7;
 
-const FIN: [u8; 1] = [0x01];
-const SYN: [u8; 1] = [0x02];
-const RST: [u8; 1] = [0x04];
+const FIN: u8 = 0x01;
+const SYN: u8 = 0x02;
+const RST: u8 = 0x04;
+const ACK: u8 = 0x10;
+/// Values of [`Tracked::Direction`].
+const FROM_CLIENT: [u8; 1] = [0];
+const FROM_BACKEND: [u8; 1] = [1];
 /// Bits of [`Tracked::State`].
 const NEW: u32 = 1 << 3;
 const INVALID: u32 = 1;
@@ -53,9 +68,17 @@ const ASSURED: u32 = 1 << 2;
 const TARGET_TRANSLATED: u32 = 1 << 5;
 
 const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
-/// Seconds for which the kernel remembers a connection that has ended, by the kernel's number of its state: last
-/// acknowledgement, time wait, closed. The default of two minutes fills the memory for connections at 2,000 new ones per second.
-const END_TIMEOUTS: [(u16, u32); 3] = [(6, 5), (7, 5), (8, 1)];
+/// The kernel's numbers for the timeouts of a UDP session without and with answers.
+const UDP_TIMEOUTS: [u16; 2] = [1, 2];
+
+const RESET_PORTS: &str = "reset_ports";
+/// A client repeats its first packet within this time.
+const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
+
+/// The first translation of each kind counts, so these chains have the lowest priority that the kernel allows. Masquerading has 100.
+const FIRST_TRANSLATION: i32 = -199;
+/// After connection tracking, and before the host's firewall.
+const AFTER_TRACKING: i32 = -150;
 
 const FLOWTABLE: &str = "busy";
 /// One packet of so many adds its connection to the flowtable. For a short connection that would cost more than it saves.
@@ -157,8 +180,8 @@ impl Traffic {
         self.name("backends")
     }
 
-    fn timeouts(self) -> String {
-        self.name("timeouts")
+    fn vips(self) -> String {
+        self.name("vips")
     }
 }
 
@@ -171,12 +194,10 @@ impl Table {
         Self(self.0.spare())
     }
 
-    /// A spare table lacks the chains that would cost each forwarded packet much time twice. Connections continue without them.
-    ///
-    /// Only the spare table has timeouts, because it ends without a report. `nft monitor` 1.0.6 crashes when a recent kernel reports
-    /// their removal.
+    /// A spare table lacks the chains that would cost each forwarded packet time twice. Connections continue without them.
     fn has_chain(&self, chain: &str) -> bool {
-        if self.0.is_spare() { !["track", "refusals"].contains(&chain) } else { chain != "timeouts" }
+        !self.0.is_spare()
+            || !["track", "track_from_here", "unmatched", "ending", "own_ending"].contains(&chain)
     }
 
     /// Replaces the rules. Connections that exist are not affected.
@@ -184,35 +205,41 @@ impl Table {
         let mut batch = Batch::rewrite(FAMILY, &self.0);
         // Name, type, hook and priority.
         let chains = [
-            ("track", "filter", ARRIVAL, -150),
-            ("timeouts", "filter", ARRIVAL, -150),
-            ("to_backend", "nat", ARRIVAL, -100),
-            ("to_backend_from_here", "nat", OUTPUT, -100),
-            ("from_vip", "nat", DEPARTURE, 100),
-            ("unknown", "filter", INPUT, 0),
-            ("refusals", "filter", FORWARD, 0),
+            ("track", "filter", ARRIVAL, AFTER_TRACKING),
+            ("track_from_here", "filter", OUTPUT, AFTER_TRACKING),
+            ("to_backend", "nat", ARRIVAL, FIRST_TRANSLATION),
+            ("to_backend_from_here", "nat", OUTPUT, FIRST_TRANSLATION),
+            ("from_vip", "nat", DEPARTURE, FIRST_TRANSLATION),
+            ("unknown", "filter", INPUT, AFTER_TRACKING),
             ("redirects", "filter", OUTPUT, 0),
         ];
         for (name, kind, hook, priority) in chains.into_iter().filter(|(name, ..)| self.has_chain(name)) {
             batch.add_base_chain(name, kind, &batch.hook(hook, priority));
         }
+        for name in ["unmatched", "ending", "own_ending"].into_iter().filter(|name| self.has_chain(name)) {
+            batch.add_chain(name);
+        }
+        batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
+        let mut rules = tracking_rules();
         for version in VERSIONS {
-            if self.has_chain("timeouts") {
-                add_timeouts(&mut batch, Traffic { version, transport: Transport::Tcp });
-            }
             for transport in [Transport::Tcp, Transport::Udp] {
-                let rules = add_traffic(&mut batch, Traffic { version, transport }, frontends);
-                for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
-                    batch.add_rule(chain, rule);
-                }
+                rules.extend(add_traffic(&mut batch, Traffic { version, transport }, frontends));
             }
             // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
             let [icmp, redirect] = version.redirect;
             let redirect = version.packet(icmp).bytes_are(Header::Transport, 0, &[redirect]);
-            batch.add_rule("redirects", &redirect.verdict(Verdict::Drop));
+            rules.push(("redirects", redirect.verdict(Verdict::Drop)));
+        }
+        for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
+            batch.add_rule(chain, rule);
         }
         for frontend in frontends {
             add_frontend(&mut batch, frontend);
+            // Only the spare table has timeouts, because it ends without a report. `nft monitor` 1.0.6 crashes when a recent kernel
+            // reports their removal.
+            if self.0.is_spare() {
+                add_session_timeout(&mut batch, frontend);
+            }
         }
         batch
     }
@@ -224,7 +251,8 @@ impl Table {
         // After the host's firewall, whose drops have to count.
         batch.add_base_chain("offload", "filter", &Attributes::new().number(1, FORWARD).number(2, 1000));
         for version in VERSIONS {
-            let connection = translated(Traffic { version, transport: Transport::Tcp });
+            let traffic = Traffic { version, transport: Transport::Tcp };
+            let connection = translated(traffic, traffic.packet());
             let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
             batch.add_rule("offload", &sample.offload(FLOWTABLE));
         }
@@ -260,92 +288,130 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> V
         let elements: Vec<Attributes> = elements.map(|address| element(&bytes(*address))).collect();
         batch.change_elements(Operation::AddElements, &name, &elements);
     }
-    let mut all = rules(traffic);
-    if traffic.transport == Transport::Tcp {
-        all.extend(tcp_rules(traffic));
-    }
+    let vips: BTreeSet<_> =
+        listening.iter().filter(|address| version.has(address)).map(SocketAddr::ip).collect();
+    batch.add_set(&traffic.vips(), 0, (version.address_type, version.address_length), None);
+    let elements: Vec<Attributes> = vips.iter().map(|vip| element(&octets(*vip))).collect();
+    batch.change_elements(Operation::AddElements, &traffic.vips(), &elements);
     // Each rule costs time for all packets, also for those that it does not match.
-    if listening.iter().any(|address| version.has(address)) { all } else { Vec::new() }
+    if vips.is_empty() { Vec::new() } else { rules(traffic) }
+}
+
+/// The version of a frontend, and a packet to it.
+fn to_frontend(frontend: &Frontend) -> (Version, Rule) {
+    let version = VERSIONS[usize::from(frontend.address.is_ipv6())];
+    let to = version
+        .packet(frontend.transport.number())
+        .bytes_are(Header::Network, version.target_offset, &octets(frontend.address.ip()))
+        .bytes_are(Header::Transport, 2, &frontend.address.port().to_be_bytes());
+    (version, to)
 }
 
 /// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
-    let Some(version) = VERSIONS.into_iter().find(|version| version.has(&frontend.address)) else {
-        return;
-    };
+    let (version, to) = to_frontend(frontend);
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.backends.iter().filter(|backend| version.has(backend)))
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
-    if turns.is_empty() {
-        return;
-    }
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    let address = bytes(frontend.address);
-    let (ip, port) = address.split_at(version.address_length as usize);
-    let to = version.packet(frontend.transport.number());
-    let to =
-        to.bytes_are(Header::Network, version.target_offset, ip).bytes_are(Header::Transport, 2, &port[..2]);
+    let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
     // For a client on this machine, the VIP can be on another node.
     for (chain, rule) in [("to_backend", to.clone()), ("to_backend_from_here", to.only_to_this_host())] {
-        let backends = batch.add_anonymous_map(Key::Number, value, &turns);
-        let target = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
-        batch.add_rule(chain, &target.translate(Translate::Target { family: version.family.into() }));
+        if !turns.is_empty() {
+            let backends = batch.add_anonymous_map(Key::Number, value, &turns);
+            let rule = rule.report_only(start | EVENT_REMOVED);
+            let target = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
+            batch.add_rule(chain, &target.translate(Translate::Target { family: version.family.into() }));
+        } else if frontend.has_unchecked {
+            batch.add_rule(chain, &rule.verdict(Verdict::Drop));
+        }
     }
 }
 
-fn add_timeouts(batch: &mut Batch, traffic: Traffic) {
-    let seconds =
-        END_TIMEOUTS.iter().fold(Attributes::new(), |all, (state, seconds)| all.number(*state, *seconds));
+/// Gives the new sessions of a UDP frontend its timeout, if it has one.
+fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
+    let Some(timeout) = frontend.timeout.filter(|_| frontend.transport == Transport::Udp) else { return };
+    let (version, to) = to_frontend(frontend);
+    let seconds = timeout.min(MAX_TIMEOUT).as_millis().div_ceil(1000) as u32;
     let timeouts = Attributes::new()
-        .bytes(1, &u16::from(traffic.version.family).to_be_bytes())
-        .bytes(2, &[traffic.transport.number()])
-        .nested(3, &seconds);
-    let object = Attributes::new().name(2, &traffic.timeouts()).number(3, NFT_OBJECT_CT_TIMEOUT);
+        .bytes(1, &u16::from(version.family).to_be_bytes())
+        .bytes(2, &[frontend.transport.number()])
+        .nested(3, &UDP_TIMEOUTS.iter().fold(Attributes::new(), |all, state| all.number(*state, seconds)));
+    // The kernel does not change an object that exists.
+    let name = format!("udp{}_{seconds}s", version.name);
+    let object = Attributes::new().name(2, &name).number(3, NFT_OBJECT_CT_TIMEOUT);
     batch.add(Operation::AddObject, &object.nested(4, &timeouts));
+    batch.add_base_chain("timeouts", "filter", &batch.hook(ARRIVAL, AFTER_TRACKING));
+    batch.add_rule("timeouts", &to.use_timeouts(&name));
 }
 
-/// The rules for TCP and UDP.
-fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
-    let version = traffic.version;
-    let source = Translate::Source { family: version.family.into() };
-    let unknown = traffic.from(unknown(traffic)).in_set(&traffic.backends());
+/// Loads the flags of a TCP packet after the comparisons of `rule`.
+fn tcp_flags(rule: Rule) -> Rule {
+    rule.load(Header::Transport, 13, 1, 0)
+}
+
+/// The rules that need no addresses.
+fn tracking_rules() -> Vec<(&'static str, Rule)> {
+    let tcp = || Rule::new().meta_is(Meta::IpProtocol, &[Transport::Tcp.number()]);
+    let with = |flags: u8| tcp_flags(tcp()).has_any(&[flags]);
+    let from = |side: &[u8], rule: Rule| rule.tracked_is(Tracked::Direction, side);
+    let early_reset = || with(RST).load_tracked(Tracked::Status, 0).has_none(&ASSURED.to_ne_bytes());
+    let marked = |rule: Rule, bit: u32| rule.load_tracked(Tracked::Mark, 0).has_any(&bit.to_ne_bytes());
+    let client_port = from(&FROM_CLIENT, early_reset()).load(Header::Transport, 0, 2, 0);
     vec![
-        ("track", begins(traffic).report_only(EVENTS)),
-        ("track", unknown.clone().mark_as_unknown()),
-        ("from_vip", translated(traffic).load_tracked(version.target, 0).translate(source)),
+        ("track", unknown(Rule::new()).verdict(Verdict::Jump("unmatched"))),
+        ("track", with(FIN | RST).verdict(Verdict::Jump("ending"))),
+        ("track_from_here", with(FIN | RST).verdict(Verdict::Jump("ending"))),
+        ("unmatched", tcp_flags(with(SYN)).has_none(&[ACK]).verdict(Verdict::Accept)),
+        // A backend refuses a new connection. The client tries again after a second, and gets the next backend.
+        ("own_ending", from(&FROM_BACKEND, early_reset()).verdict(Verdict::Drop)),
+        // The backend may have the port in TIME_WAIT from an earlier holder. Then it answers a SYN with an ACK, and the client answers
+        // that with a reset and another SYN.
+        ("own_ending", client_port.renew_in(RESET_PORTS, RESET_PORT_LIFETIME)),
+        ("own_ending", with(RST).mark(ENDED)),
+        ("own_ending", from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED)),
+        ("own_ending", from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED)),
+        ("own_ending", marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED).report_only(EVENT_MARK)),
+    ]
+}
+
+/// The rules for the services of one IP version and one transport.
+fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
+    let Version { family, target, target_offset, address_length, .. } = traffic.version;
+    // Not a connection that another program has sent elsewhere.
+    let from_vip = |rule: Rule, is_random| {
+        // In the other order, nft(8) could not read its own listing.
+        let to_backend = translated(traffic, traffic.to(rule).in_set(&traffic.backends()));
+        to_backend.load_tracked(target, 0).translate(Translate::Source { family: family.into(), is_random })
+    };
+    // The proxy and the health checks have the same backends, but they use the node's own address.
+    let stray = traffic.from(unknown(traffic.packet())).in_set(&traffic.backends());
+    let stray = stray.load(Header::Network, target_offset, address_length, 0).in_set(&traffic.vips());
+    let stray = stray.load(Header::Transport, 2, 2, 0).is_at_least(&FIRST_SOURCE_PORT.to_be_bytes());
+    let mut rules = Vec::new();
+    if traffic.transport == Transport::Tcp {
+        let continues = traffic.to(tcp_flags(traffic.packet()).has_none(&[SYN])).in_set(&traffic.frontends());
+        let was_reset = traffic.packet().load(Header::Transport, 0, 2, 0).in_set(RESET_PORTS);
+        rules.extend([
+            ("unmatched", continues.mark_as_unknown()),
+            ("ending", translated(traffic, traffic.packet()).verdict(Verdict::Jump("own_ending"))),
+            ("from_vip", from_vip(was_reset, true)),
+        ]);
+    }
+    rules.extend([
+        ("unmatched", stray.clone().mark_as_unknown()),
+        ("from_vip", from_vip(traffic.packet(), false)),
         // A backend's packet of a connection that this node does not know yet. The local TCP stack would answer with a reset.
         // Without an answer, the backend sends the packet again.
-        ("unknown", unknown.verdict(Verdict::Drop)),
-    ]
+        ("unknown", stray.verdict(Verdict::Drop)),
+    ]);
+    rules
 }
 
-/// The rules for TCP, which has a beginning and an end.
-fn tcp_rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
-    // The flags are in byte 13 of the TCP header.
-    let with = |flag: &[u8]| traffic.packet().load(Header::Transport, 13, 1, 0).has_any(flag);
-    let from_client = |flag: &[u8]| traffic.to(with(flag)).in_set(&traffic.frontends());
-    let backend_status =
-        |flag: &[u8]| traffic.from(with(flag)).in_set(&traffic.backends()).load_tracked(Tracked::Status, 0);
-    // Not the health checks, which come from this node's own address.
-    let from_backend = |flag: &[u8]| backend_status(flag).has_any(&TARGET_TRANSLATED.to_ne_bytes());
-    let refusal = backend_status(&RST).has_none(&ASSURED.to_ne_bytes());
-    let continues = unknown(traffic).load(Header::Transport, 13, 1, 0).has_none(&SYN);
-    vec![
-        ("track", traffic.to(continues).in_set(&traffic.frontends()).mark_as_unknown()),
-        ("timeouts", begins(traffic).use_timeouts(&traffic.timeouts())),
-        ("track", from_client(&FIN).mark(CLIENT_ENDED)),
-        ("track", from_client(&RST).mark(ENDED)),
-        ("track", from_backend(&FIN).mark(BACKEND_ENDED)),
-        ("track", from_backend(&RST).mark(ENDED)),
-        // A backend refuses a new connection. The client tries again after a second, and gets the next backend.
-        ("refusals", refusal.verdict(Verdict::Drop)),
-    ]
-}
-
-/// A packet of a connection that this table has sent to a backend.
-fn translated(traffic: Traffic) -> Rule {
-    let original = traffic.packet().load_tracked(traffic.version.target, 0);
+/// Continues `rule` for a packet of a connection to a frontend that has got another target.
+fn translated(traffic: Traffic, rule: Rule) -> Rule {
+    let original = rule.load_tracked(traffic.version.target, 0);
     let original = original.load_tracked(Tracked::TargetPort, traffic.version.address_length / 4);
     original
         .in_set(&traffic.frontends())
@@ -353,16 +419,9 @@ fn translated(traffic: Traffic) -> Rule {
         .has_any(&TARGET_TRANSLATED.to_ne_bytes())
 }
 
-/// A packet that fits no connection that the kernel knows.
-fn unknown(traffic: Traffic) -> Rule {
-    traffic.packet().load_tracked(Tracked::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
-}
-
-/// The first packet of a client.
-fn begins(traffic: Traffic) -> Rule {
-    traffic
-        .to(traffic.packet().load_tracked(Tracked::State, 0).has_any(&NEW.to_ne_bytes()))
-        .in_set(&traffic.frontends())
+/// Continues `rule` for a packet that fits no connection that the kernel knows.
+fn unknown(rule: Rule) -> Rule {
+    rule.load_tracked(Tracked::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
 }
 
 /// Address and port as in a packet, each padded to four bytes.

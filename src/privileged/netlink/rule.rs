@@ -46,6 +46,8 @@ const UNKNOWN_CONNECTION: u32 = 1 << 29;
 pub(crate) enum Tracked {
     /// Whether the packet begins, continues or contradicts a connection, as a bit mask.
     State = 0,
+    /// One byte: 0 for a packet from the client, 1 for one to the client.
+    Direction = 1,
     /// What has happened to the connection, as a bit mask.
     Status = 2,
     /// A number that rules can change.
@@ -70,11 +72,15 @@ impl Tracked {
 /// The address that the kernel replaces in a connection. The number of the IP family is that of [`Meta::Family`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Translate {
-    /// The loaded address replaces the sender's.
-    Source { family: u32 },
+    /// The loaded address replaces the sender's. The port stays if it is free and at least [`FIRST_SOURCE_PORT`], unless `is_random`.
+    Source { family: u32, is_random: bool },
     /// The loaded address and the port behind it replace the recipient's.
     Target { family: u32 },
 }
+
+/// Translated connections have this or a higher source port. Without a range, the kernel would give a client with a lower port one of
+/// a few hundred.
+pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
 
 /// What happens to a packet that passes all comparisons of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,6 +127,8 @@ const IPV4_CHECKSUM: u32 = 10;
 const UDP_CHECKSUM: u32 = 6;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
+const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
+const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
 /// A rule. Each method adds expressions at its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -239,6 +247,16 @@ impl Rule {
         self.expression("ct", &load)
     }
 
+    /// Compares what is known of the connection.
+    pub(crate) fn tracked_is(self, what: Tracked, value: &[u8]) -> Self {
+        self.load_tracked(what, 0).compare(value)
+    }
+
+    /// Continues if the loaded value is at least this one. Both have the network's order of bytes.
+    pub(crate) fn is_at_least(self, value: &[u8]) -> Self {
+        self.compare_with(NFT_CMP_GTE, value)
+    }
+
     /// Continues if at least one bit of the mask is set in the loaded value.
     pub(crate) fn has_any(self, mask: &[u8]) -> Self {
         self.masked(mask, NFT_CMP_NEQ)
@@ -320,18 +338,24 @@ impl Rule {
 
     /// Replaces an address, in this packet and in all others of the connection.
     pub(crate) fn translate(self, what: Translate) -> Self {
-        let translation = match what {
-            Translate::Source { family } => {
-                Attributes::new().number(1, 0).number(2, family).number(3, NFT_REG32_00)
+        match what {
+            Translate::Source { family, is_random } => {
+                // The registers behind the longest address.
+                let (first, last) = (4, 5);
+                let flags = if is_random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
+                let address = Attributes::new().number(1, 0).number(2, family).number(3, NFT_REG32_00);
+                let ports = address.number(5, NFT_REG32_00 + first).number(6, NFT_REG32_00 + last);
+                self.load_bytes_at(&FIRST_SOURCE_PORT.to_be_bytes(), first)
+                    .load_bytes_at(&u16::MAX.to_be_bytes(), last)
+                    .expression("nat", &ports.number(7, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
             }
             Translate::Target { family } => {
                 // The port is in the register behind the address.
                 let port = if family == 2 { 1 } else { 4 };
                 let address = Attributes::new().number(1, 1).number(2, family).number(3, NFT_REG32_00);
-                address.number(5, NFT_REG32_00 + port)
+                self.expression("nat", &address.number(5, NFT_REG32_00 + port))
             }
-        };
-        self.expression("nat", &translation)
+        }
     }
 
     /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so this replaces all bits of a copy of
@@ -342,8 +366,12 @@ impl Rule {
 
     /// Loads up to 16 bytes.
     pub(crate) fn load_bytes(self, bytes: &[u8]) -> Self {
+        self.load_bytes_at(bytes, 0)
+    }
+
+    fn load_bytes_at(self, bytes: &[u8], register: u32) -> Self {
         let value = Attributes::new().bytes(1, bytes);
-        self.expression("immediate", &Attributes::new().number(1, NFT_REG32_00).nested(2, &value))
+        self.expression("immediate", &Attributes::new().number(1, NFT_REG32_00 + register).nested(2, &value))
     }
 
     /// Continues if the loaded value is in a map, and loads what the map has for it.

@@ -166,6 +166,10 @@ problems! {
         "A node could not open a port of a service again after a crash. It holds no VIP until the port is free.";
     ForwardingMissing(reason: &'a str, hint: &'a str) "forwarding_missing" Degraded Node after 3 s:
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
+    ForwardingOverridden(address: std::net::SocketAddr) "forwarding_overridden" Degraded Node after 0 s:
+        "A NAT rule of another program translates connections of a service with `forward = \"kernel\"`. They end with their node.";
+    BackendOnNode(service: &'a str, backend: &'a str, address: std::net::IpAddr) "backend_on_node" Degraded Node after 0 s:
+        "A backend of a service with `forward = \"kernel\"` has an address of a node. It gets no clients.";
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
         "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
     KernelRefuses(reason: &'a str, hint: &'a str) "kernel_refuses" Degraded Node after 1 s:
@@ -322,6 +326,20 @@ impl Problem<'_> {
             Self::KernelRefuses { reason, hint } => {
                 text(node, format!("the kernel of `{node}` refuses {reason}"), hint)
             }
+            Self::ForwardingOverridden { address } => text(
+                node,
+                format!(
+                    "a NAT rule of another program on `{node}` has translated connections to {address}; no other node can continue them"
+                ),
+                "find the rule with `nft list ruleset`, and give its chain a priority above -198",
+            ),
+            Self::BackendOnNode { service, backend, address } => text(
+                &format!("{service}/{backend}"),
+                format!(
+                    "`{service}/{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
+                ),
+                "move the backend to another machine, or use `forward = \"proxy\"`",
+            ),
             Self::DrainingBlocked {} => text(
                 node,
                 format!(
