@@ -10,6 +10,7 @@ mod admin_access;
 mod administration;
 mod backends;
 mod boards;
+mod both_modes;
 mod browser;
 mod checks;
 mod clients_network;
@@ -166,6 +167,7 @@ fn main() -> ExitCode {
             size::TESTS,
             foreign::TESTS,
             survive::TESTS,
+            both_modes::TESTS,
         ]
         .concat(),
     )
