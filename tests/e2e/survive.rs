@@ -2,8 +2,8 @@
 
 use std::env;
 use std::fs;
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::io::{self, Read};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -13,7 +13,10 @@ use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessio
 use socket2::{Domain, Socket, Type};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::host;
+use crate::problems::await_problem;
 use crate::program::{Program, WELL_OR_DEGRADED};
+use crate::reload::{change, file};
 use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, sum};
 use crate::session_process::SessionProcess;
 
@@ -48,6 +51,12 @@ pub(crate) const TESTS: &[Test] = &[
     )
     .alone(),
     Test::inside("survive::a_host_that_forwards_nothing_is_named", a_host_that_forwards_nothing),
+    Test::inside("survive::a_rule_that_translates_first_and_a_backend_on_a_node_are_named", named_conflicts),
+    Test::inside(
+        "survive::proxied_connections_continue_while_a_forwarded_service_comes_and_goes",
+        beside_the_proxy,
+    ),
+    Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
 ];
 
 /// The number of connections. For `every_fault`, `CHINTHE_CONNECTIONS` can set another.
@@ -96,9 +105,45 @@ fn lose_datagrams(lab: &Lab) -> Outcome {
     Ok(())
 }
 
-/// The holder fails in every way and returns, with packet loss, empty neighbour caches, a drained backend and a dying one.
+/// The rules of Docker with one published port, and those of a gateway. `DOCKER-USER` has the rule that the operating guide asks for.
+const DOCKER_AND_MASQUERADING: &str = r#"
+table ip nat {
+    chain DOCKER { iifname "docker0" return; tcp dport 8080 dnat to 172.17.0.2:80; }
+    chain PREROUTING { type nat hook prerouting priority dstnat; fib daddr type local jump DOCKER; }
+    chain OUTPUT { type nat hook output priority -100; ip daddr != 127.0.0.0/8 fib daddr type local jump DOCKER; }
+    chain POSTROUTING { type nat hook postrouting priority srcnat; ip saddr 172.17.0.0/16 oifname != "docker0" masquerade; }
+}
+table ip filter {
+    chain DOCKER-USER { ct status dnat accept; }
+    chain FORWARD {
+        type filter hook forward priority filter; policy drop;
+        jump DOCKER-USER
+        oifname "docker0" ct state related,established accept
+        iifname "docker0" accept
+    }
+}
+table inet gateway {
+    chain postrouting { type nat hook postrouting priority srcnat; oifname "eth1" fib saddr type != local masquerade; }
+}
+"#;
+
+/// Adds these rules after those of chinthe, and the loss of datagrams.
+fn share_hosts(lab: &Lab) -> Outcome {
+    for node in lab.nodes() {
+        if !node.machine().command("nft").args(["list", "tables"]).succeed()?.contains("gateway") {
+            node.machine().command("nft").arg(DOCKER_AND_MASQUERADING).succeed()?;
+        }
+    }
+    lose_datagrams(lab)
+}
+
+/// The holder fails in every way and returns, with packet loss, empty neighbour caches, a drained backend and a dying one. The hosts
+/// have Docker's rules and masquerading. In between, their firewalls are reloaded and their entries of connections are flushed.
 fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     type Action = fn(&Node) -> Result<(), LabError>;
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
     let count = env::var("CHINTHE_CONNECTIONS").map_or(Ok(CONNECTIONS), |count| count.parse())?;
     let lab = scene::post(sandbox).nodes(nodes).config(ConfigSource::Kernel).without_daemons().start()?;
     for node in lab.nodes() {
@@ -108,7 +153,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     }
     let scene = Scene::watch(lab)?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
-    lose_datagrams(lab)?;
+    share_hosts(lab)?;
     let mut all = vec![SessionProcess::start(lab, count)?];
     await_copies(lab, "ha2", count)?;
     ha1.command().args(["drain", "sessions/web1"]).succeed()?;
@@ -123,19 +168,30 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     for (fault, repair) in faults {
         scene.moves_to("ha2", PATIENCE, |_| fault(ha1))?;
         for machine in lab.machines() {
-            crate::host::flush_neighbours(machine)?;
+            host::flush_neighbours(machine)?;
         }
         // The failed node misses these connections.
         all.push(SessionProcess::start(lab, 20)?);
         all.iter_mut().try_for_each(SessionProcess::await_progress)?;
         scene.moves_to("ha1", PATIENCE, |_| repair(ha1))?;
-        lose_datagrams(lab)?;
+        share_hosts(lab)?;
         all.iter_mut().try_for_each(SessionProcess::await_progress)?;
     }
+    for node in lab.nodes() {
+        node.machine().command("nft").arg("flush ruleset").succeed()?;
+        host::load_firewall(node)?;
+    }
+    share_hosts(lab)?;
+    all.iter_mut().try_for_each(SessionProcess::await_progress)?;
+    for node in lab.nodes() {
+        node.machine().command("conntrack").arg("--flush").succeed()?;
+    }
+    all.iter_mut().try_for_each(SessionProcess::await_progress)?;
     assert!(ha1.metric("chinthe_forwarding_delay_seconds")? > Some(0.0));
     // The other node is replaced, too.
     ha2.power_off()?;
     ha2.power_on()?;
+    share_hosts(lab)?;
     scene.await_home()?;
     scene.moves_to("ha2", PATIENCE, |_| ha1.power_off())?;
     all.iter_mut().try_for_each(SessionProcess::await_progress)?;
@@ -410,5 +466,63 @@ fn a_host_that_forwards_nothing(sandbox: Sandbox) -> Outcome {
         .wait_for("the status to say why", PATIENCE, || status().is_ok_and(|status| status.contains(what)))?;
     let text = doctor(1)?;
     assert!(text.contains(what), "{text}");
+    Ok(())
+}
+
+fn named_conflicts(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, 1)?;
+    let ha1 = scene.node("ha1")?;
+    let first = "table ip first { chain post { type nat hook postrouting priority -199; masquerade; }; }";
+    ha1.machine().command("nft").arg(first).succeed()?;
+    await_problem(&scene.lab, "ha1", "forwarding_overridden", &["192.168.56.69:80"])?;
+    change(ha1, &(file(ha1)? + "[[service.backend]]\nname = 'own'\naddress = 'localhost:9000'\n"))?;
+    await_problem(&scene.lab, "ha1", "backend_on_node", &["`sessions/own`"])
+}
+
+fn beside_the_proxy(sandbox: Sandbox) -> Outcome {
+    let mut scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Proxied))?;
+    scene.client.finish();
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    // Without a firewall the kernel tracks no connections, until the forwarder adds its rules.
+    ha1.machine().command("nft").arg("delete table inet firewall").succeed()?;
+    let (sessions, proxied) = (lab.sessions(CONNECTIONS)?, file(ha1)?);
+    let service = "[[service]]\nname = 'kernel'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\n\
+                   backend = [{ name = 'web1', address = '192.168.56.11:9000' }]\n";
+    for (config, has_rules) in [(format!("{proxied}{service}"), true), (proxied, false)] {
+        fs::write(ha1.config(), config)?;
+        ha1.command().arg("reload").succeed()?;
+        let tables = || ha1.machine().command("nft").args(["list", "tables"]).succeed().unwrap_or_default();
+        lab.wait_for("the rules to change", PATIENCE, || tables().contains("inet chinthe") == has_rules)?;
+        let changed = Instant::now() + Duration::from_millis(200);
+        lab.wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(changed))?;
+    }
+    assert_all_survive(sessions);
+    Ok(())
+}
+
+/// Three machines use the same ports one after the other. The last one reaches a holder that has not seen the others.
+fn time_wait(sandbox: Sandbox) -> Outcome {
+    let service = "[[service]]\nname = 'closing'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
+                   backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let (web1, client) = (scene.lab.machine("web1")?, scene.lab.machine("client")?);
+    // A reset does not end TIME_WAIT then.
+    host::set(web1, "ipv4/tcp_rfc1337", "1")?;
+    let listener = web1.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    thread::spawn(move || listener.incoming().for_each(drop));
+    for host in [151, 152, 153] {
+        let address = Ipv4Addr::new(192, 168, 56, host);
+        client.add_address(address, 24)?;
+        if host == 153 {
+            scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+        }
+        for port in 20_000..20_020 {
+            let socket = client.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+            socket.bind(&SocketAddr::from((address, port)).into())?;
+            socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), PATIENCE)?;
+            socket.set_read_timeout(Some(PATIENCE))?;
+            assert_eq!(TcpStream::from(socket).read(&mut [0])?, 0, "the backend closes first");
+        }
+    }
     Ok(())
 }
