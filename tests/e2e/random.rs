@@ -71,6 +71,7 @@ const ACTIONS: &[Action] = &[
     Action("cut off", Kind::Fault, |_, n| Ok(n.machine().cut_off(true)?), |_, n| Ok(n.machine().cut_off(false)?)),
     Action("power off", Kind::Fault, |c, n| c.power_off(n), |_, n| Ok(n.machine().boot()?)),
     Action("flush the rules", Kind::Fault, |_, n| flush_rules(n), |_, n| Ok(host::load_firewall(n)?)),
+    Action("flush the connections", Kind::Fault, |_, n| flush_connections(n), NOTHING),
 ];
 
 struct Action(&'static str, Kind, Effect, Effect);
@@ -108,7 +109,7 @@ const KERNEL_SESSIONS: u16 = 83;
 const POLL: Duration = Duration::from_millis(100);
 
 fn run(sandbox: Sandbox) -> Outcome {
-    if !is_installed("nft", "nftables") {
+    if !is_installed("nft", "nftables") || !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
     let seed = match env::var("CHINTHE_SEED").as_deref() {
@@ -559,6 +560,11 @@ fn upgrade_to_broken_program(node: &Node) -> Outcome {
 
 fn flush_rules(node: &Node) -> Outcome {
     node.machine().command("nft").arg("flush ruleset").succeed()?;
+    Ok(())
+}
+
+fn flush_connections(node: &Node) -> Outcome {
+    node.machine().command("conntrack").arg("--flush").succeed()?;
     Ok(())
 }
 
