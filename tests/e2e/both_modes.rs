@@ -96,7 +96,7 @@ impl Service<'_> {
             io::Result::Ok(())
         };
         thread::spawn(move || {
-            listener.incoming().flatten().for_each(|stream| drop(thread::spawn(move || talk(stream))))
+            listener.incoming().flatten().for_each(|stream| drop(thread::spawn(move || talk(stream))));
         });
         Ok(())
     }

@@ -186,8 +186,8 @@ pub(super) fn list_ended() -> Vec<u8> {
     list_marked(ENDED, ENDED)
 }
 
-fn list_marked(mark: u32, mask: u32) -> Vec<u8> {
-    let filter = Attributes::new().number(CTA_MARK, mark).number(CTA_MARK_MASK, mask);
+fn list_marked(bits: u32, mask: u32) -> Vec<u8> {
+    let filter = Attributes::new().number(CTA_MARK, bits).number(CTA_MARK_MASK, mask);
     message(NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, [0; 4], &filter)
 }
 
@@ -314,7 +314,7 @@ mod tests {
             let states = [state(IPS_CONFIRMED, 0), state(IPS_ASSURED, 0), state(IPS_ASSURED, ENDED)];
             match transport {
                 Transport::Tcp => {
-                    assert_eq!(states, [EntryState::Opening, EntryState::Open, EntryState::Ended])
+                    assert_eq!(states, [EntryState::Opening, EntryState::Open, EntryState::Ended]);
                 }
                 Transport::Udp => assert_eq!(states, [EntryState::Open; 3]),
             }

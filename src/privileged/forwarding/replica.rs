@@ -168,7 +168,7 @@ impl Replica {
             // A copy sees no packets, so it expires although its connection continues.
             EntryState::Expired if is_held => self.close_everywhere(key),
             EntryState::Expired | EntryState::Deleted => {
-                self.kernel_changes.push(KernelChange::Add(connection))
+                self.kernel_changes.push(KernelChange::Add(connection));
             }
         }
     }

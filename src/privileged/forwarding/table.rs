@@ -388,7 +388,7 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     // The proxy and the health checks have the same backends, but they use the node's own address.
     let stray = traffic.from(unknown(traffic.packet())).in_set(&traffic.backends());
     let stray = stray.load(Header::Network, target_offset, address_length, 0).in_set(&traffic.vips());
-    let stray = stray.load(Header::Transport, 2, 2, 0).is_at_least(&FIRST_SOURCE_PORT.to_be_bytes());
+    let stray = stray.load(Header::Transport, 2, 2, 0).at_least(&FIRST_SOURCE_PORT.to_be_bytes());
     let mut rules = Vec::new();
     if traffic.transport == Transport::Tcp {
         let continues = traffic.to(tcp_flags(traffic.packet()).has_none(&[SYN])).in_set(&traffic.frontends());

@@ -253,7 +253,7 @@ impl Rule {
     }
 
     /// Continues if the loaded value is at least this one. Both have the network's order of bytes.
-    pub(crate) fn is_at_least(self, value: &[u8]) -> Self {
+    pub(crate) fn at_least(self, value: &[u8]) -> Self {
         self.compare_with(NFT_CMP_GTE, value)
     }
 
