@@ -1,7 +1,8 @@
 //! One attempt to connect to one backend.
 
-use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -46,8 +47,6 @@ pub(super) enum StartError {
 pub(super) fn start(address: SocketAddr, congestion_control: Option<&str>) -> Result<TcpStream, StartError> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), Some(Protocol::TCP))
         .map_err(|error| start_error(&error))?;
-    // The proxy writes whole pieces. Waiting for more data would only delay them.
-    socket.set_tcp_nodelay(true).map_err(|error| start_error(&error))?;
     if let Some(name) = congestion_control {
         // The kernel can reserve it for privileged processes. Then this direction has the kernel's default.
         let _ = socket.set_tcp_congestion(name.as_bytes());
@@ -78,9 +77,10 @@ pub(super) fn result(
     socket: &TcpStream,
     has_error: bool,
     address: SocketAddr,
+    remote: &mut BTreeSet<IpAddr>,
 ) -> Result<Connected, ConnectFailure> {
     match if has_error { socket.take_error() } else { Ok(None) } {
-        Ok(None) if is_connected_to_itself(socket, address) => Err(ConnectFailure::Refused),
+        Ok(None) if is_connected_to_itself(socket, address, remote) => Err(ConnectFailure::Refused),
         Ok(None) => Ok(Connected::Open),
         Ok(Some(error))
             if Errno::from_io_error(&error) == Some(Errno::CONNRESET)
@@ -93,9 +93,14 @@ pub(super) fn result(
 }
 
 /// If no process listens on a local port, the kernel may choose that port as the source port. TCP's simultaneous open
-/// then connects the socket to itself.
-fn is_connected_to_itself(socket: &TcpStream, address: SocketAddr) -> bool {
-    address.port() >= UNPRIVILEGED_PORTS && socket.local_addr().is_ok_and(|local| local == address)
+/// then connects the socket to itself. `remote` collects the addresses that differ from their source address; they need no system call.
+fn is_connected_to_itself(socket: &TcpStream, address: SocketAddr, remote: &mut BTreeSet<IpAddr>) -> bool {
+    if address.port() < UNPRIVILEGED_PORTS || remote.contains(&address.ip()) {
+        return false;
+    }
+    let Ok(local) = socket.local_addr() else { return false };
+    remote.extend((local.ip() != address.ip()).then_some(address.ip()));
+    local == address
 }
 
 /// Sends the PROXY header with the client's address.
@@ -109,7 +114,7 @@ pub(super) fn send_header(
         ProxyHeader::V2 => proxy_header::version_2(addresses),
     };
     // The socket is new, and its buffer empty: a part is written only if the connection has ended.
-    if backend.socket().write(&bytes).ok() != Some(bytes.len()) {
+    if backend.write(&bytes, false) != bytes.len() {
         backend.is_reset = true;
     }
 }
@@ -172,6 +177,7 @@ const UNPRIVILEGED_PORTS: u16 = 1024;
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
     use std::net::{Ipv4Addr, TcpListener};
 
     use rustix::event::{PollFd, PollFlags, poll};
@@ -186,7 +192,7 @@ mod tests {
         let socket = start(address, None).unwrap();
         server(listener);
         poll(&mut [PollFd::new(&socket, PollFlags::HUP)], None).unwrap();
-        result(&socket, true, address)
+        result(&socket, true, address, &mut BTreeSet::new())
     }
 
     #[test]

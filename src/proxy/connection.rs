@@ -279,7 +279,12 @@ impl Connection {
                     let side = &attempt.side;
                     let frontend = || self.client.socket().local_addr().ok();
                     let address = context.destination(self.service, &attempt.target, frontend);
-                    match connect_attempt::result(side.socket(), side.has_error, address) {
+                    match connect_attempt::result(
+                        side.socket(),
+                        side.has_error,
+                        address,
+                        &mut context.remote_addresses,
+                    ) {
                         Ok(connected) => {
                             attempt.side.is_reset = connected == Connected::Reset;
                             self.start_relaying(context);

@@ -43,6 +43,16 @@ pub(super) struct Side {
     pub(super) has_urgent_data: bool,
     /// A read or write failed: the connection is gone.
     pub(super) is_reset: bool,
+    nagle: Nagle,
+}
+
+/// The state of Nagle's algorithm. It would only delay the proxy's pieces, but it never delays the first one. So a connection with one
+/// request saves the system call that switches it off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Nagle {
+    BeforeFirstWrite,
+    AfterFirstWrite,
+    Off,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +81,8 @@ impl Side {
         tag: u32,
     ) -> io::Result<Self> {
         registry.register(&mut SourceFd(&socket.as_raw_fd()), token, READABLE)?;
-        Ok(Self { writable: true, watches_writable: false, ..Self::new(socket, tag) })
+        // The socket has inherited `TCP_NODELAY` from its listener.
+        Ok(Self { writable: true, watches_writable: false, nagle: Nagle::Off, ..Self::new(socket, tag) })
     }
 
     /// Registers a connecting socket. It becomes writable when the connect succeeds or fails.
@@ -96,6 +107,14 @@ impl Side {
             has_error: false,
             has_urgent_data: false,
             is_reset: false,
+            nagle: Nagle::BeforeFirstWrite,
+        }
+    }
+
+    fn switch_nagle_off(&mut self) {
+        if std::mem::replace(&mut self.nagle, Nagle::Off) != Nagle::Off {
+            // Fails only if the connection has failed already.
+            let _ = self.socket.set_nodelay(true);
         }
     }
 
@@ -178,6 +197,7 @@ impl Side {
 
     /// Moves the `count` bytes in `pipe` to the socket. Returns how many it accepted.
     pub(super) fn splice_from(&mut self, pipe: &Pipe, count: usize) -> usize {
+        self.switch_nagle_off();
         let mut written = 0;
         while written < count {
             match retry(|| Ok(splice(&pipe.read_end, None, &self.socket, None, count - written, SPLICE)?)) {
@@ -196,6 +216,10 @@ impl Side {
     ///
     /// With `more`, the kernel delays a small segment to send it together with what follows.
     pub(super) fn write(&mut self, bytes: &[u8], more: bool) -> usize {
+        match self.nagle {
+            Nagle::BeforeFirstWrite => self.nagle = Nagle::AfterFirstWrite,
+            Nagle::AfterFirstWrite | Nagle::Off => self.switch_nagle_off(),
+        }
         let flags = if more { SendFlags::NOSIGNAL | SendFlags::MORE } else { SendFlags::NOSIGNAL };
         match retry(|| Ok(rustix::net::send(&self.socket, bytes, flags)?)) {
             Ok(count) => {
@@ -397,5 +421,14 @@ mod tests {
     #[test]
     fn a_limit_of_zero_pipes_allows_none() {
         assert!(Pipes::new(0).take().is_none());
+    }
+
+    #[test]
+    fn only_the_first_write_to_a_backend_has_nagles_algorithm() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut side = Side::new(TcpStream::connect(listener.local_addr().unwrap()).unwrap(), 1);
+        for is_off in [false, true, true] {
+            assert_eq!((side.write(b"a", false), side.socket.nodelay().unwrap()), (1, is_off));
+        }
     }
 }

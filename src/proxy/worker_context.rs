@@ -1,6 +1,6 @@
 //! What the connections of one worker share: plan, pools, counters, buffers and the time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +31,8 @@ pub(super) struct WorkerContext {
     connect_times: BTreeMap<BackendId, ConnectTime>,
     /// Emptied when plan or pools change.
     target_counters: BTreeMap<(BackendId, SocketAddr), Arc<TargetCounters>>,
+    /// Addresses of backends to which a socket can't connect itself. Emptied when the pools change.
+    pub(super) remote_addresses: BTreeSet<IpAddr>,
     pub(super) buffers: TransferBuffers,
     /// This host has run out of file descriptors, memory or ports. The worker then pauses accepting.
     pub(super) out_of_resources: bool,
@@ -58,6 +60,7 @@ impl WorkerContext {
             plan,
             connect_times: BTreeMap::new(),
             target_counters: BTreeMap::new(),
+            remote_addresses: BTreeSet::new(),
             out_of_resources: false,
             next_tag: 0,
             source_limit_reports: ReportLimiter::default(),
@@ -69,6 +72,7 @@ impl WorkerContext {
     pub(super) fn set_pools(&mut self, pools: Arc<PoolTable>) -> Vec<(ServiceIndex, SocketAddr)> {
         let closed = pools.closed_since(&self.pools);
         self.pools = pools;
+        self.remote_addresses.clear();
         self.target_counters.clear();
         self.pools_version += 1;
         self.retry_waiting |= self.plan.counters.has_waiting_clients();

@@ -101,7 +101,8 @@ struct End {
 impl Load {
     /// Starts so many backends on the loopback interface.
     pub(crate) fn new(backends: usize) -> Result<Self> {
-        Self::at(Ipv4Addr::LOCALHOST, backends)
+        // As with real backends, the address differs from the proxy's source address.
+        Self::at(Ipv4Addr::new(127, 0, 0, 2), backends)
     }
 
     /// Starts so many backends at this address.

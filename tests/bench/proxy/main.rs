@@ -144,12 +144,9 @@ fn main() -> Result<()> {
         std::fs::write(path, picture::draw(&report)).with_context(|| path.display().to_string())?;
         println!("picture: {}", path.display());
     }
-    // The fraction is the share of the event loop and of the other threads. A smoke test counts too few connections.
+    // A smoke test counts too few connections.
     let calls = report.calls_per_connection().filter(|_| !options.smoke).unwrap_or(0.0);
-    ensure!(
-        calls.round() <= MOST_CALLS,
-        "a connection needs {calls:.2} system calls, more than {MOST_CALLS}"
-    );
+    ensure!(calls <= MOST_CALLS, "a connection needs {calls} system calls, more than {MOST_CALLS}");
     Ok(())
 }
 

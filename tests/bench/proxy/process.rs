@@ -1,7 +1,7 @@
 //! Measures the CPU time, memory and system calls of processes, and sets their cores.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -61,7 +61,9 @@ impl Family {
         }
         let mut strace = strace.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().context("strace")?;
         // strace prints this line for each process.
-        let lines = BufReader::new(strace.stderr.take().context("strace's words")?).lines();
+        // The pipe stays open, because strace also writes to it at its end.
+        let mut words = BufReader::new(strace.stderr.take().context("strace's words")?);
+        let lines = words.by_ref().lines();
         let attached =
             lines.map_while(Result::ok).filter(|line| line.contains("attached")).take(self.0.len());
         if attached.count() < self.0.len() {

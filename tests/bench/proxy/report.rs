@@ -159,10 +159,18 @@ impl Report {
         self.calls.push(Calls { mode: mode.name, contender, all, by_name });
     }
 
-    /// The system calls of chinthe for a connection with one request, if they were counted.
+    /// The system calls of chinthe for a connection with one request, if they were counted. A development build checks each socket
+    /// with `fcntl` before it closes it, which is left out. So are the fractions: they are shares of the event loop, of other threads,
+    /// and of the connections that are still open at the end.
     pub(crate) fn calls_per_connection(&self) -> Option<f64> {
         let is_meant = |calls: &&Calls| calls.mode == "connections" && calls.contender == Contender::Chinthe;
-        self.calls.iter().find(is_meant).map(|calls| calls.all)
+        let calls = self.calls.iter().find(is_meant)?.by_name.iter();
+        Some(
+            calls
+                .filter(|(name, _)| !cfg!(debug_assertions) || name != "fcntl")
+                .map(|(_, each)| each.round())
+                .sum(),
+        )
     }
 
     /// The median over all rounds of the ratio to haproxy.
