@@ -160,6 +160,7 @@ fn run_core(data: &[u8]) {
                 rest = &[];
                 let from = Ipv4Addr::new(192, 168, 56, 22).into();
                 Input::Received {
+                    age: Duration::ZERO,
                     from: member_id("ha2"),
                     address: from,
                     incarnation: Incarnation([2; 16]),
@@ -179,7 +180,7 @@ fn run_core(data: &[u8]) {
                 let state = if flag { LinkState::Up } else { LinkState::Down };
                 Input::Link { vip, state, mac: Mac([1; 6]) }
             }
-            11 => Input::Stalled,
+            11 => Input::Stalled(Duration::from_secs(1)),
             12 => Input::Neighbour { vip, address: flag.then_some(address.ip()) },
             13 => Input::Shutdown,
             _ => {

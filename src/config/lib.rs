@@ -175,6 +175,8 @@ pub struct Cluster {
     pub quorum: Quorum,
     /// Names of nodes that only vote.
     pub witness: Vec<String>,
+    /// How long a daemon may be silent while its kernel answers.
+    pub hang_timeout: Duration,
     /// Addresses of nodes by name.
     pub nodes: BTreeMap<String, IpAddr>,
 }

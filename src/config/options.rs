@@ -7,6 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use chinthe_core::timing::{LONGEST_HANG_TIMEOUT, SHORTEST_HANG_TIMEOUT};
+
 use chinthe_core::{Placement, ProbeMethod};
 use ipnet::IpNet;
 
@@ -261,6 +263,8 @@ settings! {
         "With `quorum = \"majority\"`: the number of nodes in the complete cluster, witnesses included.";
     CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";
+    CLUSTER_HANG_TIMEOUT: Duration = "cluster.hang_timeout", Kind::Duration(SHORTEST_HANG_TIMEOUT, LONGEST_HANG_TIMEOUT), Default("\"2s\""), Reload,
+        "How long a daemon may be silent while its kernel answers, before its virtual IPs move. A dead machine or a killed daemon is replaced at once. With `quorum = \"majority\"` this is also about the length of a grant, so a dead machine is replaced only after this time.";
     CLUSTER_NODES: PerNode<IpAddr> = "cluster.nodes", Kind::ByNode(&Kind::Address), Optional("ha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\""), Restart,
         "Names and addresses of nodes. Needed only where hostnames and seeds don't determine them; other nodes may join.";
 
@@ -358,7 +362,7 @@ settings! {
     VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS, &[]), Default("\"address\""), Reload,
         "Which node holds the virtual IP if several have the same priority. address: the one with the highest address. spread: virtual IPs are distributed evenly among these nodes.";
     VIP_PROBE: ProbeMethod = "vip.probe", Kind::Word(ProbeMethod::WORDS, &[]), Default("\"address\""), Reload,
-        "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting 4.85 s, until every lease has expired (a node that receives no other one: at least 16 `interval`s); for networks that don't answer ARP.";
+        "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting until every lease has expired, which takes 6.55 s with the default `cluster.hang_timeout` and 4.85 s with 250ms (a node that receives no other one: at least 16 `interval`s); for networks that don't answer ARP.";
     VIP_GROUP: Option<String> = "vip.group", Kind::Name, Commented("\"web\""), Reload,
         "Virtual IPs of the same group are held by the same node. Each tracks what any of them tracks. The first one by name sets `priority` and the options of `preempt` for all. keepalived: `vrrp_sync_group`.";
     VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,

@@ -77,6 +77,7 @@ fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
         secret_file: section.get(key::CLUSTER_SECRET_FILE),
         quorum: quorum(section, nodes.len(), findings),
         witness: section.get(key::CLUSTER_WITNESS),
+        hang_timeout: section.get(key::CLUSTER_HANG_TIMEOUT),
         nodes: section.get(key::CLUSTER_NODES).nodes,
     }
 }

@@ -24,6 +24,8 @@ const WAIT_FOR_HOLDER: u32 = 1;
 const EARLY_WITH_HOLDER: u32 = 2;
 /// The longest advertised interval, as a multiple of the configured one.
 const LONGEST_INTERVAL: u32 = 5;
+/// The guard opens the fence only if that gains more than this time. Usually the next grants allow a beacon within a millisecond.
+const FENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The schedule of this node's advertisements, and of the renewals of its holds.
 #[derive(Debug, Clone, Default)]
@@ -47,7 +49,7 @@ pub(super) struct Advertiser {
 /// Whether this node's beacons may be sent: it holds a VIP, and its grants last longer than a beacon keeps the fence open.
 pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
-    held.peek().is_some() && held.all(|vip| vip.agreement.allows_hold(&ElectionContext::new(node, now)))
+    held.peek().is_some() && held.all(|vip| vip.agreement.allows_beacon(&ElectionContext::new(node, now)))
 }
 
 impl Advertiser {
@@ -63,7 +65,7 @@ impl Advertiser {
     /// Advertises together with a holder whose advertisement has just arrived, if this node's next one is nearly due.
     pub(super) fn join_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         self.holder_seen_at = Some(now);
-        let nearly_due = now + node.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
+        let nearly_due = now + node.timing.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
         if self.joins_holder(node, vips, now) && self.advertise_at <= nearly_due {
             self.advertise_at = self.advertise_at.min(now);
         }
@@ -71,8 +73,8 @@ impl Advertiser {
 
     /// Whether this node advertises together with a holder. In a large cluster too many nodes would send at once.
     fn joins_holder(&self, node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
-        self.holder_seen_at.is_some_and(|at| now.since(at) < node.interval * 3 / 2)
-            && self.interval == node.interval
+        self.holder_seen_at.is_some_and(|at| now.since(at) < node.timing.interval * 3 / 2)
+            && self.interval == node.timing.interval
             && vips.iter().all(VipInstance::is_passive)
     }
 
@@ -90,16 +92,14 @@ impl Advertiser {
         // Holds are also renewed with every beacon, because a hold has to end before the fence that the beacon opens.
         if is_due || now >= self.renew_holds_at {
             self.renew_holds_at = now + HOLD_RENEWAL;
-            for vip in vips.iter().filter(|vip| vip.is_holding()) {
-                effects.push(vip.hold_order(&ElectionContext::new(node, now)));
-            }
+            renew_holds(node, vips, now, effects);
         }
         if !is_due {
             return;
         }
         self.is_beacon_due = !may_beacon(node, vips, now);
         if !self.is_beacon_due {
-            node.fence_opened_at = now;
+            node.fence_closes_at = now + node.timing.fence();
         }
         self.interval = interval_to_advertise(node, vips, now);
         effects.push(Output::Advertise(self.broadcast(node, vips, now)));
@@ -110,7 +110,7 @@ impl Advertiser {
     fn schedule_next(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         let mut interval = self.interval;
         if self.joins_holder(node, vips, now) {
-            interval += node.interval * WAIT_FOR_HOLDER / 10;
+            interval += node.timing.interval * WAIT_FOR_HOLDER / 10;
         }
         while self.advertise_at <= now {
             self.advertise_at = (self.advertise_at + interval).max(now + interval / 2);
@@ -143,24 +143,44 @@ impl Advertiser {
             version: node.settings.version.clone(),
             config: node.settings.config,
             interval: self.interval,
+            hang_timeout: node.timing.hang_timeout,
             wall_clock: 0,
             leaving: node.leaving && vips.iter().all(|vip| vip.state() != VipState::Active),
             guard: self.guard,
+            guard_runs: node.guard_runs,
+            usable_services: node.services.count_usable(),
             vips: vips.iter().map(|vip| vip.advertisement(&ElectionContext::new(node, now))).collect(),
             last_seen: node.members.last_seen(now),
         }
     }
 }
 
+/// Orders the guard to continue the holds. While late voters prevent beacons, it also keeps the fence open for as long as the grants last.
+fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
+    let context = ElectionContext::new(node, now);
+    let held = || vips.iter().filter(|vip| vip.is_holding());
+    let end = |vip: &VipInstance| vip.agreement.hold_end(node.timing.hold(), &context);
+    let Some(first_end) = held().map(end).min() else { return };
+    let opens_fence = !may_beacon(node, vips, now) && first_end > node.fence_closes_at + FENCE_STEP;
+    for vip in held() {
+        effects.push(Output::Hold { vip: vip.id(), until: end(vip), term: vip.term(), opens_fence });
+    }
+    if opens_fence {
+        node.fence_closes_at = first_end;
+    }
+}
+
 /// The interval until the next advertisement: longer for a backup in a large cluster.
 fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> Duration {
-    // Where a majority votes, a node is granted votes only if it has received a recent advertisement.
-    if node.quorum.is_some() || !node.is_ready() || !vips.iter().all(VipInstance::is_passive) {
-        return node.interval;
+    let interval = node.timing.interval;
+    if !vips.iter().all(VipInstance::is_passive) {
+        return interval;
     }
     let others = node.members.alive_or_suspect(now).count();
     let factor = u32::try_from(others.div_ceil(node.settings.small_cluster_peers.max(1))).unwrap_or(u32::MAX);
-    node.interval * factor.clamp(1, LONGEST_INTERVAL)
+    let longer = interval * factor.clamp(1, LONGEST_INTERVAL);
+    // Where a majority votes, a node is granted votes only if it has received a recent advertisement.
+    if node.quorum.is_some() { longer.min(node.timing.grant() / 5).max(interval) } else { longer }
 }
 
 #[cfg(test)]
@@ -195,6 +215,9 @@ mod tests {
             wall_clock: 0,
             leaving: false,
             guard: Incarnation::default(),
+            guard_runs: true,
+            usable_services: 0,
+            hang_timeout: Duration::from_millis(250),
             vips: vec![VipAdvertisement {
                 vip: VIP,
                 state: if is_holder { VipState::Active } else { VipState::Backup },
@@ -202,7 +225,7 @@ mod tests {
                 preempt: true,
                 term: u32::from(is_holder),
                 mac: Mac::default(),
-                suspects_holder: false,
+                held_for: Duration::ZERO,
                 pinned: false,
                 acquiring: false,
                 reported_holder: None,
@@ -242,6 +265,7 @@ mod tests {
                 sync_timeout: Duration::ZERO,
                 config: [0; 8],
                 majority_of: None,
+                hang_timeout: Duration::from_millis(250),
                 witness: false,
                 expected_peers: 0,
                 small_cluster_peers: 10,
@@ -293,7 +317,13 @@ mod tests {
 
         fn receive(&mut self, from: u64, message: Message) {
             let (from, address) = (MemberId(from), address(from));
-            self.handle(Input::Received { from, address, incarnation: Incarnation::default(), message });
+            self.handle(Input::Received {
+                from,
+                address,
+                incarnation: Incarnation::default(),
+                message,
+                age: Duration::ZERO,
+            });
         }
 
         /// Handles an input. The guard holds the VIP at once when it is asked to.

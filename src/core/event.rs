@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::connections::Transfers;
+use super::guard::ProbeTarget;
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 use super::message::{Advertisement, Incarnation, Mac, Message, Resignation};
 use super::overrides::{Override, OverrideTarget};
@@ -17,8 +19,8 @@ use super::transition::{Cause, Transition, Verdict};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the description of a variant covers its obvious fields")]
 pub enum Input {
-    /// An authenticated message from another member.
-    Received { from: MemberId, address: IpAddr, incarnation: Incarnation, message: Message },
+    /// An authenticated message from another member. `age`: how long it has waited in the socket.
+    Received { from: MemberId, address: IpAddr, incarnation: Incarnation, message: Message, age: Duration },
     /// The guard of a member's dead daemon resigned on its behalf.
     GuardResigned { of: MemberId, resignation: Resignation },
     /// The lookup of a backend's configured name has found these addresses.
@@ -93,10 +95,13 @@ pub enum Input {
     OwnAddress(IpAddr),
     /// The incarnation of the guard that may resign on this node's behalf from now on.
     GuardIncarnation(Incarnation),
+    /// Whether a guard has started and takes orders.
+    GuardRuns(bool),
     /// The guard has installed the fence, which is open only until the holds end. A beacon has to follow before.
     FenceInstalled,
-    /// The control loop ran late by more than half an advertisement interval.
-    Stalled,
+    /// The control loop ran late by this time, which is more than half an advertisement interval. The core decides nothing until the
+    /// next [`Deadline`](Self::Deadline), so that it first gets everything that has arrived meanwhile.
+    Stalled(Duration),
     /// The node is stopping: hand over every VIP and acquire none.
     Shutdown,
     /// A deadline has passed, and everything that arrived before it has been handled.
@@ -145,6 +150,8 @@ pub enum Output {
         until: Time,
         /// The term of the hold, for a resignation by the guard.
         term: u32,
+        /// The guard should keep the fence open until then, because the grants are too short for a beacon.
+        opens_fence: bool,
     },
     /// The guard should remove a VIP's addresses.
     Release {
@@ -159,11 +166,7 @@ pub enum Output {
         restart: bool,
     },
     /// The guard should send an ARP or ND probe for a VIP.
-    ProbeAddress {
-        vip: VipId,
-        /// A link-layer address that is also probed by unicast.
-        mac: Option<Mac>,
-    },
+    ProbeAddress { vip: VipId, target: ProbeTarget },
     /// The guard should try to reach this machine on a VIP's network, because another node reaches it.
     TryNeighbour { vip: VipId, address: IpAddr },
     /// The usable addresses of the backends or their shares have changed.

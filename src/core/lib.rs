@@ -88,7 +88,7 @@ use self::advertise::Advertiser;
 use self::event::Effects;
 use self::node::NodeState;
 use self::reliable::Outbox;
-use self::timing::{fence_time, guard_timeout};
+use self::timing::Timing;
 use self::vip::{ElectionContext, group, placement};
 
 /// The state of one node.
@@ -111,7 +111,7 @@ impl Core {
         Self {
             vips: vips.into_iter().map(|vip| VipInstance::new(vip, &node)).collect(),
             apply_overrides_at: None,
-            advertiser: Advertiser::new(node.interval, now),
+            advertiser: Advertiser::new(node.timing.interval, now),
             outbox: Outbox::default(),
             effects: Effects::default(),
             node,
@@ -158,9 +158,10 @@ impl Core {
         let Self { node, effects, .. } = self;
         // The driver reads everything that has arrived before it sends a deadline.
         node.caught_up = matches!(input, Input::Deadline);
+        node.is_catching_up &= !node.caught_up;
         match input {
-            Input::Received { from, address, incarnation, message } => {
-                self.receive(from, address, incarnation, message, now);
+            Input::Received { from, address, incarnation, message, age } => {
+                self.receive(from, address, incarnation, message, now - age, now);
             }
             Input::GuardResigned { of, resignation } => self.receive_guard_resignation(of, resignation, now),
 
@@ -181,18 +182,26 @@ impl Core {
             Input::Offer { vip, is_offered } => self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered),
             Input::Draining { vip, draining } => self.with_vip(vip, now, |vip, _| vip.is_draining = draining),
             Input::Neighbour { vip, address } => {
-                self.with_vip(vip, now, |vip, _| vip.candidate.reach.neighbour = address);
+                self.with_vip(vip, now, |vip, _| vip.candidate.reach.record_neighbour(address, now));
             }
             Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
-            Input::Stalled => {
-                (0..self.vips.len()).for_each(|index| self.with_vip_at(index, now, VipInstance::stalled));
+            Input::Stalled(late) => {
+                (node.is_catching_up, node.stalled_at) = (true, Some(now));
+                for index in 0..self.vips.len() {
+                    self.with_vip_at(index, now, |vip, context| vip.stalled(late, context));
+                }
             }
             Input::OwnAddress(address) => {
                 node.settings.address = address;
                 effects.publish_change();
             }
             Input::GuardIncarnation(guard) => (self.advertiser.guard, effects.advertise_now) = (guard, true),
-            Input::FenceInstalled => self.advertiser.is_beacon_due = true,
+            Input::GuardRuns(runs) => (node.guard_runs, effects.advertise_now) = (runs, true),
+            Input::FenceInstalled => {
+                let hold_ends = self.vips.iter().filter_map(VipInstance::hold_until);
+                node.fence_closes_at = hold_ends.fold(node.fence_closes_at, Time::min);
+                self.advertiser.is_beacon_due = true;
+            }
 
             Input::Resolved { backend, name, addresses } => {
                 node.services.record_addresses(backend, &name, &addresses, effects);
@@ -275,6 +284,9 @@ impl Core {
 
     /// When [`Input::Deadline`] is due at the latest. Every input can change it.
     pub fn next_deadline(&self, now: Time) -> Time {
+        if self.node.is_catching_up {
+            return now;
+        }
         let context = ElectionContext::new(&self.node, now);
         let vips = self.vips.iter().map(|vip| vip.deadline(&context));
         let others = [
@@ -289,6 +301,9 @@ impl Core {
 
     /// Derives the consequences of everything that is known. Each step uses the results of the steps before it.
     fn update(&mut self, now: Time) {
+        if self.node.is_catching_up {
+            return;
+        }
         self.apply_overrides(now);
         self.node.update(now, &mut self.effects);
         group::update(&mut self.vips, &ElectionContext::new(&self.node, now));
@@ -336,9 +351,7 @@ impl Core {
         if vip.advertised_summary() != summary {
             self.effects.publish_change();
         }
-        if vip.is_holding() && !was_holding {
-            self.node.fence_opened_at = now;
-        }
+        let new_hold_end = vip.hold_until().filter(|_| !was_holding);
         for output in vip.outputs.drain(..) {
             // One reply has the state of all VIPs.
             let is_query = matches!(output, Output::Send { message: Message::Query, .. });
@@ -349,6 +362,11 @@ impl Core {
         if let Some(resignation) = vip.resignation.take() {
             self.node.record_release(resignation, now);
             self.outbox.broadcast(resignation, &self.node.members, now);
+        }
+        if let Some(end) = new_hold_end {
+            // The guard has opened the fence of this VIP for the length of its hold.
+            let holds_others = self.vips.iter().filter(|vip| vip.is_holding()).nth(1).is_some();
+            self.node.fence_closes_at = if holds_others { self.node.fence_closes_at.min(end) } else { end };
         }
     }
 
@@ -473,17 +491,12 @@ impl Core {
 
     /// The time between two advertisements of a holder.
     pub fn interval(&self) -> Duration {
-        self.node.interval
+        self.node.timing.interval
     }
 
-    /// How long the driver waits for an answer of the guard before it replaces the guard.
-    pub fn guard_timeout(&self) -> Duration {
-        guard_timeout(self.interval())
-    }
-
-    /// How long a beacon keeps the fence of a VIP open.
-    pub fn fence_time(&self) -> Duration {
-        fence_time(self.interval())
+    /// How long holds, leases and the fence last.
+    pub fn timing(&self) -> Timing {
+        self.node.timing
     }
 }
 

@@ -49,6 +49,8 @@ pub struct Advertisement {
     pub config: [u8; 8],
     /// The time until the next advertisement.
     pub interval: Duration,
+    /// How long the sender may be silent before it counts as dead.
+    pub hang_timeout: Duration,
     /// The time on the sender's wall clock in milliseconds since the epoch. The core has no wall clock and sets 0; the
     /// driver sets the time when it sends the advertisement.
     pub wall_clock: u64,
@@ -56,6 +58,10 @@ pub struct Advertisement {
     pub leaving: bool,
     /// The incarnation of the sender's guard, which may resign on the sender's behalf.
     pub guard: Incarnation,
+    /// That guard has started, so the sender can acquire a VIP at once.
+    pub guard_runs: bool,
+    /// How many services have a usable backend on the sender.
+    pub usable_services: u16,
     /// The state of each VIP on the sender.
     pub vips: Vec<VipAdvertisement>,
     /// When the sender last received an advertisement from each other member.
@@ -77,8 +83,8 @@ pub struct VipAdvertisement {
     pub term: u32,
     /// The link-layer address with which the node answers for the VIP.
     pub mac: Mac,
-    /// The node has not seen the holder lately.
-    pub suspects_holder: bool,
+    /// How long the node has held the VIP; zero if it doesn't. It is sent in tenths of a second.
+    pub held_for: Duration,
     /// The node knows that an operator override pins the VIP to it.
     pub pinned: bool,
     /// The node is about to acquire the VIP. No other node may start to acquire it.

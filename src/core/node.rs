@@ -12,15 +12,16 @@ use super::readiness::{Facts, Readiness};
 use super::services::{Backend, Services};
 use super::settings::{Settings, VipSettings};
 use super::time::Time;
-use super::timing::{acquisition_time, fence_time};
+use super::timing::{Timing, acquisition_time};
 
 /// This node, and its view of the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeState {
     /// Without the VIPs: each VIP's record has its own settings.
     pub(crate) settings: Settings,
-    /// The shortest advertisement interval of all VIPs.
-    pub(crate) interval: Duration,
+    pub(crate) timing: Timing,
+    /// The length of the hold that acquires a VIP.
+    pub(crate) new_hold: Duration,
     /// How long a node may need to acquire all VIPs.
     pub(crate) acquisition_time: Duration,
     pub(crate) members: Members,
@@ -34,12 +35,18 @@ pub(crate) struct NodeState {
     pub(crate) transfers: TransferWait,
     /// The number of the last advertisement.
     pub(crate) sequence: u64,
-    /// When the fence was last opened, by a beacon or by a new hold.
-    pub(crate) fence_opened_at: Time,
+    /// When the fence closes for the first of the held VIPs.
+    pub(crate) fence_closes_at: Time,
+    /// A guard takes orders.
+    pub(crate) guard_runs: bool,
     /// When this node last released a VIP.
     pub(crate) released_at: Option<Time>,
     /// All messages that have arrived are handled.
     pub(crate) caught_up: bool,
+    /// The control loop has stalled, and has not read everything since.
+    pub(crate) is_catching_up: bool,
+    /// When the last stall ended.
+    pub(crate) stalled_at: Option<Time>,
     /// The node is stopping.
     pub(crate) leaving: bool,
 }
@@ -47,23 +54,27 @@ pub(crate) struct NodeState {
 impl NodeState {
     /// A node that has just started, and the settings of its VIPs.
     pub(crate) fn new(mut settings: Settings, now: Time) -> (Self, Vec<VipSettings>) {
-        let (interval, services) = (settings.interval(), Services::new(&settings));
+        let (timing, services) = (settings.timing(), Services::new(&settings));
         let vips = std::mem::take(&mut settings.vips);
         let vip_ids = vips.iter().map(|vip| vip.id);
         let node = Self {
-            interval,
+            timing,
+            new_hold: timing.new_hold(vips.len()),
             acquisition_time: acquisition_time(vips.len()),
             members: Members::default(),
-            quorum: settings.majority_of.map(|nodes| Quorum::new(settings.me, nodes, vip_ids, interval, now)),
+            quorum: settings.majority_of.map(|nodes| Quorum::new(settings.me, nodes, vip_ids, timing, now)),
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
             services,
-            readiness: Readiness::new(settings.expected_peers, interval, settings.sync_timeout, now),
+            readiness: Readiness::new(settings.expected_peers, timing.interval, settings.sync_timeout, now),
             transfers: TransferWait::default(),
             sequence: 0,
-            fence_opened_at: now,
+            fence_closes_at: now,
+            guard_runs: true,
             released_at: None,
             caught_up: false,
+            is_catching_up: false,
+            stalled_at: None,
             leaving: false,
             settings,
         };
@@ -72,18 +83,19 @@ impl NodeState {
 
     /// Applies new settings, and returns those of the VIPs.
     pub(crate) fn reload(&mut self, settings: Settings, now: Time) -> Vec<VipSettings> {
-        let interval = settings.interval();
-        if interval != self.interval && !self.is_fenced(now) {
+        let timing = settings.timing();
+        if timing != self.timing && !self.is_fenced(now) {
             // A new guard opens a fence with the new duration.
-            self.fence_opened_at = now;
+            self.fence_closes_at = now + timing.fence();
         }
         if let Some(quorum) = &mut self.quorum {
-            quorum.reload(settings.vips.iter().map(|vip| vip.id), interval, now);
+            quorum.reload(settings.vips.iter().map(|vip| vip.id), timing, now);
         }
         self.services.reload(&settings);
         self.readiness.expected_peers = settings.expected_peers;
         self.acquisition_time = acquisition_time(settings.vips.len());
-        (self.settings, self.interval, self.caught_up) = (settings, interval, false);
+        self.new_hold = timing.new_hold(settings.vips.len());
+        (self.settings, self.timing, self.caught_up) = (settings, timing, false);
         std::mem::take(&mut self.settings.vips)
     }
 
@@ -101,6 +113,7 @@ impl NodeState {
             round_complete: services.is_round_complete(),
             is_receiving: transfers.is_receiving(members, now),
             peers_seen: members.iter().len(),
+            peers_ready: if self.readiness.has_just_started(now) { members.count_ready() } else { 0 },
             peers_gone: members.all_gone(now),
             peers_lost: members.all_lost(now),
             backends_reached: services.backends().next().is_none()
@@ -128,7 +141,7 @@ impl NodeState {
 
     /// Whether the fence blocks this node's VIPs, because the last beacon is too long ago.
     pub(crate) fn is_fenced(&self, now: Time) -> bool {
-        now >= self.fence_opened_at + fence_time(self.interval)
+        now >= self.fence_closes_at
     }
 
     /// Datagrams lost in one direction, per thousand.
@@ -138,6 +151,8 @@ impl NodeState {
         if self.members.alive_or_suspect(now).count() > self.settings.small_cluster_peers {
             return loss;
         }
-        loss.max(self.members.reported_packet_loss(self.settings.me, self.interval, now))
+        // No advertisement is sent during a stall, so none is lost.
+        let sent_since = self.stalled_at.unwrap_or(Time::ZERO);
+        loss.max(self.members.reported_packet_loss(self.settings.me, self.timing.interval, sent_since, now))
     }
 }

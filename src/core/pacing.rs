@@ -24,11 +24,11 @@ pub struct Pacing {
 }
 
 impl Pacing {
-    /// The loop has waited for `deadline`, and begins a round. True if it has stalled: then the silence of other nodes and of
-    /// the guard proves nothing, because their messages may not have been read yet.
-    pub fn wake(&mut self, core: &Core, deadline: Time, now: Time) -> bool {
+    /// The loop has waited for `deadline`, and begins a round. Returns by how much it is late if it has stalled: then the silence
+    /// of other nodes and of the guard proves nothing, because their messages may not have been read yet.
+    pub fn wake(&mut self, core: &Core, deadline: Time, now: Time) -> Option<Duration> {
         (self.deadline, self.woke_at) = (deadline, now);
-        now.since(deadline) > LATE.max(core.interval() / 2)
+        Some(now.since(deadline)).filter(|late| *late > LATE.max(core.interval() / 2))
     }
 
     /// Whether the core gets [`Input::Deadline`](crate::Input::Deadline), now that the loop has read its inputs.

@@ -20,6 +20,8 @@ use super::transition::Cause;
 
 /// How long a node waits for peers that it has not seen, unless three advertisement intervals are longer.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// A start of the whole cluster counts as one for at most this time.
+const LONGEST_START: Duration = Duration::from_secs(10);
 /// Peers and backends that are lost within this time have a common cause. Health checks need some time to fail.
 const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 
@@ -33,6 +35,11 @@ pub(super) struct Readiness {
     /// The membership settles at this time at the latest.
     settles_at: Time,
     settled: bool,
+    /// Other nodes start together with this one until then. Each node that appears or becomes ready extends the time up to the limit.
+    start_ends_at: Time,
+    start_limit: Time,
+    /// How often that has happened.
+    start_progress: usize,
     /// The wait for the cluster's state ends at this time at the latest.
     sync_ends_at: Time,
     synced: bool,
@@ -57,7 +64,9 @@ pub(super) struct Facts {
     pub(super) is_receiving: bool,
     /// The number of peers that have been seen.
     pub(super) peers_seen: usize,
-    /// Peers have been seen, and all of them have left or are dead.
+    /// The number of peers that can hold a VIP.
+    pub(super) peers_ready: usize,
+    /// Peers have been seen, and none of them is responsive.
     pub(super) peers_gone: bool,
     /// All peers are gone, and at least one disappeared without resigning.
     pub(super) peers_lost: bool,
@@ -70,9 +79,12 @@ pub(super) struct Facts {
 impl Readiness {
     /// The readiness of a node that starts `now`. It waits up to `sync_timeout` for the cluster's state.
     pub(super) fn new(expected_peers: usize, interval: Duration, sync_timeout: Duration, now: Time) -> Self {
+        let settles_at = now + SETTLE_TIME.max(interval * 3);
         Self {
             expected_peers,
-            settles_at: now + SETTLE_TIME.max(interval * 3),
+            settles_at,
+            start_ends_at: settles_at,
+            start_limit: now + LONGEST_START,
             sync_ends_at: now + sync_timeout,
             synced: sync_timeout.is_zero(),
             ..Self::default()
@@ -92,6 +104,12 @@ impl Readiness {
         let only_gone = self.expected_peers == 0 && facts.peers_gone;
         self.settled |= now >= self.settles_at || (all_seen && !only_gone);
 
+        let progress = facts.peers_seen + facts.peers_ready;
+        if self.has_just_started(now) && progress > self.start_progress {
+            self.start_progress = progress;
+            self.start_ends_at = self.start_ends_at.max((now + SETTLE_TIME).min(self.start_limit));
+        }
+
         // Dead peers can't send the cluster's state. If the holder dies while this node waits for it, this node has to
         // take over.
         let no_source = self.settled && facts.peers_gone && facts.peers_seen >= self.expected_peers;
@@ -103,15 +121,13 @@ impl Readiness {
         update_lost_at(&mut self.backends_lost_at, backends_lost, now);
         let was_isolated = self.isolated;
         self.isolated = match (self.peers_lost_at, self.backends_lost_at) {
-            (Some(peers), Some(backends)) => {
-                was_isolated || peers.since(backends).max(backends.since(peers)) <= ISOLATION_WINDOW
-            }
+            (Some(peers), Some(backends)) => was_isolated || have_common_cause(peers, backends),
             (None, _) | (_, None) => false,
         };
 
         if was_isolated && !self.isolated {
             // The other nodes may have been isolated, too. As at a start, the best one should become the holder.
-            self.settles_at = now + SETTLE_TIME;
+            self.start_ends_at = now + SETTLE_TIME;
         }
 
         self.has_started |= self.settled && self.synced && facts.listening && !facts.is_receiving;
@@ -130,9 +146,14 @@ impl Readiness {
         }
     }
 
-    /// Whether the node started less than the settle time ago. Then other nodes may be starting, too.
+    /// Whether this node has just started, and other nodes may still be starting together with it.
     pub(super) fn has_just_started(&self, now: Time) -> bool {
-        now < self.settles_at
+        now < self.start_ends_at
+    }
+
+    /// Whether all peers are lost, and that happened at about this time.
+    pub(super) fn has_lost_peers_around(&self, time: Time) -> bool {
+        self.peers_lost_at.is_some_and(|lost_at| have_common_cause(lost_at, time))
     }
 
     /// When the readiness may change without any other event.
@@ -141,6 +162,10 @@ impl Readiness {
         let sync_ends_at = (!self.synced).then_some(self.sync_ends_at);
         settles_at.into_iter().chain(sync_ends_at).min()
     }
+}
+
+fn have_common_cause(loss: Time, other_loss: Time) -> bool {
+    loss.since(other_loss).max(other_loss.since(loss)) <= ISOLATION_WINDOW
 }
 
 /// Keeps the time of the loss while it lasts.
@@ -160,6 +185,7 @@ mod tests {
         round_complete: true,
         is_receiving: false,
         peers_seen: 1,
+        peers_ready: 1,
         peers_gone: false,
         peers_lost: false,
         backends_reached: true,

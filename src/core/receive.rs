@@ -11,7 +11,7 @@ use super::node::NodeState;
 use super::services::Service;
 use super::time::Time;
 use super::transition::VipState;
-use super::vip::ElectionContext;
+use super::vip::{Contest, ElectionContext};
 
 impl Core {
     pub(super) fn receive(
@@ -20,11 +20,12 @@ impl Core {
         address: IpAddr,
         incarnation: Incarnation,
         message: Message,
+        arrived_at: Time,
         now: Time,
     ) {
         match message {
             Message::Advertisement(advertisement) => {
-                self.receive_advertisement(from, address, incarnation, advertisement, now);
+                self.receive_advertisement(from, address, incarnation, advertisement, arrived_at, now);
             }
             Message::Query => self.reply(from, now),
             Message::Resignation(resignation) => {
@@ -44,28 +45,43 @@ impl Core {
         address: IpAddr,
         incarnation: Incarnation,
         advertisement: Advertisement,
+        arrived_at: Time,
         now: Time,
     ) {
         let holds = advertisement.vips.iter().any(|vip| vip.state == VipState::Active);
         let acquires = advertisement.vips.iter().any(|vip| vip.acquiring);
         let known = self.node.members.get(from);
-        let is_returning = known.is_some_and(|member| member.is_returning(now));
+        let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
+        let is_new_contact = is_returning || known.is_none();
         // A new member gets an advertisement at once, not only after an interval.
         self.effects.advertise_now |= known.is_none();
         let lost_services = self.services_lost_by(from, &advertisement);
-        if !self.node.members.record_advertisement(from, address, incarnation, advertisement, now) {
+        if !self.node.members.record_advertisement(from, address, incarnation, advertisement, arrived_at) {
             return;
         }
         // The holder hands over as soon as this node proves that it still reaches these backends.
         self.node.services.check_now(|service| lost_services.contains(&service), &mut self.effects);
         self.report_conflicts(from, now);
         self.announce_after_conflict(from, is_returning);
+        if holds && is_new_contact {
+            self.restart_preempt_delays(from, now);
+        }
         if holds {
             self.advertiser.join_holder(&self.node, &self.vips, now);
         }
         if acquires {
             // A node that acquires a VIP waits for the answers of all others.
             self.reply(from, now);
+        }
+    }
+
+    /// A `preempt_delay` counts from the first contact with the holder, also after a network split.
+    fn restart_preempt_delays(&mut self, holder: MemberId, now: Time) {
+        for vip in &mut self.vips {
+            if self.node.members.advertised(holder, vip.id()).is_some_and(|vip| vip.state == VipState::Active)
+            {
+                vip.candidate.since = now;
+            }
         }
     }
 
@@ -91,6 +107,11 @@ impl Core {
 
     /// Replies to a member's queries. Those that have arrived together need only one reply.
     fn reply(&mut self, to: MemberId, now: Time) {
+        if self.node.is_catching_up {
+            // This node's state is out of date until it has read everything.
+            self.effects.advertise_now = true;
+            return;
+        }
         let is_reply = |output: &Output| matches!(output, Output::Send { to: known, message: Message::Advertisement(_) } if *known == to);
         if self.effects.outputs.iter().any(is_reply) {
             return;
@@ -102,16 +123,21 @@ impl Core {
     /// Reports the VIPs that both this node and `from` hold, and announces those that this node keeps.
     fn report_conflicts(&mut self, from: MemberId, now: Time) {
         let Some(member) = self.node.members.get(from) else { return };
+        let mut is_open = false;
         for vip in &self.vips {
             let advertises_hold =
                 member.advertised(vip.id()).is_some_and(|vip| vip.state == VipState::Active);
             if vip.is_holding() && advertises_hold {
                 self.effects.push(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
-                if vip.outranks(from, &ElectionContext::new(&self.node, now)) {
-                    self.effects.push(Output::Announce { vip: vip.id(), restart: false });
+                match vip.contest(from, &ElectionContext::new(&self.node, now)) {
+                    Contest::Won => self.effects.push(Output::Announce { vip: vip.id(), restart: false }),
+                    Contest::Open => is_open = true,
+                    Contest::Lost => {}
                 }
             }
         }
+        // The other holder has to decide. It may have dropped this node's advertisements before their handshake.
+        self.effects.advertise_now |= is_open;
     }
 
     /// Announces this node's VIPs if clients may still use another holder: `from` was cut off until now, or it sees
@@ -177,7 +203,7 @@ impl Core {
     /// Whether this node or a third one takes the VIP, because the successor has not.
     fn has_passed_over_successor(&self, resignation: Resignation, now: Time) -> bool {
         let Resignation { vip, successor, .. } = resignation;
-        let others = self.node.members.alive_or_suspect(now).filter(|(id, _)| Some(*id) != successor);
+        let others = self.node.members.responsive(now).filter(|(id, _)| Some(*id) != successor);
         let mut advertised = others.filter_map(|(_, member)| member.advertised(vip));
         self.vip(vip).is_some_and(|vip| vip.is_acquiring() || vip.state() == VipState::Active)
             || advertised.any(|vip| vip.acquiring || vip.state == VipState::Active)

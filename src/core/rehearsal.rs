@@ -150,7 +150,10 @@ impl Rehearsal {
             let Some(sent) = self.messages.pop_front() else { return };
             let Some(Node { address, incarnation, .. }) = self.nodes.get(&sent.from) else { continue };
             let (from, address, incarnation) = (sent.from, *address, *incarnation);
-            self.handle(sent.to, Input::Received { from, address, incarnation, message: sent.message });
+            self.handle(
+                sent.to,
+                Input::Received { from, address, incarnation, message: sent.message, age: Duration::ZERO },
+            );
         }
     }
 }
@@ -171,6 +174,7 @@ mod tests {
             sync_timeout: Duration::ZERO,
             config: [0; 8],
             majority_of: None,
+            hang_timeout: Duration::from_millis(250),
             witness: false,
             expected_peers: 1,
             small_cluster_peers: 6,

@@ -5,6 +5,7 @@
 //! the fields are therefore part of the format, and none may get another meaning. A test reads the file of each version in `saved/`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +48,7 @@ impl Core {
             sequence: self.node.sequence,
             broadcast_sequence: self.advertiser.broadcast_sequence,
             last_resignation: self.outbox.last_id,
-            fence_opened_at: self.node.fence_opened_at,
+            fence_opened_at: self.node.fence_closes_at - self.node.timing.fence(),
             readiness: self.node.readiness.clone(),
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
@@ -69,7 +70,7 @@ impl Core {
         self.advertiser.broadcast_sequence = state.broadcast_sequence;
         self.outbox.last_id = state.last_resignation;
         let node = &mut self.node;
-        (node.sequence, node.fence_opened_at) = (state.sequence, state.fence_opened_at);
+        (node.sequence, node.fence_closes_at) = (state.sequence, state.fence_opened_at + node.timing.fence());
         node.readiness = state.readiness;
         node.readiness.expected_peers = node.settings.expected_peers;
         if let Some((quorum, votes)) = node.quorum.as_mut().zip(state.votes) {
@@ -90,6 +91,9 @@ impl Core {
         self.apply_overrides_at = Some(now);
         self.effects.push(Output::PoolsChanged);
         // Messages that have arrived meanwhile are not read yet.
-        self.handle(Input::Stalled, now);
+        self.record(Input::Stalled(Duration::MAX), now);
+        // The status of the new daemon needs the standing of each VIP before the first read.
+        self.node.is_catching_up = false;
+        self.update(now);
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
+use super::timing::Timing;
 
 /// The settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct Settings {
     pub config: [u8; 8],
     /// The number of nodes of which a majority has to grant a hold; `None` with `quorum = "none"`.
     pub majority_of: Option<u16>,
+    /// How long this daemon may be silent while its kernel answers, before its VIPs move.
+    pub hang_timeout: Duration,
     /// This node votes but never holds a VIP.
     pub witness: bool,
     /// How many other nodes the configuration names. Membership has settled once all of them have been received.
@@ -43,9 +46,10 @@ pub struct Settings {
 const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
 
 impl Settings {
-    /// The shortest advertisement interval of all VIPs.
-    pub(super) fn interval(&self) -> Duration {
-        self.vips.iter().map(|vip| vip.advertisement_interval).min().unwrap_or(INTERVAL_WITHOUT_VIPS)
+    /// The times for the shortest advertisement interval of all VIPs.
+    pub(super) fn timing(&self) -> Timing {
+        let interval = self.vips.iter().map(|vip| vip.advertisement_interval).min();
+        Timing { interval: interval.unwrap_or(INTERVAL_WITHOUT_VIPS), hang_timeout: self.hang_timeout }
     }
 }
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::guard::{InheritedHold, OldHolders, Report, VipOrder, VipReport};
-use crate::timing::HOLD_WITHOUT_GUARD;
+use crate::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
 use crate::{Cause, Core, Input, Time, VipId, VipInstance};
 
-/// A new guard sends its first report within this time.
+/// A new guard has at least this time for its first report.
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ enum State {
 impl Supervisor {
     /// The supervisor of a daemon whose first guard has started.
     pub fn new(core: &Core) -> Self {
-        Self { answer_timeout: core.guard_timeout(), ..Self::default() }
+        Self { answer_timeout: core.timing().guard_timeout(), ..Self::default() }
     }
 
     /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats what matters.
@@ -73,13 +73,22 @@ impl Supervisor {
     /// Starts the time for the guard's answer. The daemon may have stalled since it recorded the orders.
     pub fn record_orders_sent(&mut self, now: Time) {
         if std::mem::take(&mut self.has_unsent_orders) {
-            self.answer_due.get_or_insert(now + self.answer_timeout);
+            self.answer_due.get_or_insert(now + self.timeout());
         }
     }
 
     /// Gives the guard more time for its answer: the daemon has stalled, and so the guard may have stalled, too.
     pub fn extend_answer_time(&mut self, now: Time) {
-        self.answer_due = self.answer_due.map(|due| due.max(now + self.answer_timeout));
+        self.answer_due = self.answer_due.map(|due| due.max(now + self.timeout()));
+    }
+
+    fn timeout(&self) -> Duration {
+        match self.state {
+            State::Starting { .. } => self.answer_timeout.max(START_TIMEOUT),
+            // A guard without VIPs gets orders only for a takeover, which clients wait for. Its replacement costs nothing.
+            _ if self.present.is_empty() => self.answer_timeout.min(GUARD_ANSWER),
+            _ => self.answer_timeout,
+        }
     }
 
     /// Stores what a report says, and returns what the core has to handle.
@@ -124,7 +133,8 @@ impl Supervisor {
         let State::Starting { inherited } = &self.state else { return Vec::new() };
         self.present.retain(|vip| inherited.contains(vip));
         let lost = core.vips().iter().map(VipInstance::id).filter(|vip| !inherited.contains(vip));
-        let inputs = lost.map(|vip| Input::HoldLost { vip, cause: Cause::GuardLost }).collect();
+        let lost = lost.map(|vip| Input::HoldLost { vip, cause: Cause::GuardLost });
+        let inputs = lost.chain([Input::GuardRuns(true)]).collect();
         self.state = State::Running;
         inputs
     }
@@ -147,9 +157,9 @@ impl Supervisor {
         };
     }
 
-    /// The daemon has another configuration. `needs_new_guard`: the VIPs or the time of the fence have changed.
+    /// The daemon has another configuration. `needs_new_guard`: the VIPs or the times have changed.
     pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
-        self.answer_timeout = core.guard_timeout();
+        self.answer_timeout = core.timing().guard_timeout();
         self.is_outdated |= needs_new_guard;
     }
 
@@ -163,11 +173,15 @@ impl Supervisor {
 
     /// What has to be done now. All reports that had arrived at `read_at` are handled.
     pub fn next_action(&mut self, core: &mut Core, read_at: Time, now: Time) -> Option<Action> {
+        if core.node.guard_runs && !matches!(self.state, State::Running) {
+            core.handle(Input::GuardRuns(false), now);
+        }
         match self.state {
             State::Missing { restart_at, holds_end_at } if now >= restart_at => {
                 let holds = inherited_holds(core, holds_end_at, now);
                 self.state = State::Starting { inherited: holds.keys().copied().collect() };
-                self.answer_due = Some(now + START_TIMEOUT);
+                // The time for the start begins when the guard has got its configuration.
+                self.has_unsent_orders = true;
                 self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
                 Some(Action::Start(holds))
             }
@@ -212,7 +226,7 @@ impl Supervisor {
 /// The core's holds. Right after the loss of a guard the core continues them without one, until `holds_end_at`.
 fn inherited_holds(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTreeMap<VipId, InheritedHold> {
     if let Some(until) = holds_end_at {
-        let held = core.vips().iter().filter(|vip| vip.hold_until().is_some());
+        let held = core.vips().iter().filter(|vip| vip.hold_until().is_some_and(|end| end < until));
         let renewals: Vec<Input> = held.map(|vip| Input::Held { vip: vip.id(), until }).collect();
         core.handle_all(renewals, now);
     }

@@ -45,6 +45,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         sync_timeout: Duration::ZERO,
         config: [0; 8],
         majority_of: None,
+        hang_timeout: Duration::from_millis(250),
         witness: false,
         small_cluster_peers: 10,
         expected_peers: 0,

@@ -1,82 +1,184 @@
-//! How long leases, holds and the fence last, and how these times depend on each other.
+//! How long leases, holds, grants and the fence last, and how these times follow from `cluster.hang_timeout`.
 //!
 //! A hung daemon loses a VIP at the end of its *hold*. If the guard hangs too, the *fence* silences the VIP a little later. Without
 //! a fence the *lease* is the last limit: the kernel then removes the address.
+//!
+//! | at an interval of 100 ms | `hang_timeout = "250ms"` | `"2s"` |
+//! |---|---|---|
+//! | wait for the guard | 122 ms | 1 s |
+//! | hold | 263 ms | 2.1 s |
+//! | fence | 283 ms | 2.12 s |
+//! | grant | 500 ms | 2.3 s |
+//! | lease | 2 s | 3 s |
 
 use std::time::Duration;
 
-/// The lifetime of an address in the kernel. The kernel counts it in whole seconds.
-pub const LEASE: Duration = Duration::from_secs(2);
-/// How long the kernel surely keeps an address after a renewal.
-pub const SHORTEST_LEASE: Duration = LEASE.saturating_sub(Duration::from_millis(100));
-/// How long the kernel can keep an address after a renewal: its timers run late.
-pub const LONGEST_LEASE: Duration = LEASE.saturating_add(Duration::from_millis(1250));
+use serde::{Deserialize, Serialize};
+
+/// The lower limit of `cluster.hang_timeout`.
+pub const SHORTEST_HANG_TIMEOUT: Duration = Duration::from_millis(100);
+/// The upper limit of `cluster.hang_timeout`.
+pub const LONGEST_HANG_TIMEOUT: Duration = Duration::from_secs(10);
+/// The times of the most patient configuration.
+pub const SLOWEST: Timing = Timing { interval: Duration::from_secs(60), hang_timeout: LONGEST_HANG_TIMEOUT };
+
 /// The guard renews leases and firewall rules at this interval.
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
-/// How long the fence and the rules for draining VIPs apply without a renewal.
-pub const RULE_LIFETIME: Duration = Duration::from_secs(5);
-
 /// A holder renews its holds at least this often.
 pub const HOLD_RENEWAL: Duration = Duration::from_millis(400);
-/// The lower limit of a hold before its margin is subtracted.
-const SHORTEST_HOLD: Duration = Duration::from_millis(100);
-/// The upper limit of a hold before its margin is subtracted.
-pub const LONGEST_HOLD: Duration = Duration::from_millis(1600);
-/// If the kernel takes longer than this to add an address, the fence may have closed again.
-pub const SLOW_KERNEL: Duration = Duration::from_millis(20);
-
-/// The longest wait for an answer of the guard, which usually comes within microseconds.
-pub const GUARD_TIMEOUT: Duration = Duration::from_millis(200);
+/// How much longer than a hold the fence stays open. A beacon can leave this late after the daemon has decided to send it.
+pub const FENCE_MARGIN: Duration = Duration::from_millis(20);
 /// A guard that is busy, or waits for the kernel, reports at this interval that it still works.
 pub const GUARD_HEARTBEAT: Duration = Duration::from_millis(20);
-/// How long the holds of a lost guard last without a new one.
+/// How long the holds of a lost guard last at least without a new one.
 pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 
-const _: () = {
-    let (lease, renewal) = (SHORTEST_LEASE.as_millis(), LEASE_RENEWAL.as_millis());
-    assert!(LEASE.subsec_nanos() == 0);
-    // No node advertises an address that its kernel has removed: each hold ends before the lease. So does a hold that
-    // continues after the daemon has noticed a hung guard.
-    assert!(renewal + LONGEST_HOLD.as_millis() * 7 / 8 <= lease);
-    let hang_detection = HOLD_RENEWAL.as_millis() + GUARD_TIMEOUT.as_millis();
-    assert!(renewal + hang_detection + HOLD_WITHOUT_GUARD.as_millis() <= lease);
-    // The rules silence an address for as long as the kernel can have it.
-    assert!(renewal + LONGEST_LEASE.as_millis() < RULE_LIFETIME.as_millis());
-    // A fence that the guard does not open again stays open until the first beacon.
-    assert!(SLOW_KERNEL.as_millis() * 2 < SHORTEST_HOLD.as_millis());
-    // Two heartbeats fit into the shortest `guard_timeout`, which is two fifths of the shortest hold.
-    assert!(GUARD_HEARTBEAT.as_millis() * 2 <= SHORTEST_HOLD.as_millis() * 2 / 5);
-};
+/// The usual wait for an answer of the guard, which comes within microseconds on an idle machine.
+pub(super) const GUARD_ANSWER: Duration = Duration::from_millis(200);
+/// A hold of three intervals is not longer than this.
+const THREE_LONG_INTERVALS: Duration = Duration::from_millis(1400);
+/// The upper limit of a new hold of one VIP.
+const NEW_HOLD: Duration = Duration::from_micros(262_500);
+/// The kernel counts a lease in whole seconds, and can end it this much too early or too late.
+const LEASE_EARLY: Duration = Duration::from_millis(100);
+const LEASE_LATE: Duration = Duration::from_millis(1250);
 
-/// The length of a hold: three intervals, so that the addresses of a hung daemon are removed soon after its peers miss
-/// its advertisements. The subtracted margin allows for a guard that runs late.
-pub(super) fn hold_time(interval: Duration) -> Duration {
-    let limit = (interval * 3).clamp(SHORTEST_HOLD, LONGEST_HOLD);
-    limit.saturating_sub(margin(limit))
+/// The two settings from which all other times follow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timing {
+    /// The time between two advertisements of a holder.
+    pub interval: Duration,
+    /// How long a daemon may be silent while its kernel answers; from 100 ms to 10 s.
+    pub hang_timeout: Duration,
 }
 
-/// How much longer than a hold of this length the fence stays open.
-pub fn margin(hold: Duration) -> Duration {
-    (hold / 8).max(Duration::from_millis(10))
-}
+impl Timing {
+    /// How long the guard keeps a VIP after a renewal: a little longer than `hang_timeout`, and about three intervals at least.
+    pub const fn hold(self) -> Duration {
+        let beyond = min(fraction(self.hang_timeout, 1, 20), Duration::from_millis(100));
+        max(
+            self.hang_timeout.saturating_add(beyond),
+            min(fraction(self.interval, 21, 8), THREE_LONG_INTERVALS),
+        )
+    }
 
-/// How long a beacon of the holder keeps the fence open. Slightly longer than the hold that is renewed with the beacon.
-pub(super) fn fence_time(interval: Duration) -> Duration {
-    if interval <= HOLD_RENEWAL {
-        (interval * 3).max(SHORTEST_HOLD)
-    } else {
-        // The hold can be renewed up to one interval after the last beacon.
-        hold_time(interval) + interval + HOLD_RENEWAL
+    /// The length of the hold that acquires one of `vips` VIPs. It is short, because the other nodes wait only briefly for a silent
+    /// candidate. A guard that runs late must not add the address after that.
+    pub(super) const fn new_hold(self, vips: usize) -> Duration {
+        min(self.hold(), NEW_HOLD.saturating_add(acquisition_time(vips)))
+    }
+
+    /// How long a beacon of the holder keeps the fence open.
+    pub const fn fence(self) -> Duration {
+        self.hold().saturating_add(if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
+            FENCE_MARGIN
+        } else {
+            // The hold can be renewed up to one interval after the last beacon.
+            self.interval.saturating_add(HOLD_RENEWAL)
+        })
+    }
+
+    /// How long a voter's promise lasts. A grant that arrives within 30 ms outlasts the fence of a beacon.
+    pub const fn grant(self) -> Duration {
+        let for_fence = fraction(self.fence().saturating_add(Duration::from_millis(40)), 16, 15);
+        // Several requests in a row can be lost.
+        let for_requests = min(fraction(self.interval, 5, 1), Duration::from_millis(2500));
+        max(max(for_fence, for_requests), Duration::from_millis(500))
+    }
+
+    /// How long the daemon waits for an answer of the guard. A new guard then has the rest of the hold to take over.
+    pub const fn guard_timeout(self) -> Duration {
+        let rest_of_hold = self.hold().saturating_sub(min(HOLD_RENEWAL, self.interval));
+        max(min(fraction(rest_of_hold, 3, 4), GUARD_ANSWER), fraction(self.hang_timeout, 1, 2))
+    }
+
+    /// The lifetime of an address in the kernel, in whole seconds.
+    pub const fn lease(self) -> Duration {
+        let longest_hold = max(self.longest_hold(), self.hold_with_lost_guard());
+        let needed = longest_hold.saturating_add(LEASE_RENEWAL).saturating_add(LEASE_EARLY);
+        Duration::from_secs(needed.as_millis().div_ceil(1000) as u64)
+    }
+
+    /// How long the kernel surely keeps an address after a renewal.
+    pub const fn shortest_lease(self) -> Duration {
+        self.lease().saturating_sub(LEASE_EARLY)
+    }
+
+    /// How long the kernel can keep an address after a renewal.
+    pub const fn longest_lease(self) -> Duration {
+        self.lease().saturating_add(LEASE_LATE)
+    }
+
+    /// How long the fence and the rules for draining VIPs apply without a renewal.
+    pub const fn rule_lifetime(self) -> Duration {
+        self.lease().saturating_add(Duration::from_secs(3))
+    }
+
+    /// How long after its last advertisement a node can answer for a VIP, at any interval and without a fence.
+    pub const fn longest_leftover(self) -> Duration {
+        self.longest_hold().saturating_add(GUARD_ANSWER).saturating_add(self.longest_lease())
+    }
+
+    const fn longest_hold(self) -> Duration {
+        max(self.hold(), THREE_LONG_INTERVALS)
+    }
+
+    /// From the last renewal by a guard that hangs to the end of the hold that the daemon continues without it.
+    const fn hold_with_lost_guard(self) -> Duration {
+        HOLD_RENEWAL.saturating_add(self.guard_timeout()).saturating_add(HOLD_WITHOUT_GUARD)
+    }
+
+    const fn check(self) {
+        let (hold, fence) = (self.hold().as_micros(), self.fence().as_micros());
+        let (renewal, lease) = (LEASE_RENEWAL.as_micros(), self.shortest_lease().as_micros());
+        // A late daemon keeps its VIPs, and its fence stays open.
+        assert!(self.hang_timeout.as_micros() < hold && hold < fence);
+        // No node advertises an address that its kernel has removed.
+        assert!(renewal + hold <= lease && renewal + self.hold_with_lost_guard().as_micros() <= lease);
+        // The rules silence an address for as long as the kernel can have it.
+        assert!(renewal + self.longest_lease().as_micros() < self.rule_lifetime().as_micros());
+        // A new grant allows a beacon.
+        assert!(fence < grant_for_holder(self.grant()).as_micros());
+        assert!(GUARD_HEARTBEAT.as_micros() * 2 <= self.guard_timeout().as_micros());
+        assert!(self.lease().as_secs() <= SLOWEST.lease().as_secs());
     }
 }
 
-/// How long the daemon waits for an answer of the guard. A new guard then has the rest of the hold to take over.
-pub(super) fn guard_timeout(interval: Duration) -> Duration {
-    let rest_of_hold = hold_time(interval).saturating_sub(HOLD_RENEWAL.min(interval));
-    (rest_of_hold * 3 / 4).min(GUARD_TIMEOUT)
+const _: () = {
+    let mut interval = Duration::from_millis(10);
+    while interval.as_secs() < SLOWEST.interval.as_secs() {
+        let mut hang_timeout = SHORTEST_HANG_TIMEOUT;
+        while hang_timeout.as_millis() <= LONGEST_HANG_TIMEOUT.as_millis() {
+            Timing { interval, hang_timeout }.check();
+            hang_timeout = fraction(hang_timeout, 5, 2);
+        }
+        interval = fraction(interval, 3, 1);
+    }
+    SLOWEST.check();
+};
+
+/// How long a holder counts on a grant of this length. The difference covers clocks whose speeds differ by 6 %, and a guard that
+/// wakes late.
+pub(super) const fn grant_for_holder(grant: Duration) -> Duration {
+    let margin = fraction(grant, 1, 16).saturating_add(Duration::from_millis(10));
+    grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
 
 /// How long a busy node may need to acquire this many VIPs together. A worse candidate gives it at least that time.
-pub(super) fn acquisition_time(vips: usize) -> Duration {
-    Duration::from_micros(1500) * vips as u32
+pub(super) const fn acquisition_time(vips: usize) -> Duration {
+    Duration::from_micros(1500 * vips as u64)
+}
+
+// The operators of `Duration` can't be used in constants.
+
+const fn fraction(time: Duration, numerator: u64, denominator: u64) -> Duration {
+    Duration::from_micros(time.as_micros() as u64 * numerator / denominator)
+}
+
+const fn min(a: Duration, b: Duration) -> Duration {
+    if a.as_nanos() < b.as_nanos() { a } else { b }
+}
+
+const fn max(a: Duration, b: Duration) -> Duration {
+    if a.as_nanos() < b.as_nanos() { b } else { a }
 }

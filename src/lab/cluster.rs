@@ -66,6 +66,7 @@ pub struct Builder {
     program: PathBuf,
     environment: Vec<(String, String)>,
     daemons: bool,
+    hang_timeout: Option<Duration>,
 }
 
 /// One cluster in a sandbox.
@@ -111,6 +112,13 @@ impl Builder {
     #[must_use]
     pub fn environment(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.into(), value.into()));
+        self
+    }
+
+    /// Adds `cluster.hang_timeout` to the configuration.
+    #[must_use]
+    pub fn hang_timeout(mut self, timeout: Duration) -> Self {
+        self.hang_timeout = Some(timeout);
         self
     }
 
@@ -180,14 +188,16 @@ impl Builder {
 
     fn config_text(&self, node: usize) -> String {
         let (nodes, backends) = (node_names(self.nodes), backends(self.backends));
-        match &self.config {
+        let text = match &self.config {
             ConfigSource::Default => settings::default_cluster(&nodes, &backends),
             ConfigSource::Kernel => settings::with_sessions(&nodes, &backends, "kernel"),
             ConfigSource::Proxied => settings::with_sessions(&nodes, &backends, "proxy"),
             ConfigSource::Demo => settings::demo(&nodes, &backends),
             ConfigSource::Text(text) => text.clone(),
             ConfigSource::Texts(texts) => texts.get(node).or(texts.last()).cloned().unwrap_or_default(),
-        }
+        };
+        let Some(timeout) = self.hang_timeout.map(config::duration_text) else { return text };
+        text.replacen("[cluster]\n", &format!("[cluster]\nhang_timeout = \"{timeout}\"\n"), 1)
     }
 }
 
@@ -202,6 +212,7 @@ impl Lab {
             program: own_program(),
             environment: Vec::new(),
             daemons: true,
+            hang_timeout: None,
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use chinthe_config::{ADDRESS_OWNER, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, VipAddress};
 use chinthe_core::guard::{GuardVip, InheritedHold, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
+use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId};
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Instance, Order, SpareOwner, clock};
 use chinthe_privileged::launcher::Launcher;
@@ -52,7 +53,7 @@ pub(super) struct GuardSupervisor {
     pub(super) instance: Instance,
     /// For the tables of planned moves.
     pub(super) spare_owner: Option<SpareOwner>,
-    fence_timeout: Duration,
+    timing: Timing,
 }
 
 /// The address of a VIP that another program has added to this machine.
@@ -96,7 +97,7 @@ impl GuardSupervisor {
             keyring,
             instance,
             spare_owner: SpareOwner::open(),
-            fence_timeout: core.fence_time(),
+            timing: core.timing(),
         }
     }
 
@@ -121,7 +122,7 @@ impl GuardSupervisor {
             shared_ports: self.shared_ports.clone(),
             address: self.node.address,
             instance: self.instance.number(),
-            fence_timeout: self.fence_timeout,
+            timing: self.timing,
             sealer: self.new_sealer(core),
         };
         (self.nodes, self.members_revision, self.has_forwarder) = Default::default();
@@ -297,8 +298,8 @@ impl GuardSupervisor {
         self.record_former_routes(&routes);
         is_same &= std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
         self.foreign_addresses.retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
-        self.supervisor.reload(core, !is_same || self.fence_timeout != core.fence_time());
-        self.fence_timeout = core.fence_time();
+        self.supervisor.reload(core, !is_same || self.timing != core.timing());
+        self.timing = core.timing();
         self.record_former_addresses(&locations);
     }
 
@@ -404,7 +405,7 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_core::guard::OldHolders;
+    use chinthe_core::guard::{OldHolders, ProbeTarget};
     use chinthe_core::timing::HOLD_WITHOUT_GUARD;
     use chinthe_core::{Cause, Output, VipState};
 
@@ -443,7 +444,7 @@ mod tests {
     #[test]
     fn a_guard_hangs_if_it_does_not_answer_in_time() {
         let (mut supervisor, mut core, now) = supervisor();
-        let (timeout, order) = (core.guard_timeout(), VipOrder::Probe { mac: None });
+        let (timeout, order) = (core.timing().guard_timeout(), VipOrder::Probe(ProbeTarget::ALL));
         assert_eq!(
             supervisor.next_action(&mut core, now + timeout, now + timeout),
             None,
@@ -498,11 +499,11 @@ mod tests {
         let vip = core.vips()[0].id();
         report(&mut supervisor, &core, VipReport::Held { until: now, term: core.vips()[0].term() });
         replace(&mut supervisor, &mut core, now);
-        assert_eq!(supervisor.handle_report(&Report::Started, &core), []);
+        assert_eq!(supervisor.handle_report(&Report::Started, &core), [Input::GuardRuns(true)]);
         assert!(supervisor.is_present(vip));
         replace(&mut supervisor, &mut core, now);
         let lost = Input::HoldLost { vip, cause: Cause::GuardLost };
-        assert_eq!(supervisor.handle_report(&Report::Started, &core), [lost]);
+        assert_eq!(supervisor.handle_report(&Report::Started, &core), [lost, Input::GuardRuns(true)]);
         assert!(!supervisor.is_present(vip));
     }
 

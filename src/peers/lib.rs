@@ -308,7 +308,9 @@ impl Peers {
     pub fn receive(&mut self, now: Time) -> Option<Received> {
         let mut length = 0;
         let own = self.own_address.ip();
-        let (channel, opened, from) = if let Some((datagram, from)) = self.unicast.receive() {
+        let age;
+        let (channel, opened, from) = if let Some((datagram, from, waited)) = self.unicast.receive() {
+            age = waited;
             let route = Route { from: from.ip(), to: own };
             length = datagram.len();
             // The third byte of an envelope is its channel.
@@ -325,7 +327,8 @@ impl Peers {
                 _ => (Channel::Advertisement, self.envelope.open(datagram, route, now), from),
             }
         } else {
-            let (datagram, from) = self.beacons.receive()?;
+            let (datagram, from, waited) = self.beacons.receive()?;
+            age = waited;
             let opened = match self.beacon_envelope.open(datagram, Route::BEACON, now) {
                 // The handshake takes place by unicast and holds for both.
                 Ok(Opened::Reply(_)) => {
@@ -345,6 +348,9 @@ impl Peers {
                     self.add([SocketAddr::new(from.ip(), PORT)]);
                 }
                 match self.input(channel, sender, incarnation, from.ip(), &body, now) {
+                    Ok(Input::Received { from, address, incarnation, message, .. }) => {
+                        Received::Input(channel, Input::Received { from, address, incarnation, message, age })
+                    }
                     Ok(input) => Received::Input(channel, input),
                     Err(reject) => Received::Rejected(channel, reject, from),
                 }
@@ -423,7 +429,7 @@ impl Peers {
             self.senders.insert(sender, address);
             address
         };
-        Ok(Input::Received { from: sender, address, incarnation, message })
+        Ok(Input::Received { from: sender, address, incarnation, message, age: Duration::ZERO })
     }
 }
 

@@ -2,10 +2,12 @@
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
+use rustix::time::{ClockId, clock_gettime};
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 use chinthe_config::Failure;
@@ -15,10 +17,18 @@ use chinthe_wire::seal::MAX_DATAGRAM;
 /// Bytes for datagrams that are not read yet. The kernel's default is too small for the resignations from 300 VIPs.
 const RECEIVE_BUFFER: usize = 512 << 10;
 
+/// The request for the arrival time of the last datagram, as a `timespec`: socket(7).
+const SIOCGSTAMPNS: u32 = 0x8907;
+
+/// The bytes of a datagram, its sender, and how long it has waited in the socket.
+type Datagram<'a> = (&'a [u8], SocketAddr, Duration);
+
 /// Port 7780/udp on the node's own address.
 pub(super) struct UnicastSocket {
     socket: UdpSocket,
     buffer: Vec<u8>,
+    /// When the socket last had no datagram.
+    empty_at: Instant,
 }
 
 impl UnicastSocket {
@@ -38,7 +48,7 @@ impl UnicastSocket {
             ),
             _ => failure(&format!("{address}/udp can't be opened"), &source),
         })?;
-        Ok(Self { socket, buffer: vec![0; MAX_DATAGRAM] })
+        Ok(Self { socket, buffer: vec![0; MAX_DATAGRAM], empty_at: Instant::now() })
     }
 
     /// Ignores errors: a lost datagram is repeated, or the next one replaces it.
@@ -48,9 +58,12 @@ impl UnicastSocket {
         }
     }
 
-    pub(super) fn receive(&mut self) -> Option<(&[u8], SocketAddr)> {
-        let (length, from) = self.socket.recv_from(&mut self.buffer).ok()?;
-        Some((&self.buffer[..length], from))
+    pub(super) fn receive(&mut self) -> Option<Datagram<'_>> {
+        let Ok((length, from)) = self.socket.recv_from(&mut self.buffer) else {
+            self.empty_at = Instant::now();
+            return None;
+        };
+        Some((&self.buffer[..length], from, age_of_last(&self.socket, self.empty_at)))
     }
 
     pub(super) fn try_clone(&self) -> io::Result<UdpSocket> {
@@ -66,6 +79,8 @@ impl UnicastSocket {
 pub(super) struct BeaconSockets {
     interfaces: Vec<BeaconInterface>,
     buffer: Vec<u8>,
+    /// When no socket had a datagram.
+    empty_at: Instant,
 }
 
 struct BeaconInterface {
@@ -78,7 +93,8 @@ const GROUP: SocketAddrV4 = SocketAddrV4::new(beacon::GROUP, beacon::PORT);
 
 impl BeaconSockets {
     pub(super) fn open(interfaces: &[String]) -> Result<Self, Failure> {
-        let mut sockets = Self { interfaces: Vec::new(), buffer: vec![0; MAX_DATAGRAM] };
+        let mut sockets =
+            Self { interfaces: Vec::new(), buffer: vec![0; MAX_DATAGRAM], empty_at: Instant::now() };
         sockets.set_interfaces(interfaces)?;
         Ok(sockets)
     }
@@ -112,13 +128,14 @@ impl BeaconSockets {
         self.sockets().filter(|socket| socket.send_to(datagram, GROUP).is_ok()).count() as u64
     }
 
-    pub(super) fn receive(&mut self) -> Option<(&[u8], SocketAddr)> {
+    pub(super) fn receive(&mut self) -> Option<Datagram<'_>> {
         let sockets = self.interfaces.iter().filter_map(|interface| interface.open.as_ref());
         for (_, socket) in sockets {
             if let Ok((length, from)) = socket.recv_from(&mut self.buffer) {
-                return Some((&self.buffer[..length], from));
+                return Some((&self.buffer[..length], from, age_of_last(socket, self.empty_at)));
             }
         }
+        self.empty_at = Instant::now();
         None
     }
 
@@ -147,6 +164,20 @@ impl BeaconInterface {
         }
         Ok(())
     }
+}
+
+/// How long ago the datagram arrived that was read last. A daemon that has stalled must not take old advertisements for new ones.
+#[allow(unsafe_code)]
+fn age_of_last(socket: &UdpSocket, empty_at: Instant) -> Duration {
+    let mut stamp = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the kernel writes one `timespec`. The first call turns the time stamps on.
+    if unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS as _, &raw mut stamp) } != 0 {
+        return Duration::ZERO;
+    }
+    let now = Duration::try_from(clock_gettime(ClockId::Realtime)).unwrap_or_default();
+    let age = now.saturating_sub(Duration::new(stamp.tv_sec as u64, stamp.tv_nsec as u32));
+    // The stamp is by the wall clock, which can jump.
+    age.min(empty_at.elapsed())
 }
 
 fn open_on(socket: Socket, interface: &str, index: u32) -> io::Result<UdpSocket> {

@@ -34,6 +34,9 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         wall_clock: 0,
         leaving: false,
         guard: Incarnation([guard; 16]),
+        guard_runs: true,
+        usable_services: 0,
+        hang_timeout: Duration::from_millis(250),
         vips: vec![],
         last_seen: vec![],
     }

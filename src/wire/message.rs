@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
+use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
     Advertisement, Cause, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, MemberId, Message,
     RequestedVip, Resignation, VipAdvertisement, VipId, VipState, VoteRequest,
 };
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The longest list. VIPs and members beyond it are not sent.
 pub const MAX_ITEMS: usize = 512;
@@ -133,9 +134,12 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
     put_text(out, &advertisement.version);
     out.extend(advertisement.config);
     put_duration(out, advertisement.interval);
+    put_duration(out, advertisement.hang_timeout);
     out.extend(advertisement.wall_clock.to_be_bytes());
     out.push(u8::from(advertisement.leaving));
     out.extend(advertisement.guard.0);
+    out.push(u8::from(advertisement.guard_runs));
+    out.extend(advertisement.usable_services.to_be_bytes());
     put_list(out, &advertisement.vips, put_vip);
     put_list(out, &advertisement.last_seen, |out, seen| {
         out.extend(seen.member.0.to_be_bytes());
@@ -153,9 +157,12 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeErro
         version: input.text()?,
         config: input.bytes()?,
         interval: input.duration()?,
+        hang_timeout: input.duration()?.min(LONGEST_HANG_TIMEOUT),
         wall_clock: input.u64()?,
         leaving: input.bool()?,
         guard: Incarnation(input.bytes()?),
+        guard_runs: input.bool()?,
+        usable_services: input.u16()?,
         vips: input.list(take_vip)?,
         last_seen: input.list(|input| {
             Ok(LastSeen {
@@ -174,10 +181,11 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
     out.extend(vip.vip.0.to_be_bytes());
     out.push(vip.state as u8);
     out.push(vip.effective_priority);
+    let held_for = u32::try_from(vip.held_for.as_millis() / 100).unwrap_or(u32::MAX);
     // The first flag is the lowest bit.
     let flags = [
         vip.preempt,
-        vip.suspects_holder,
+        held_for > 0,
         vip.acquiring,
         vip.conflict,
         vip.reported_holder.is_some(),
@@ -188,6 +196,9 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
     out.push(flags.iter().rev().fold(0, |byte, flag| byte << 1 | u8::from(*flag)));
     out.extend(vip.term.to_be_bytes());
     out.extend(vip.mac.0);
+    if held_for > 0 {
+        out.extend(held_for.to_be_bytes());
+    }
     if let Some(holder) = vip.reported_holder {
         out.extend(holder.member.0.to_be_bytes());
         out.extend(holder.term.to_be_bytes());
@@ -214,9 +225,10 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
         return Err(DecodeError::Malformed);
     }
     let flags = input.u8()?;
-    let [preempt, suspects_holder, acquiring, conflict, has_holder, address_answered, pinned, has_neighbour] =
+    let [preempt, is_held, acquiring, conflict, has_holder, address_answered, pinned, has_neighbour] =
         [0, 1, 2, 3, 4, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
     let (term, mac) = (input.u32()?, Mac(input.bytes()?));
+    let held_for = Duration::from_millis(100) * if is_held { input.u32()? } else { 0 };
     let reported_holder =
         if has_holder { Some(Holder { member: MemberId(input.u64()?), term: input.u32()? }) } else { None };
     let reached_backends = input.u16()?;
@@ -239,7 +251,7 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
         preempt,
         term,
         mac,
-        suspects_holder,
+        held_for,
         pinned,
         acquiring,
         reported_holder,
@@ -361,6 +373,9 @@ mod tests {
             wall_clock: 1_700_000_000_000,
             leaving: false,
             guard: Incarnation([9; 16]),
+            guard_runs: true,
+            usable_services: 0,
+            hang_timeout: Duration::from_millis(250),
             vips: vec![VipAdvertisement {
                 vip: VipId(42),
                 state: VipState::Active,
@@ -368,7 +383,7 @@ mod tests {
                 preempt: true,
                 term: 4,
                 mac: Mac([2, 0, 0, 0, 0, 1]),
-                suspects_holder: false,
+                held_for: Duration::from_millis(12_300),
                 acquiring: true,
                 pinned: true,
                 reported_holder: Some(Holder { member: MemberId(3), term: 3 }),
@@ -474,7 +489,7 @@ mod tests {
 
     #[test]
     fn another_version_is_refused() {
-        assert_eq!(decode(&[2, 1, 1, 1]), Err(DecodeError::Version(2)));
+        assert_eq!(decode(&[3, 1, 1, 1]), Err(DecodeError::Version(3)));
     }
 
     #[test]

@@ -140,7 +140,7 @@ fn backends_silent_towards_one_node(sandbox: Sandbox) -> Outcome {
 }
 
 fn killed_with_its_guard(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let scene = Scene::of(scene::impatient(sandbox))?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_both())?;
     assert!(has_vip(scene.lab.machine("ha1")?), "its lease runs on");
     comes_home(scene, |lab| lab.node("ha1")?.start())

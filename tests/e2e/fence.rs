@@ -39,7 +39,7 @@ fn fenced(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
 }
 
 fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Scene, Box<dyn std::error::Error>> {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config.into())))?;
+    let scene = Scene::of(scene::impatient(sandbox).config(ConfigSource::Text(config.into())))?;
     for node in ["ha1", "ha2"] {
         scene.lab.wait_for("the fence", PATIENCE, || is_fenced(&scene.lab, node).unwrap_or(false))?;
         assert!(has_table(scene.lab.machine(node)?)?);

@@ -49,7 +49,7 @@ fn a_hanging_guard(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_killed_guard(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let scene = Scene::of(scene::impatient(sandbox))?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;

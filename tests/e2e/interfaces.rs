@@ -24,7 +24,7 @@ pub(crate) const TESTS: &[Test] = &[
 const INTERFACE: &str = "eth1";
 
 fn created_again(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let scene = Scene::of(scene::impatient(sandbox))?;
     let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
     // The holder's interface.
     scene.moves_to("ha2", FAILOVER, |_| ha1.remove_interface())?;

@@ -35,7 +35,7 @@ fn with_addresses(addresses: &str) -> ConfigSource {
 }
 
 fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    let lab = scene::post(sandbox).config(with_addresses("\"fd56::69/64\"")).start()?;
+    let lab = scene::impatient(sandbox).config(with_addresses("\"fd56::69/64\"")).start()?;
     Scene::watch_at(lab, target())
 }
 
@@ -81,7 +81,7 @@ fn a_hanging_node_is_fenced(sandbox: Sandbox) -> Outcome {
 
 fn two_addresses_move_together(sandbox: Sandbox) -> Outcome {
     let config = with_addresses("\"192.168.56.69/24\", \"fd56::69/64\"");
-    let lab = scene::post(sandbox).config(config).start()?;
+    let lab = scene::impatient(sandbox).config(config).start()?;
     let other = (lab.arp_monitor(VIP)?, lab.client(ClientPlan::of(target()))?);
     let scene = Scene::watch(lab)?;
     let follows = |to: &str| -> Outcome {

@@ -169,7 +169,7 @@ fn no_port_is_free(sandbox: Sandbox) -> Outcome {
 fn stop_and_continue(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let launcher = scene.node("ha1")?.launcher()?;
-    scene.moves_to("ha2", FAILOVER, |_| {
+    scene.moves_to("ha2", scene::HANG, |_| {
         kill_process(launcher, Signal::STOP).expect("it runs");
         Ok(())
     })?;

@@ -7,9 +7,11 @@ use chinthe_lab::{ConfigSource, LabError, Sandbox};
 use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::harness::{Outcome, Test};
+use crate::program::Program;
 use crate::scene::{self, FAILOVER, PATIENCE, Scene, has_vip};
 
 pub(crate) const TESTS: &[Test] = &[
+    Test::inside("restart::a_late_daemon_keeps_the_vip_and_the_status_has_a_note", a_late_daemon),
     Test::inside("restart::a_restart_leaves_no_stray_address", a_restart_leaves_no_stray_address),
     Test::inside(
         "restart::a_start_removes_the_address_of_a_killed_daemon",
@@ -110,7 +112,7 @@ fn the_address_goes_with_its_lease(sandbox: Sandbox) -> Outcome {
 fn a_hung_daemon_loses_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_daemon())?;
+    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.stop_daemon())?;
     assert!(!has_vip(ha1.machine()), "its guard lets go");
     // The VIP stays where it is for the 20 seconds.
     let until = Instant::now() + Duration::from_secs(20);
@@ -123,10 +125,28 @@ fn a_hung_daemon_loses_the_vip(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
+fn a_late_daemon(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let (term, began) = (ha1.status()?["vips"][0]["term"].clone(), Instant::now());
+    ha1.stop_both()?;
+    let late = Duration::from_millis(900);
+    scene.lab.wait_for("its kernel to answer for 0.9 s", PATIENCE, || {
+        scene.arp_monitor.last_answer("ha1").is_some_and(|at| at > began + late)
+    })?;
+    ha1.cont()?;
+    scene.lab.wait_for("the note", PATIENCE, || {
+        ha1.command().arg("status").succeed().is_ok_and(|text| text.contains("`hang_timeout`"))
+    })?;
+    assert_eq!(ha1.status()?["vips"][0]["term"], term);
+    assert_eq!(scene.arp_monitor.answerers(began).into_iter().collect::<Vec<_>>(), ["ha1"]);
+    Ok(())
+}
+
 fn a_frozen_node_loses_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.stop_both())?;
     scene.lab.wait_for("its lease to run out", PATIENCE, || !has_vip(ha1.machine()))?;
     scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;

@@ -16,8 +16,11 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 /// The longest gap for a client during an ordinary failover.
 pub(crate) const FAILOVER: Duration = Duration::from_secs(1);
 
-/// The longest gap if an address has to expire: the lease and the kernel's delay.
-pub(crate) const LEASE: Duration = Duration::from_secs(4);
+/// The longest gap if the holder hangs: the default `hang_timeout`, and a failover.
+pub(crate) const HANG: Duration = Duration::from_secs(3);
+
+/// The longest gap if an address has to expire: the lease at the default `hang_timeout`, and the kernel's delay.
+pub(crate) const LEASE: Duration = Duration::from_secs(5);
 
 /// The VIP.
 pub(crate) const VIP: Ipv4Addr = *TARGET.ip();
@@ -39,6 +42,11 @@ pub(crate) struct Scene {
 /// The default cluster with the real daemon, to be changed before it starts.
 pub(crate) fn post(sandbox: Sandbox) -> Builder {
     Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(POST.into()))
+}
+
+/// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease ends.
+pub(crate) fn impatient(sandbox: Sandbox) -> Builder {
+    post(sandbox).hang_timeout(Duration::from_millis(250))
 }
 
 /// Starts the default cluster. Returns when ha1 holds the VIP and the client is served.

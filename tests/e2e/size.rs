@@ -65,7 +65,7 @@ fn a_vip_with_500_addresses_is_fenced(sandbox: Sandbox) -> Outcome {
     let addresses = format!("addresses = [\"192.168.56.69\"{}]", addresses.collect::<String>());
     let config = POST.replace("address = \"192.168.56.69\"", &addresses);
     assert_ne!(config, POST);
-    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    let lab = scene::impatient(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
     for node in lab.nodes() {
         add_interfaces(node.machine(), 1000)?;
         node.start()?;

@@ -90,7 +90,7 @@ fn both_nodes_are_replaced(sandbox: Sandbox) -> Outcome {
     // It comes back without any memory, and takes the VIP when it knows all connections.
     scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.power_on())?;
     await_copies(&scene.lab, "ha2", CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_both())?;
+    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.kill9_both())?;
     assert_all_survive(sessions);
     Ok(())
 }

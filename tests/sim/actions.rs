@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, OldHolders, VipOrder};
-use chinthe_core::{Advertisement, Input, MemberId, Message, Output};
+use chinthe_core::{Advertisement, Input, MemberId, Message, Output, VipState};
 
 use crate::world::{Event, Payload, World};
 
@@ -46,7 +46,12 @@ impl World {
                 return;
             }
         }
-        self.invariants.check_outputs(self.now, index, outputs.div_ceil(inputs));
+        // The limit is for up to four VIPs.
+        self.invariants.check_outputs(
+            self.now,
+            index,
+            outputs.div_ceil(inputs).div_ceil(self.common.vips.div_ceil(4)),
+        );
         self.send_orders(index);
     }
 
@@ -55,11 +60,11 @@ impl World {
         match output {
             Output::Advertise(advertisement) => self.advertise(index, advertisement),
             Output::Send { to, message } => self.send_message(index, to, message),
-            Output::Hold { vip, until, term, .. } => {
+            Output::Hold { vip, until, term, opens_fence } => {
                 let (local, daemon) = (self.local(index), self.daemon_mut(index));
                 daemon.set_draining(vip, None);
                 let old_holders = OldHolders::new(&daemon.core.members().draining(vip, local));
-                daemon.order(vip, VipOrder::Hold { until, term, old_holders }, local);
+                daemon.order(vip, VipOrder::Hold { until, term, old_holders, opens_fence }, local);
             }
             Output::Release { vip, planned } => {
                 let drain_time = self.common.drain_time.filter(|_| planned);
@@ -73,9 +78,9 @@ impl World {
                 let local = self.local(index);
                 self.daemon_mut(index).order(vip, VipOrder::Announce { restart }, local);
             }
-            Output::ProbeAddress { vip, mac } => {
+            Output::ProbeAddress { vip, target } => {
                 let local = self.local(index);
-                self.daemon_mut(index).order(vip, VipOrder::Probe { mac }, local);
+                self.daemon_mut(index).order(vip, VipOrder::Probe(target), local);
             }
             Output::CheckBackend { backend } => self.check_backend_soon(index, backend.0 as usize),
             Output::Transition(transition) => {
@@ -107,16 +112,17 @@ impl World {
     fn advertise(&mut self, index: usize, advertisement: Advertisement) {
         let (now, local) = (self.now, self.local(index));
         let Some(daemon) = &mut self.machines[index].daemon else { return };
-        for (known, vip) in daemon.advertised.iter_mut().zip(&advertisement.vips) {
-            if known.0 != vip.state {
-                *known = (vip.state, now);
+        for (vip, advertised) in advertisement.vips.iter().enumerate() {
+            if (daemon.advertised_active >> vip & 1 == 1) != (advertised.state == VipState::Active) {
+                daemon.advertised_active ^= 1 << vip;
+                daemon.advertised_since[vip] = now;
             }
         }
         // A beacon takes another path with its own losses, so it does not count for the measured packet loss.
         let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
         let may_beacon = daemon.core.may_beacon(local);
         if may_beacon {
-            self.machines[index].kernel.extend_fence(local + self.fence_time);
+            self.machines[index].kernel.extend_fence(local + self.timing.fence());
         }
         for advertisement in may_beacon.then_some(beacon).into_iter().chain([advertisement]) {
             let payload = Rc::new(Payload::Message(Message::Advertisement(advertisement)));

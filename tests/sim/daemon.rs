@@ -7,7 +7,7 @@ use std::time::Duration;
 use chinthe_core::guard::{self, Report, VipOrder, VipReport};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::supervisor::{Action, Supervisor};
-use chinthe_core::{Core, Input, Message, Output, Time, VipId, VipState};
+use chinthe_core::{Core, Input, Message, Output, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::gossip::Gossip;
@@ -41,7 +41,8 @@ pub(crate) struct Daemon {
     pub(crate) orders: Vec<(VipId, VipOrder)>,
     /// The guard's packets.
     pub(crate) reports: VecDeque<Vec<Report>>,
-    pub(crate) datagrams: VecDeque<Datagram>,
+    /// Each with the time of its arrival.
+    pub(crate) datagrams: VecDeque<(Datagram, Time)>,
     /// Inputs from the daemon's other threads.
     pub(crate) inputs: VecDeque<Input>,
     pub(crate) gossip: Gossip,
@@ -52,8 +53,9 @@ pub(crate) struct Daemon {
     /// When the loop has to wake up next, and when it last did.
     deadline: Time,
     woke_at: Time,
-    /// The state of each VIP that it last advertised, and since when, in simulation time.
-    pub(crate) advertised: Vec<(VipState, Time)>,
+    /// One bit for each VIP that it last advertised as active, and since when the bit has this value, in simulation time.
+    pub(crate) advertised_active: u128,
+    pub(crate) advertised_since: Vec<Time>,
     /// When it was started or continued, in simulation time.
     pub(crate) running_since: Time,
 }
@@ -93,7 +95,8 @@ impl Daemon {
             phase: Phase::Wake,
             deadline: local,
             woke_at: local,
-            advertised: vec![(VipState::Initialize, now); vips],
+            advertised_active: 0,
+            advertised_since: vec![now; vips],
             running_since: now,
         }
     }
@@ -212,9 +215,9 @@ impl World {
     fn wake(&mut self, index: usize, local: Time) -> Phase {
         let daemon = self.daemon_mut(index);
         daemon.woke_at = local;
-        if daemon.pacing.wake(&daemon.core, daemon.deadline, local) {
+        if let Some(late) = daemon.pacing.wake(&daemon.core, daemon.deadline, local) {
             daemon.supervisor.extend_answer_time(local);
-            self.handle(index, Input::Stalled);
+            self.handle(index, Input::Stalled(late));
         }
         Phase::Reports
     }
@@ -235,8 +238,8 @@ impl World {
 
     fn read_peers(&mut self, index: usize) -> Phase {
         let mut inputs = Vec::new();
-        while let Some(datagram) = self.daemon_mut(index).datagrams.pop_front() {
-            inputs.extend(self.receive(index, &datagram));
+        while let Some((datagram, arrived_at)) = self.daemon_mut(index).datagrams.pop_front() {
+            inputs.extend(self.receive(index, &datagram, self.local(index).since(arrived_at)));
         }
         self.handle_all(index, inputs);
         Phase::Inputs
@@ -305,7 +308,7 @@ impl World {
         }
     }
 
-    fn receive(&mut self, index: usize, datagram: &Datagram) -> Option<Input> {
+    fn receive(&mut self, index: usize, datagram: &Datagram, age: Duration) -> Option<Input> {
         if datagram.to != index {
             return None;
         }
@@ -343,6 +346,7 @@ impl World {
                             address: address(from),
                             incarnation: incarnation(sender),
                             message: message.clone(),
+                            age,
                         });
                     }
                 }

@@ -306,6 +306,18 @@ impl Faults {
         self.sort_events();
     }
 
+    /// Lets some machines stall again and again until everything is healed.
+    pub(crate) fn add_overload(&mut self, random: &mut Random, nodes: usize) {
+        let longest = Duration::from_millis(random.pick(&[100, 900, 900, 2500]));
+        for machine in 0..nodes {
+            if random.below(3) > 0 {
+                let guard = random.below(4) > 0;
+                self.events.extend(draw_stalls(random, machine, guard, longest, self.heal_at));
+            }
+        }
+        self.sort_events();
+    }
+
     fn sort_events(&mut self) {
         self.events.retain(|(at, _)| *at < self.heal_at);
         self.events.sort_by_key(|(at, _)| *at);
@@ -323,6 +335,24 @@ impl Faults {
         }
         last.saturating_sub(self.heal_at)
     }
+}
+
+/// Stalls of a daemon until `end`, and perhaps of its guard. They last from two ninths of `longest` to all of it, with 0.1 to 0.6 s in between.
+pub(crate) fn draw_stalls(
+    random: &mut Random,
+    machine: usize,
+    guard: bool,
+    longest: Duration,
+    end: Duration,
+) -> Vec<(Duration, Fault)> {
+    let (mut at, mut events) = (Duration::ZERO, Vec::new());
+    while at < end {
+        at += random.between(Duration::from_millis(100), Duration::from_millis(600));
+        events.push((at, Fault::Stop { machine, daemon: true, guard }));
+        at += random.between(longest * 2 / 9, longest);
+        events.push((at, Fault::Continue(machine)));
+    }
+    events
 }
 
 /// The same node with other weights.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, Action, Guard, GuardVip, GuardedVip, Report, VipOrder, VipReport};
-use chinthe_core::timing::{GUARD_HEARTBEAT, RULE_LIFETIME};
+use chinthe_core::timing::{GUARD_HEARTBEAT, Timing};
 use chinthe_core::{LinkState, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
@@ -66,12 +66,12 @@ struct Call {
 
 impl GuardProcess {
     /// A process that begins its work at `starts_at`.
-    pub(crate) fn new(id: u64, vips: Vec<GuardVip>, starts_at: Time, local: Time) -> Self {
+    pub(crate) fn new(id: u64, vips: Vec<GuardVip>, timing: Timing, starts_at: Time, local: Time) -> Self {
         let inherited = vips.iter().map(|vip| vip.inherited.map_or(Time::ZERO, |hold| hold.until));
         Self {
             id,
             ordered_until: inherited.collect(),
-            guard: Guard::new(vips, local),
+            guard: Guard::new(vips, timing, local),
             stopped: false,
             running_since: starts_at,
             channel: VecDeque::new(),
@@ -290,7 +290,7 @@ impl World {
                 machine.answered_late_at = now;
             }
             // A guard that is delayed for longer than its rules last can't rely on them.
-            if now.since(process.idle_at) < RULE_LIFETIME * 4 / 5 {
+            if now.since(process.idle_at) < self.timing.rule_lifetime() * 4 / 5 {
                 let is_ordered = call.decided_at < process.ordered_until[vip];
                 let lacks_fence = process.has_fence && !machine.kernel.has(vip, Entry::Fenced);
                 self.invariants.check_first_answer(now, index, is_ordered, lacks_fence);
@@ -353,21 +353,11 @@ impl World {
             }
 
             Action::InstallFence if self.common.fenced => {
-                for (at, vip) in process.guard.vips().iter().enumerate() {
-                    let open_for = vip.fence_open_for(false, self.fence_time, local);
-                    let open_until = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
-                    kernel.set(at, Entry::FenceOpen, open_until, now);
-                    kernel.set(at, Entry::Fenced, open_for.map(|_| local + RULE_LIFETIME), now);
-                }
+                self.open_fence(index, process, all, local);
                 process.has_fence = true;
                 process.reports.push(Report::FenceInstalled);
             }
-            Action::OpenFence(vips) if process.has_fence => {
-                for vip in vips {
-                    kernel.set(vip, Entry::FenceOpen, Some(local + self.fence_time), now);
-                    kernel.set(vip, Entry::Fenced, Some(local + RULE_LIFETIME), now);
-                }
-            }
+            Action::OpenFence(vips) if process.has_fence => self.open_fence(index, process, vips, decided_at),
             Action::CloseFence(vips) if process.has_fence => {
                 for vip in vips {
                     kernel.set(vip, Entry::FenceOpen, None, now);
@@ -391,10 +381,10 @@ impl World {
             Action::Announce(vips) => vips.into_iter().for_each(|(vip, _)| self.announce(index, vip)),
             Action::ReadAnswers => process.read_packets(local),
             // The first address stands for all addresses of the VIP.
-            Action::Probe(vip, range, known) if range.start == 0 && self.machines[index].link => {
+            Action::Probe(vip, range, target) if range.start == 0 && self.machines[index].link => {
+                self.traffic.broadcasts += usize::from(target.is_broadcast);
                 for to in (0..self.machines.len()).filter(|to| *to != index) {
-                    self.send_arp(index, to, vip, Arp::Request);
-                    if known == Some(mac(to)) {
+                    for _ in 0..usize::from(target.is_broadcast) + usize::from(target.mac == Some(mac(to))) {
                         self.send_arp(index, to, vip, Arp::Request);
                     }
                 }
@@ -414,6 +404,24 @@ impl World {
             | Action::Ping(..)
             | Action::AwaitRenewal
             | Action::Pause(_) => {}
+        }
+    }
+
+    /// Puts the fence around those of the VIPs that have a hold. It is open for the time that the guard has found at `decided_at`.
+    fn open_fence(
+        &mut self,
+        index: usize,
+        process: &GuardProcess,
+        vips: impl IntoIterator<Item = usize>,
+        decided_at: Time,
+    ) {
+        let local = self.local(index);
+        let kernel = &mut self.machines[index].kernel;
+        for vip in vips {
+            let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
+            let open_until = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
+            kernel.set(vip, Entry::FenceOpen, open_until, self.now);
+            kernel.set(vip, Entry::Fenced, open_for.map(|_| local + self.timing.rule_lifetime()), self.now);
         }
     }
 
@@ -452,7 +460,7 @@ impl World {
         self.write_move_rules(index, process);
         let kernel = &mut self.machines[index].kernel;
         for (vip, _) in leases.iter().filter(|(_, entry)| process.has_fence && *entry == Entry::Address) {
-            kernel.set(*vip, Entry::Fenced, Some(local + RULE_LIFETIME), now);
+            kernel.set(*vip, Entry::Fenced, Some(local + self.timing.rule_lifetime()), now);
             process.guard.handle(guard::Event::FenceChecked(*vip, kernel.has(*vip, Entry::FenceOpen)), local);
         }
         if !leases.is_empty() {
@@ -479,7 +487,7 @@ impl World {
             self.machines[index].kernel.set(
                 vip,
                 Entry::Hidden,
-                is_hidden.then(|| local + RULE_LIFETIME),
+                is_hidden.then(|| local + self.timing.rule_lifetime()),
                 self.now,
             );
         }
@@ -504,6 +512,7 @@ impl World {
     fn announce(&mut self, index: usize, vip: usize) {
         // A closed fence drops the announcement.
         if self.machines[index].answers(vip) {
+            self.traffic.broadcasts += 1;
             for to in (0..self.machines.len() + self.clients.len()).filter(|to| *to != index) {
                 self.send_arp(index, to, vip, Arp::Announcement);
             }

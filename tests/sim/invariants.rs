@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use chinthe_core::timing::{GUARD_HEARTBEAT, LONGEST_LEASE};
+use chinthe_core::timing::GUARD_HEARTBEAT;
 use chinthe_core::{AdminState, Cause, Time, Transition, VipState};
 
 use crate::machine::node_name;
 use crate::world::World;
 
-/// How long a core keeps its VIPs when its guard has ended or hangs.
+/// How long a core keeps its VIPs at least when its guard has ended or hangs.
 const WITHOUT_GUARD: Duration = Duration::from_secs(1);
 /// The time that the guard's report of a lost address needs to reach the core.
 const REPORT_DELAY: Duration = Duration::from_millis(10);
@@ -33,8 +33,8 @@ pub(crate) struct Invariants {
     pub(crate) longest_double: Duration,
     /// Since when both daemon and guard of a machine run.
     whole_since: Vec<Option<Time>>,
-    /// How many machines answered for each VIP at the last check.
-    answering: Vec<usize>,
+    /// One bit for each VIP for which several machines answered at the last check.
+    doubles: u128,
     transitions: Vec<Time>,
     /// The causes of all transitions.
     pub(crate) causes: BTreeSet<&'static str>,
@@ -55,7 +55,6 @@ impl Invariants {
     pub(crate) fn new(machines: usize, vips: usize) -> Self {
         Self {
             pairs: vec![Pair::default(); vips * machines * machines],
-            answering: vec![0; vips],
             whole_since: vec![None; machines],
             ..Self::default()
         }
@@ -137,20 +136,30 @@ impl Invariants {
 
     /// Checks the current state of the world.
     pub(crate) fn check(&mut self, world: &World) {
+        let (mut answered, mut doubles) = (0, 0);
         for (index, machine) in world.machines.iter().enumerate() {
+            if machine.is_connected() {
+                doubles |= answered & machine.kernel.answering;
+                answered |= machine.kernel.answering;
+            }
             if machine.is_whole(world.now) {
                 self.whole_since[index].get_or_insert(world.now);
             } else {
                 self.whole_since[index] = None;
             }
-            self.check_advertised_state(world, index);
-        }
-        for vip in 0..world.common.vips {
-            let answering = world.machines.iter().filter(|machine| machine.answers(vip)).count();
-            if answering > 1 || self.answering[vip] > 1 {
-                self.check_pairs(world, vip);
+            if machine
+                .daemon
+                .as_ref()
+                .is_some_and(|daemon| daemon.advertised_active & !machine.kernel.answering != 0)
+            {
+                self.check_advertised_state(world, index);
             }
-            self.answering[vip] = answering;
+        }
+        let concerned = std::mem::replace(&mut self.doubles, doubles) | doubles;
+        if concerned != 0 {
+            (0..world.common.vips)
+                .filter(|vip| concerned >> vip & 1 == 1)
+                .for_each(|vip| self.check_pairs(world, vip));
         }
     }
 
@@ -158,8 +167,8 @@ impl Invariants {
     fn check_advertised_state(&mut self, world: &World, index: usize) {
         let machine = &world.machines[index];
         let Some(daemon) = machine.daemon.as_ref().filter(|_| machine.daemon_runs()) else { return };
-        for (vip, (state, advertised_since)) in daemon.advertised.iter().enumerate() {
-            if *state != VipState::Active || machine.kernel.answers(vip) {
+        for (vip, advertised_since) in daemon.advertised_since.iter().enumerate() {
+            if daemon.advertised_active >> vip & 1 == 0 || machine.kernel.answers(vip) {
                 continue;
             }
             let since = machine
@@ -171,7 +180,11 @@ impl Invariants {
                 .max(machine.hindered_until(world.now))
                 // A new guard reports at once which addresses are missing.
                 .max(self.whole_since[index].unwrap_or(Time::ZERO));
-            let guard = if machine.is_whole(world.now) { Duration::ZERO } else { WITHOUT_GUARD };
+            let guard = if machine.is_whole(world.now) {
+                Duration::ZERO
+            } else {
+                WITHOUT_GUARD.max(world.timing.hold())
+            };
             // When grants are about to expire, no beacon is sent, so the fence closes before the hold ends.
             let grants = if world.common.majority { world.common.interval } else { Duration::ZERO };
             if world.now.since(since) > REPORT_DELAY + guard + grants + world.wake_up_delay {
@@ -278,7 +291,7 @@ impl Invariants {
         let is_whole = |index: usize| self.whole_since[index].is_some_and(|whole| whole + leftover <= since);
         let clock_stood_until = world.machines[a].clock_stood_until.max(world.machines[b].clock_stood_until);
         let allowed_until = (since.max(hindered_until(world, a, b)) + leftover)
-            .max(clock_stood_until + grant_time(world) + ROUND_TRIPS);
+            .max(clock_stood_until + world.timing.grant() + ROUND_TRIPS);
         if is_whole(a) && is_whole(b) || world.now > allowed_until {
             let (a, b) = (a + 1, b + 1);
             self.report(
@@ -295,12 +308,11 @@ fn hindered_until(world: &World, a: usize, b: usize) -> Time {
 
 /// How long a kernel answers after daemon and guard have died or hang, or after the machine was paused.
 fn leftover_time(world: &World) -> Duration {
-    if world.common.fenced && !world.has_lost_fence { world.fence_time } else { LONGEST_LEASE }
-}
-
-/// How long a voter's promise is valid.
-fn grant_time(world: &World) -> Duration {
-    (world.fence_time * 5 / 3).max(Duration::from_millis(500))
+    if world.common.fenced && !world.has_lost_fence {
+        world.timing.fence()
+    } else {
+        world.timing.longest_lease()
+    }
 }
 
 /// The time within which an advertisement arrives.

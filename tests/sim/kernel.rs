@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use chinthe_core::Time;
-use chinthe_core::timing::{LEASE, LONGEST_LEASE};
+use chinthe_core::timing::Timing;
 
 use crate::random::Random;
 
@@ -14,6 +14,10 @@ use crate::random::Random;
 #[derive(Debug, Default)]
 pub(crate) struct Kernel {
     vips: Vec<Vip>,
+    /// One bit for each VIP for which the kernel answers ARP requests.
+    pub(crate) answering: u128,
+    /// The shortest and the longest time until the kernel removes an address.
+    lease: (Duration, Duration),
     /// Each request takes up to this time, because other programs lock the network configuration.
     pub(crate) delay: Duration,
     /// The time to send a packet. It is long on a busy machine.
@@ -47,14 +51,17 @@ pub(crate) enum Entry {
 struct Vip {
     /// The end of each [`Entry`].
     ends: [Option<Time>; 5],
-    answers: bool,
     /// When the kernel last stopped answering, in simulation time.
     silent_since: Time,
 }
 
 impl Kernel {
-    pub(crate) fn new(vips: usize) -> Self {
-        Self { vips: vec![Vip::default(); vips], ..Self::default() }
+    pub(crate) fn new(vips: usize, timing: Timing) -> Self {
+        Self {
+            vips: vec![Vip::default(); vips],
+            lease: (timing.lease(), timing.longest_lease()),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn has(&self, vip: usize, entry: Entry) -> bool {
@@ -63,7 +70,7 @@ impl Kernel {
 
     /// Whether the kernel answers ARP requests for the VIP.
     pub(crate) fn answers(&self, vip: usize) -> bool {
-        self.vips[vip].answers
+        self.answering >> vip & 1 == 1
     }
 
     /// When the kernel last stopped answering for the VIP, in simulation time.
@@ -74,19 +81,28 @@ impl Kernel {
     /// Adds or renews an entry until `end`, or removes it.
     pub(crate) fn set(&mut self, vip: usize, entry: Entry, end: Option<Time>, now: Time) {
         self.vips[vip].ends[entry as usize] = end;
-        self.vips[vip].update(now);
+        self.update(vip, now);
+    }
+
+    fn update(&mut self, vip: usize, now: Time) {
+        if self.vips[vip].answers() != self.answers(vip) {
+            self.answering ^= 1 << vip;
+            if !self.answers(vip) {
+                self.vips[vip].silent_since = now;
+            }
+        }
     }
 
     /// Adds an address or renews its lease.
     pub(crate) fn lease(&mut self, vip: usize, entry: Entry, local: Time, now: Time, random: &mut Random) {
-        self.set(vip, entry, Some(local + random.between(LEASE, LONGEST_LEASE)), now);
+        self.set(vip, entry, Some(local + random.between(self.lease.0, self.lease.1)), now);
     }
 
     /// The machine loses its power.
     pub(crate) fn clear(&mut self, now: Time) {
-        for vip in &mut self.vips {
-            vip.ends = [None; 5];
-            vip.update(now);
+        for vip in 0..self.vips.len() {
+            self.vips[vip].ends = [None; 5];
+            self.update(vip, now);
         }
     }
 
@@ -100,10 +116,11 @@ impl Kernel {
     /// Removes the entries whose time is over. True if an address is among them.
     pub(crate) fn remove_expired(&mut self, local: Time, now: Time) -> bool {
         let mut has_removed_address = false;
-        for vip in &mut self.vips {
+        for index in 0..self.vips.len() {
+            let vip = &mut self.vips[index];
             has_removed_address |= vip.ends[Entry::Address as usize].is_some_and(|end| local >= end);
             vip.ends.iter_mut().for_each(|end| _ = end.take_if(|end| local >= *end));
-            vip.update(now);
+            self.update(index, now);
         }
         has_removed_address
     }
@@ -119,12 +136,9 @@ impl Vip {
         self.ends[entry as usize].is_some()
     }
 
-    fn update(&mut self, now: Time) {
+    fn answers(&self) -> bool {
         let has_address = self.has(Entry::Address) || self.has(Entry::LoopbackAddress);
         let is_blocked = self.has(Entry::Hidden) || self.has(Entry::Fenced) && !self.has(Entry::FenceOpen);
-        let answers = has_address && !is_blocked;
-        if std::mem::replace(&mut self.answers, answers) && !answers {
-            self.silent_since = now;
-        }
+        has_address && !is_blocked
     }
 }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use chinthe_core::timing::Timing;
 use chinthe_core::{
     BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Core, Incarnation, Mac, MemberId,
     Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings, Settings, Time, Tracked, VipId,
@@ -18,6 +19,7 @@ use crate::kernel::Kernel;
 #[derive(Debug, Clone)]
 pub(crate) struct Common {
     pub(crate) interval: Duration,
+    pub(crate) hang_timeout: Duration,
     /// The number of VIPs. They have the same settings.
     pub(crate) vips: usize,
     /// The number of addresses of each VIP.
@@ -55,10 +57,21 @@ pub(crate) struct Common {
 }
 
 impl Common {
+    pub(crate) fn timing(&self) -> Timing {
+        Timing { interval: self.interval, hang_timeout: self.hang_timeout }
+    }
+
+    /// One VIP without service, with the defaults of the program.
+    pub(crate) fn defaults(majority: bool) -> Self {
+        let plain = Self::plain(Duration::from_millis(100));
+        Self { hang_timeout: Duration::from_secs(2), fenced: true, crowd: 6, majority, ..plain }
+    }
+
     /// One VIP without service. The test reports the results of checks.
     pub(crate) fn plain(interval: Duration) -> Self {
         Self {
             interval,
+            hang_timeout: Duration::from_millis(250),
             vips: 1,
             addresses: 1,
             drain_time: None,
@@ -160,7 +173,7 @@ impl Machine {
             clock_stood_until: Time::ZERO,
             link: true,
             back_since: Time::ZERO,
-            kernel: Kernel::new(common.vips),
+            kernel: Kernel::new(common.vips, common.timing()),
             delayed_until: Time::ZERO,
             answered_late_at: Time::ZERO,
             stall: None,
@@ -306,6 +319,7 @@ pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, com
         sync_timeout: if common.gossip.is_some() { SYNC_TIMEOUT } else { Duration::ZERO },
         config: config.to_be_bytes(),
         majority_of: common.majority.then_some(nodes as u16),
+        hang_timeout: common.hang_timeout,
         witness: is_witness,
         expected_peers: if common.one_seed { usize::from(index > 0) } else { nodes - 1 },
         small_cluster_peers: common.crowd,

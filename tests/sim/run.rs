@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::time::Duration;
 
-use chinthe_core::timing::{LONGEST_HOLD, LONGEST_LEASE};
 use chinthe_core::{Placement, ProbeMethod};
 
 use crate::converged::{converged, is_hand_back_delayed};
-use crate::faults::{CLOCK_DIFFERENCE, Faults};
+use crate::faults::{CLOCK_DIFFERENCE, Fault, Faults};
 use crate::machine::{Common, Node};
 use crate::random::Random;
 use crate::trace::Trace;
@@ -33,13 +32,15 @@ pub(crate) enum Features {
     Attacker,
     /// Also draining, many addresses, kernels that are slow or refuse, and stalls between two actions.
     GuardFaults,
+    /// Also other values of `hang_timeout`, and overloaded machines, which stall again and again.
+    Overload,
     /// The VIPs are one group.
     Group,
 }
 
 impl Features {
     /// Everything for VIPs without a group.
-    pub(crate) const ALL: Self = Self::GuardFaults;
+    pub(crate) const ALL: Self = Self::Overload;
 }
 
 /// The result of a run.
@@ -69,9 +70,8 @@ const REACH_DELAY: Duration = Duration::from_secs(3);
 const MOVE_TIME: Duration = Duration::from_millis(200);
 /// The time until all clients send to the holder.
 const CLIENT_TIME: Duration = Duration::from_secs(2);
-/// The shortest and the longest time of a majority's grants.
-const SHORTEST_GRANT: Duration = Duration::from_millis(500);
-const LONGEST_GRANT: Duration = Duration::from_millis(2700);
+/// How long a node that has returned without its backends leaves the VIP to a holder that has them.
+const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Nothing may move for this long at the end. Most runs check a shorter time.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 const SHORT_QUIET_TIME: Duration = Duration::from_secs(2);
@@ -84,6 +84,7 @@ const LARGE_CLUSTERS_SEED: u64 = 0xc0d0_0000;
 const ONE_SEED_SEED: u64 = 0x5eed_0000;
 const DEAD_PORTS_SEED: u64 = 0xdead_0000;
 const GUARD_FAULTS_SEED: u64 = 0x6a4d_0000;
+const OVERLOAD_SEED: u64 = 0x10ad_0000;
 
 /// What is drawn from one seed.
 struct Scenario {
@@ -92,6 +93,8 @@ struct Scenario {
     nodes: Vec<Node>,
     faults: Faults,
     wall_clocks_ahead: Vec<i64>,
+    /// The run goes on as soon as the cluster has converged. That is faster, but would change what the older seeds mean.
+    skips_waits: bool,
 }
 
 impl Scenario {
@@ -140,10 +143,17 @@ impl Scenario {
                 faults.add_guard_faults(&mut guards, &nodes);
             }
         }
+        if features >= Features::Overload {
+            let mut overload = Random::new(seed ^ OVERLOAD_SEED);
+            common.hang_timeout = Duration::from_millis(overload.pick(&[100, 250, 250, 1000, 2000, 2000]));
+            if overload.coin() {
+                faults.add_overload(&mut overload, nodes.len());
+            }
+        }
         if features == Features::Group {
             (common.grouped, common.vips, common.placement) = (true, common.vips.max(2), Placement::Address);
         }
-        Self { seed, common, nodes, faults, wall_clocks_ahead }
+        Self { seed, common, nodes, faults, wall_clocks_ahead, skips_waits: features >= Features::Overload }
     }
 
     /// The additional time that an election can take because of this cluster's settings.
@@ -151,17 +161,29 @@ impl Scenario {
         let common = &self.common;
         let mut time = common.preempt_delay;
         if common.majority {
-            time += SHORTEST_GRANT.max(common.interval * 5).min(LONGEST_GRANT) * 6;
+            time += common.timing().grant() * 6;
         }
         if common.probe_method == ProbeMethod::Timeout {
             // Two nodes whose checks end at the same moment may both have to start again.
-            time += (LONGEST_LEASE + LONGEST_HOLD) * 2;
+            time += common.timing().longest_leftover() * 2;
         }
         if common.gossip.is_some() {
             time += SYNC_TIME;
         }
         // Spread VIPs move one after the other.
         time + (common.interval * 4 + MOVE_TIME) * (common.vips as u32 - 1)
+    }
+
+    /// Lets the [`extra_time`](Self::extra_time) pass, as far as the cluster needs it.
+    fn wait_for_election(&self, world: &mut World) {
+        let end = world.now + self.extra_time();
+        while world.now < end {
+            let is_at_rest = world.invariants.transitions_since(world.now - WARM_UP / 2) == 0;
+            if self.skips_waits && is_at_rest && converged(world).is_ok() {
+                return;
+            }
+            world.run_to(end.min(world.now + MOVE_TIME));
+        }
     }
 
     /// A description of the run for a failure.
@@ -220,8 +242,9 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
         world.run_to(start + at);
         world.start(index);
     }
-    let begin = start + WARM_UP + common.interval * 6 + scenario.extra_time();
-    world.run_to(begin);
+    world.run_to(start + WARM_UP + common.interval * 6);
+    scenario.wait_for_election(world);
+    let begin = world.now;
     converged(world).map_err(|error| format!("before any fault: {error}"))?;
 
     world.network.quality = faults.network;
@@ -236,6 +259,8 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
         // A single node that reaches no backend can't know whether it is isolated, so both results would be right.
         world.backends.fill(true);
         world.machines.iter_mut().for_each(|machine| machine.reaches.fill(true));
+        // Nor can one that reaches no other machine.
+        (0..nodes.len()).for_each(|machine| world.inject(&Fault::Neighbours { machine, reached: true }));
     }
 
     let holders = wait_for_convergence(scenario, world)?;
@@ -259,17 +284,25 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
 fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Option<usize>>, String> {
     let Scenario { common, faults, .. } = scenario;
     let checks = common.check_interval.unwrap_or_default() * (common.rise.max(common.fall) + 1);
-    let limit = LONGEST_LEASE + SETTLE_TIME + common.interval * 10 + checks + scenario.extra_time();
+    let limit = world.timing.longest_lease() + SETTLE_TIME + common.interval * 10 + checks;
     let is_any_barred = (0..world.machines.len()).any(|machine| world.is_barred(machine));
     world.run_to(world.now + faults.overrides_expire_after());
     if common.backends > 0 {
         world.run_to(world.now + REACH_DELAY);
     }
     world.run_to(world.now + limit);
-    if is_any_barred {
-        world.run_to(world.now + BARRED + limit);
+    scenario.wait_for_election(world);
+    if world.machines.iter().any(|machine| machine.reaches.contains(&false)) && converged(world).is_err() {
+        world.run_to(world.now + RETURN_TIME);
     }
-    converged(world).map_err(|error| format!("{limit:?} after the healing: {error}"))
+    if is_any_barred {
+        world.run_to(world.now + BARRED + limit + scenario.extra_time());
+    }
+    if common.damped && converged(world).is_err() {
+        // A delayed hand-back may be due at this very moment.
+        world.run_to(world.now + MOVE_TIME);
+    }
+    converged(world).map_err(|error| format!("after the healing: {error}"))
 }
 
 /// Every client sends to the holder, unless it has missed all of the holder's announcements. Then its entry only changes

@@ -5,7 +5,8 @@
 //!   and `actions` carries out what the cores request. `network`, `gossip` and `client` are the rest.
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes wrong, and `inject` lets
 //!   it happen. `invariants` checks every step, and `converged` the state at the end.
-//! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), and
+//! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), `scale`
+//!   (up to 64 nodes), `overload` (late daemons), `splits` (partly broken networks), and
 //!   `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
@@ -25,9 +26,12 @@ mod invariants_tests;
 mod kernel;
 mod machine;
 mod network;
+mod overload;
 mod random;
 mod replication;
 mod run;
+mod scale;
+mod splits;
 mod sweep;
 mod takeover;
 mod trace;

@@ -90,6 +90,14 @@ const ATTACKER_FAILURES: [u64; 11] = [
     0x01f7_e52a,
 ];
 
+/// Seeds that failed once with [`Features::GuardFaults`]: a daemon that stalled before it had sent its orders killed a working guard.
+const GUARD_FAILURES: [u64; 6] = [0x73d, 0x8b4, 0x8da, 0xd28, 0xdbe, 0x1327];
+
+/// Seeds that failed once with [`Features::Overload`], and what was wrong.
+///
+/// * `0x2e4b`: two holders resigned at the same moment, and each named the other one as its successor.
+const OVERLOAD_FAILURES: [u64; 1] = [0x2e4b];
+
 #[test]
 fn sweep() {
     let seeds = from_environment("SIM_SEEDS").unwrap_or(SEEDS);
@@ -99,7 +107,7 @@ fn sweep() {
     // Two versions of the program with the same behaviour print the same number.
     let traces = outcomes.iter().fold(0_u64, |all, (_, outcome)| all.rotate_left(7) ^ outcome.hash);
     println!("{seeds} seeds: {} failed; traces {traces:#018x}", failures.len());
-    for (seed, outcome) in failures.iter().take(8) {
+    for (seed, outcome) in failures.iter().take(40) {
         let failure = outcome.failure.as_deref().unwrap_or_default();
         println!("seed {seed:#x} ({} nodes): {failure}\n", outcome.nodes);
     }
@@ -123,6 +131,8 @@ fn seeds_that_failed_once_do_not_fail_again() {
         (&GOSSIP_FAILURES[..], Features::Gossip),
         (&RELOAD_FAILURES[..], Features::Reloads),
         (&ATTACKER_FAILURES[..], Features::Attacker),
+        (&GUARD_FAILURES[..], Features::GuardFaults),
+        (&OVERLOAD_FAILURES[..], Features::Overload),
     ] {
         for seed in seeds {
             assert_eq!(run(*seed, features, Trace::silent()).failure, None, "seed {seed:#x}, {features:?}");

@@ -11,20 +11,24 @@ use crate::machine::{Common, Node};
 use crate::trace::Trace;
 use crate::world::World;
 
-const STEP: Duration = Duration::from_millis(1);
+pub(crate) const STEP: Duration = Duration::from_millis(1);
 
 /// Nodes of which the first one has the highest priority and holds the VIP. Their advertisements are not synchronized.
 fn cluster(nodes: usize, seed: u64, majority: bool) -> World {
-    let common = Common { majority, fenced: true, ..Common::plain(Duration::from_millis(100)) };
-    let nodes: Vec<Node> = (0..nodes).map(|index| Node::plain(110 - index as u8)).collect();
-    let mut world = World::new(seed, &nodes, &common, &vec![0; nodes.len()], Trace::silent());
+    cluster_with(nodes, seed, &Common { majority, fenced: true, ..Common::plain(Duration::from_millis(100)) })
+}
+
+/// A [`cluster`] with these settings.
+pub(crate) fn cluster_with(nodes: usize, seed: u64, common: &Common) -> World {
+    let nodes: Vec<Node> = (0..nodes).map(|index| Node::plain(200 - index as u8)).collect();
+    let mut world = World::new(seed, &nodes, common, &vec![0; nodes.len()], Trace::silent());
     for index in 0..nodes.len() {
-        let delay = world.random.up_to(Duration::from_millis(200));
+        let delay = world.random.up_to(Duration::from_secs(1) / nodes.len().max(5) as u32);
         world.run_to(world.now + delay);
         world.start(index);
     }
     world.run_to(world.now + Duration::from_secs(7));
-    assert_eq!(converged(&world), Ok(vec![Some(0)]));
+    assert_eq!(converged(&world), Ok(vec![Some(0); common.vips]));
     world
 }
 
@@ -49,13 +53,13 @@ fn set_split(world: &mut World, split: bool) {
 }
 
 /// Waits for about this long, so that the next fault begins at a random point of the advertisement interval.
-fn wait_about(world: &mut World, time: Duration) {
+pub(crate) fn wait_about(world: &mut World, time: Duration) {
     let time = time + world.random.up_to(Duration::from_millis(200));
     world.run_to(world.now + time);
 }
 
 /// The longest time within the next 3 s during which no node answers for the VIP.
-fn longest_outage(world: &mut World) -> Duration {
+pub(crate) fn longest_outage(world: &mut World) -> Duration {
     let end = world.now + Duration::from_secs(3);
     let (mut answered_at, mut longest) = (world.now, Duration::ZERO);
     while world.now < end {

@@ -71,7 +71,8 @@ impl Trace {
             | Input::OwnAddress(_)
             | Input::GuardIncarnation(_)
             | Input::FenceInstalled
-            | Input::Stalled
+            | Input::GuardRuns(_)
+            | Input::Stalled(_)
             | Input::Advised { .. }
             | Input::Shutdown => self.note(at, || format!("n{} <- {input:?}", machine + 1)),
         }

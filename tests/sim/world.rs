@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, GuardVip, InheritedHold, Report};
+use chinthe_core::timing::Timing;
 use chinthe_core::{Input, Message, Resignation, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
@@ -37,8 +38,8 @@ pub(crate) struct World {
     pub(crate) gossip_random: Random,
     pub(crate) attacker: Attacker,
     pub(crate) common: Common,
-    /// How long a beacon keeps the fence open.
-    pub(crate) fence_time: Duration,
+    pub(crate) timing: Timing,
+    pub(crate) traffic: Traffic,
     /// A guard has given its fence up.
     pub(crate) has_lost_fence: bool,
     pub(crate) network: Network,
@@ -55,6 +56,15 @@ pub(crate) struct World {
     scheduled: u64,
     handled: u64,
     events: BinaryHeap<Reverse<Scheduled>>,
+}
+
+/// What all nodes together have sent.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    /// Datagrams to one node. A beacon counts once for each recipient.
+    pub(crate) messages: usize,
+    /// ARP broadcasts: probes and announcements.
+    pub(crate) broadcasts: usize,
 }
 
 /// An event with its time and its number, which decides between events at the same time.
@@ -224,7 +234,8 @@ impl World {
             network: Network::new(machines.len() + CLIENTS),
             invariants: Invariants::new(machines.len(), common.vips),
             backends: vec![true; common.backends],
-            fence_time: core(0, nodes.len(), &nodes[0], 0, common, Time::ZERO).fence_time(),
+            timing: common.timing(),
+            traffic: Traffic::default(),
             has_lost_fence: false,
             common: common.clone(),
             gossip_random: Random::new(seed ^ GOSSIP_SEED),
@@ -362,7 +373,7 @@ impl World {
         let count = if self.common.witness == Some(index) { 0 } else { self.common.vips };
         let vips = (0..count).map(vip_id).map(vip).collect();
         let (id, local) = (self.new_process(), self.machines[index].clock.local(at));
-        self.machines[index].guard = Some(Box::new(GuardProcess::new(id, vips, at, local)));
+        self.machines[index].guard = Some(Box::new(GuardProcess::new(id, vips, self.timing, at, local)));
         self.daemon_mut(index).guard = Some(id);
         self.handle(index, Input::GuardIncarnation(incarnation(id)));
     }
@@ -379,7 +390,7 @@ impl World {
                 if let (true, Some(daemon)) = (machine.is_connected(), &mut machine.daemon)
                     && daemon.datagrams.len() < SOCKET_BUFFER
                 {
-                    daemon.datagrams.push_back(datagram);
+                    daemon.datagrams.push_back((datagram, machine.clock.local(self.now)));
                     self.run_daemon(to);
                 }
             }
@@ -531,6 +542,7 @@ impl World {
         if from == to || to >= self.machines.len() || is_blocked {
             return;
         }
+        self.traffic.messages += 1;
         let datagram = Datagram { from, to, incarnation, counter, payload: Rc::clone(payload) };
         for delay in self.network.transport(from, to, &mut self.random).into_iter().flatten() {
             self.schedule_in(delay, Event::Datagram { to, datagram: datagram.clone() });

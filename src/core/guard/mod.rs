@@ -11,12 +11,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, LONGEST_LEASE, SLOW_KERNEL};
+use crate::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, Timing};
 use crate::{Mac, Resignation, Time, VipId};
 
 use self::vip::Hold;
 
-pub use self::protocol::{GuardVip, InheritedHold, OldHolders, Part, Report, VipOrder, VipReport};
+pub use self::protocol::{
+    GuardVip, InheritedHold, OldHolders, Part, ProbeTarget, Report, VipOrder, VipReport,
+};
 pub use self::vip::{GuardedVip, count_recent};
 
 /// The resignations of a dead daemon are repeated after these pauses, in case a datagram is lost.
@@ -87,7 +89,7 @@ pub enum Action {
 
     /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`].
     InstallFence,
-    /// Puts the fence around VIPs, and opens it as a beacon would.
+    /// Puts the fence around VIPs, and opens it for [`GuardedVip::fence_open_for`].
     OpenFence(Vec<usize>),
     /// Lets the kernel drop all packets from and to VIPs.
     CloseFence(Vec<usize>),
@@ -102,8 +104,8 @@ pub enum Action {
     ReadAnswers,
     /// Sends ICMP echo requests to a range of a VIP's addresses.
     Ping(usize, Range<usize>),
-    /// Sends ARP or ND probes for a range of a VIP's addresses to all machines, and to this one.
-    Probe(usize, Range<usize>, Option<Mac>),
+    /// Sends ARP or ND probes for a range of a VIP's addresses.
+    Probe(usize, Range<usize>, ProbeTarget),
     /// Sends resignations to the other nodes, in the daemon's name.
     Resign(Vec<Resignation>),
     /// Waits for this time.
@@ -116,7 +118,7 @@ pub enum Action {
 #[derive(Debug)]
 enum Step {
     Act(Action),
-    Probe(usize, Option<Mac>),
+    Probe(usize, ProbeTarget),
     ReportProbed(usize),
     Announce,
     Renew,
@@ -129,7 +131,6 @@ enum Step {
     AddressesAdded {
         vips: Vec<usize>,
         drained: Vec<usize>,
-        opened_at: Time,
     },
     Confirm(Vec<usize>),
     ReportRefused(Vec<usize>),
@@ -171,6 +172,7 @@ enum Reason {
 /// The state of one guard process.
 #[derive(Debug)]
 pub struct Guard {
+    timing: Timing,
     vips: Vec<GuardedVip>,
     /// What is decided. It comes before all steps.
     actions: VecDeque<Action>,
@@ -186,9 +188,13 @@ pub struct Guard {
 
 impl Guard {
     /// A guard that starts. It continues the inherited holds, and removes the addresses of all other VIPs.
-    pub fn new(vips: Vec<GuardVip>, now: Time) -> Self {
+    pub fn new(vips: Vec<GuardVip>, timing: Timing, now: Time) -> Self {
         let mut guard = Self {
-            vips: vips.into_iter().map(|vip| GuardedVip::new(vip, now)).collect(),
+            timing,
+            vips: vips
+                .into_iter()
+                .map(|vip| GuardedVip::new(vip, now + timing.shortest_lease(), now))
+                .collect(),
             actions: VecDeque::new(),
             steps: VecDeque::new(),
             refused: Vec::new(),
@@ -203,6 +209,11 @@ impl Guard {
             Step::Inherited(inherited),
         ]);
         guard
+    }
+
+    /// How long leases and rules last.
+    pub fn timing(&self) -> Timing {
+        self.timing
     }
 
     /// The VIPs, in the order of the configuration.
@@ -226,7 +237,11 @@ impl Guard {
                 // A hold whose lease is not renewed ends on its own.
                 let (leased_at, vips) = self.renewal.take().unwrap_or_default();
                 for vip in without(&vips, &refused) {
-                    self.vips[vip].hold.iter_mut().for_each(|hold| hold.lease_renewed(leased_at));
+                    let (hold, leased_until) =
+                        (self.vips[vip].hold.as_mut(), leased_at + self.timing.shortest_lease());
+                    if let Some(report) = hold.and_then(|hold| hold.lease_renewed(leased_until, now)) {
+                        self.report(vip, report);
+                    }
                 }
             }
             Event::MoveRulesRefused => {
@@ -289,13 +304,13 @@ impl Guard {
     /// Renews holds at once. All releases are carried out together, and so are all new holds: otherwise one of them could end
     /// while the guard is busy with the others.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
-        let (mut released, mut new) = (BTreeMap::new(), Vec::<NewHold>::new());
+        let (mut released, mut new, mut opened) = (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
         for (id, order) in orders {
             // After a reload the daemon can have VIPs that only the next guard gets.
             let Some(at) = self.vips.iter().position(|vip| vip.config.id == id) else { continue };
             let vip = &mut self.vips[at];
             match order {
-                VipOrder::Hold { until, term, old_holders } => {
+                VipOrder::Hold { until, term, old_holders, opens_fence } => {
                     if std::mem::replace(&mut vip.old_holders, old_holders) != old_holders
                         && vip.hold.is_some()
                     {
@@ -305,6 +320,7 @@ impl Guard {
                     match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
                         Some(hold) if now < hold.until() => {
                             hold.renew(until, term);
+                            opened.extend(opens_fence.then_some(at));
                             self.actions.push_back(Action::Report(Report::Vip(id, hold.report())));
                         }
                         // A renewal after the deadline has no effect. The guard is about to remove the addresses.
@@ -321,19 +337,20 @@ impl Guard {
                 }
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
                 // `Probed` tells the daemon that it has got all replies so far.
-                VipOrder::Probe { mac } => {
-                    self.steps.extend([Step::Act(Action::ReadAnswers), Step::Probe(at, mac)]);
+                VipOrder::Probe(target) => {
+                    self.steps.extend([Step::Act(Action::ReadAnswers), Step::Probe(at, target)]);
                 }
             }
         }
         self.steps.extend((!released.is_empty()).then_some(Step::Release(released)));
+        self.steps.extend((!opened.is_empty()).then_some(Step::OpenFence(opened)));
         self.steps.extend((!new.is_empty()).then_some(Step::Start(new)));
     }
 
     fn take_step(&mut self, step: Step, now: Time) {
         match step {
             Step::Act(action) => self.actions.push_back(action),
-            Step::Probe(vip, mac) => self.probe(vip, mac, now),
+            Step::Probe(vip, target) => self.probe(vip, target, now),
             Step::ReportProbed(vip) => {
                 let competitors = self.vips[vip].take_competitors(now);
                 self.report(vip, VipReport::Probed { competitors });
@@ -349,14 +366,12 @@ impl Guard {
             Step::Start(new) => self.start(new, now),
             // If a hold has ended meanwhile, another node may have the VIP.
             Step::OpenFence(vips) => self.act_for(self.held(&vips, now), Action::OpenFence),
-            Step::FenceOpened(vips) => self.add_addresses(self.held(&vips, now), now),
+            Step::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
             Step::AddAddresses(vips) => {
                 self.refused.clear();
                 self.act_for(self.held(&vips, now), Action::AddAddresses);
             }
-            Step::AddressesAdded { vips, drained, opened_at } => {
-                self.finish_start(&vips, drained, opened_at, now);
-            }
+            Step::AddressesAdded { vips, drained } => self.finish_start(&vips, drained),
             Step::Confirm(vips) => {
                 for vip in self.held(&vips, now) {
                     if let Some(report) = self.vips[vip].hold.as_mut().map(|hold| hold.confirm(now)) {
@@ -397,11 +412,11 @@ impl Guard {
         }
     }
 
-    fn probe(&mut self, vip: usize, mac: Option<Mac>, now: Time) {
+    fn probe(&mut self, vip: usize, target: ProbeTarget, now: Time) {
         let count = self.vips[vip].config.addresses.len();
         let ranges =
             (0..count).step_by(ADDRESSES_PER_ACTION).map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
-        let probes = ranges.clone().map(|range| Step::Act(Action::Probe(vip, range, mac)));
+        let probes = ranges.clone().map(|range| Step::Act(Action::Probe(vip, range, target)));
         self.then(probes.chain([Step::ReportProbed(vip)]));
         if self.vips[vip].take_ping(now) {
             self.then(ranges.map(|range| Step::Act(Action::Ping(vip, range))));
@@ -443,7 +458,11 @@ impl Guard {
                 self.report(vip, VipReport::Released);
             } else if now >= until {
                 self.report(vip, VipReport::Expired);
-            } else if self.vips[vip].hold.replace(Hold::new(until, term, now)).is_none() {
+            } else if self.vips[vip]
+                .hold
+                .replace(Hold::new(until, term, now + self.timing.shortest_lease(), now))
+                .is_none()
+            {
                 vips.push(vip);
             }
         }
@@ -453,23 +472,20 @@ impl Guard {
         }
     }
 
-    fn add_addresses(&mut self, vips: Vec<usize>, now: Time) {
+    fn add_addresses(&mut self, vips: Vec<usize>) {
         let drained = self.stop_draining(&vips);
         // The first packets of the old holder's connections come with those of new clients.
         self.actions.push_back(Action::UpdateMoveRules);
-        self.then([Step::AddAddresses(vips.clone()), Step::AddressesAdded { vips, drained, opened_at: now }]);
+        self.then([Step::AddAddresses(vips.clone()), Step::AddressesAdded { vips, drained }]);
     }
 
-    fn finish_start(&mut self, vips: &[usize], drained: Vec<usize>, opened_at: Time, now: Time) {
+    fn finish_start(&mut self, vips: &[usize], drained: Vec<usize>) {
         let refused = std::mem::take(&mut self.refused);
         let added = without(vips, &refused);
         // Steps are planned from the last to the first.
         self.then([Step::Remove(refused, Reason::Refused), Step::EndOverdueHolds]);
         self.remove_from_loopback(drained);
-        self.then([Step::Confirm(added.clone()), Step::Act(Action::SendReports), Step::Announce]);
-        if now.since(opened_at) > SLOW_KERNEL {
-            self.then([Step::OpenFence(added)]);
-        }
+        self.then([Step::Confirm(added), Step::Act(Action::SendReports), Step::Announce]);
     }
 
     fn release(&mut self, released: &BTreeMap<usize, bool>, now: Time) {
@@ -544,7 +560,9 @@ impl Guard {
 
     /// Returns the VIPs that the kernel has refused to remove. It can keep them until their leases end.
     fn take_lingering(&mut self, now: Time) -> Vec<usize> {
-        self.refused.iter().for_each(|vip| self.vips[*vip].lingers_until = Some(now + LONGEST_LEASE));
+        self.refused
+            .iter()
+            .for_each(|vip| self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease()));
         std::mem::take(&mut self.refused)
     }
 

@@ -44,14 +44,29 @@ pub enum VipOrder {
         term: u32,
         /// They get the packets of connections that this node does not have.
         old_holders: OldHolders,
+        /// Keep the fence open until the end of the renewed hold, because no beacon does.
+        opens_fence: bool,
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
     Release { drain: bool },
     /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just begun starts again.
     Announce { restart: bool },
-    /// Send an ARP or ND probe for each address to all machines on the network, and to the machine `mac`. The guard
-    /// answers `Probed`, after it has reported all replies so far.
-    Probe { mac: Option<Mac> },
+    /// Send an ARP or ND probe for each address. The guard answers `Probed`, after it has reported all replies so far.
+    Probe(ProbeTarget),
+}
+
+/// The recipients of a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeTarget {
+    /// The machine that gets a probe of its own.
+    pub mac: Option<Mac>,
+    /// All machines on the network get a probe.
+    pub is_broadcast: bool,
+}
+
+impl ProbeTarget {
+    /// One broadcast.
+    pub const ALL: Self = Self { mac: None, is_broadcast: true };
 }
 
 /// The nodes that held a VIP before and still have open connections through it, by their link-layer addresses. Each one gets a copy

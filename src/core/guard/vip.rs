@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::protocol::{GuardVip, OldHolders, VipReport};
-use crate::timing::{SHORTEST_LEASE, margin};
+use crate::timing::FENCE_MARGIN;
 use crate::{Mac, Time};
 
 /// How long packets for a VIP can arrive after it has left this node.
@@ -69,10 +69,12 @@ pub struct GuardedVip {
 }
 
 impl GuardedVip {
-    pub(super) fn new(config: GuardVip, now: Time) -> Self {
+    pub(super) fn new(config: GuardVip, leased_until: Time, now: Time) -> Self {
         let continued = config.inherited.filter(|inherited| now < inherited.until);
         Self {
-            hold: config.inherited.map(|inherited| Hold::new(inherited.until, inherited.term, now)),
+            hold: config
+                .inherited
+                .map(|inherited| Hold::new(inherited.until, inherited.term, leased_until, now)),
             ended_term: None,
             is_draining: false,
             left_at: None,
@@ -106,15 +108,13 @@ impl GuardedVip {
         self.is_draining || self.left_at.is_some() || self.old_holders.macs().next().is_some()
     }
 
-    /// How long a new fence is open for the VIP; `None` if the VIP needs no fence. `timeout` is the time that a beacon gives, and
-    /// that a hold gets if it `is_new`.
-    pub fn fence_open_for(&self, is_new: bool, timeout: Duration, now: Time) -> Option<Duration> {
+    /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no fence.
+    pub fn fence_open_for(&self, now: Time) -> Option<Duration> {
         Some(match self.hold.as_ref()?.until.since(now) {
             // The kernel still has the addresses, and another node may have them too.
             Duration::ZERO => Duration::ZERO,
-            _ if is_new => timeout,
             // The fence closes a little after the end of the hold, as it does with beacons.
-            left => (left + margin(left)).min(timeout),
+            left => left + FENCE_MARGIN,
         })
     }
 
@@ -198,6 +198,8 @@ pub fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize
 pub(super) struct Hold {
     /// The deadline: the guard removes the addresses then, unless the daemon renews the hold.
     until: Time,
+    /// The deadline that the daemon has ordered. It is later than `until` if the lease is too short for it.
+    ordered_until: Time,
     /// The term of the election that the hold belongs to.
     pub(super) term: u32,
     pub(super) announcements: Announcements,
@@ -208,11 +210,10 @@ pub(super) struct Hold {
 }
 
 impl Hold {
-    /// A new hold. The kernel adds the addresses after `now`.
-    pub(super) fn new(until: Time, term: u32, now: Time) -> Self {
-        let leased_until = now + SHORTEST_LEASE;
-        let until = until.min(leased_until);
-        Self { until, term, announcements: Announcements::start(now), leased_until, closed_checks: 0 }
+    /// A new hold. The kernel adds the addresses after `now`, and keeps them until `leased_until`.
+    pub(super) fn new(ordered_until: Time, term: u32, leased_until: Time, now: Time) -> Self {
+        let (until, announcements) = (ordered_until.min(leased_until), Announcements::start(now));
+        Self { until, ordered_until, term, announcements, leased_until, closed_checks: 0 }
     }
 
     /// The kernel has added the addresses.
@@ -227,7 +228,8 @@ impl Hold {
 
     /// Moves the deadline to `until`, but never back, and not beyond the end of the lease.
     pub(super) fn renew(&mut self, until: Time, term: u32) {
-        self.until = self.until.max(until.min(self.leased_until));
+        self.ordered_until = self.ordered_until.max(until);
+        self.until = self.ordered_until.min(self.leased_until);
         self.term = term;
     }
 
@@ -235,9 +237,13 @@ impl Hold {
         VipReport::Held { until: self.until, term: self.term }
     }
 
-    /// The kernel has renewed the lease; the request was made at `leased_at`.
-    pub(super) fn lease_renewed(&mut self, leased_at: Time) {
-        self.leased_until = self.leased_until.max(leased_at + SHORTEST_LEASE);
+    /// The kernel has renewed the lease. Returns a report if the old lease had shortened the hold, as it does after a stall.
+    pub(super) fn lease_renewed(&mut self, leased_until: Time, now: Time) -> Option<VipReport> {
+        self.leased_until = self.leased_until.max(leased_until);
+        (now < self.until && self.until < self.ordered_until).then(|| {
+            self.renew(self.ordered_until, self.term);
+            self.report()
+        })
     }
 
     /// Takes the result of a check of the fence. True if the fence blocks the VIP.
@@ -298,7 +304,7 @@ mod tests {
         let (addresses, subnets, interface) = Default::default();
         let config =
             GuardVip { id: crate::VipId(1), addresses, subnets, is_owner: false, interface, inherited: None };
-        GuardedVip::new(config, START)
+        GuardedVip::new(config, after(1900), START)
     }
 
     fn after(milliseconds: u64) -> Time {
@@ -307,23 +313,25 @@ mod tests {
 
     #[test]
     fn a_renewal_moves_the_deadline_forward_up_to_the_end_of_the_lease() {
-        let mut hold = Hold::new(after(300), 1, START);
+        let mut hold = Hold::new(after(300), 1, after(1900), START);
         hold.renew(after(400), 2);
         assert_eq!(hold.report(), VipReport::Held { until: after(400), term: 2 });
         hold.renew(after(350), 2);
         assert_eq!(hold.until(), after(400), "an earlier deadline changes nothing");
         hold.renew(after(10_000), 2);
-        assert_eq!(hold.until(), START + SHORTEST_LEASE);
-        hold.lease_renewed(after(500));
-        hold.renew(after(10_000), 2);
-        assert_eq!(hold.until(), after(500) + SHORTEST_LEASE);
+        assert_eq!(hold.until(), after(1900));
+        assert_eq!(
+            hold.lease_renewed(after(2400), after(500)),
+            Some(VipReport::Held { until: after(2400), term: 2 })
+        );
+        assert_eq!(hold.lease_renewed(after(4300), after(2400)), None, "a hold that has ended stays so");
     }
 
     #[test]
     fn a_vip_is_not_held_from_its_deadline_on() {
         let mut vip = vip();
         assert!(!vip.is_held(START));
-        vip.hold = Some(Hold::new(after(300), 1, START));
+        vip.hold = Some(Hold::new(after(300), 1, after(1900), START));
         assert!(vip.is_held(after(299)));
         assert!(!vip.is_held(after(300)));
     }

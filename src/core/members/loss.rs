@@ -53,6 +53,10 @@ impl Losses {
 
     /// The loss in one direction, per mille.
     pub(super) fn per_mille(&self) -> u32 {
+        if self.is_measured() && self.arrived.trailing_ones() >= self.count {
+            // The usual case. Each vacancy check asks for each member.
+            return 0;
+        }
         if self.is_measured() {
             self.lost(SHORT_WINDOW) * 1000 / SHORT_WINDOW
         } else {

@@ -4,12 +4,15 @@
 //! advertises:
 //!
 //! ```text
-//!             1.5 intervals             4 intervals            10 minutes
+//!             1.5 intervals             hang_timeout           10 minutes
 //!    Alive -----------------> Suspect ---------------> Dead --------------> removed
 //!
 //!    any state -- its guard resigns in its name ------> Dead
 //!    any state -- it advertises that it is leaving ---> Left ----> removed after 1 minute
 //! ```
+//!
+//! A member is dead after four intervals at the earliest. An election waits no longer than that for it, whatever its `hang_timeout`: only
+//! a [responsive](Member::is_responsive) member has a turn, and has to answer a claim.
 //!
 //! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead, hangs or can't reach the
 //! network.
@@ -35,8 +38,8 @@ use super::transition::VipState;
 
 /// A member is suspect after this many half intervals of silence.
 const SUSPECT_HALF_INTERVALS: u32 = 3;
-/// A member is dead after this many intervals of silence.
-const DEAD_INTERVALS: u32 = 4;
+/// A member is not responsive after this many intervals of silence.
+const RESPONSIVE_INTERVALS: u32 = 4;
 /// A member that was silent for this many intervals is treated as returning: it may not know yet that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
 /// The connections of a member may continue although its advertisements are missing for this long.
@@ -54,7 +57,19 @@ const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 pub struct Members {
     /// Sorted by id. Every input leads to several passes, which are much faster over a list than over a map.
     members: Vec<(MemberId, Member)>,
+    /// What every decision asks about each VIP. With it, a node at rest does no work per VIP and member.
+    summaries: BTreeMap<VipId, VipSummary>,
     revision: u64,
+}
+
+/// What all members together advertise about one VIP.
+#[derive(Debug, Clone, Default)]
+struct VipSummary {
+    highest_term: u32,
+    /// The positions of the members that advertise it as active.
+    active: Vec<usize>,
+    /// A member reaches a machine on the VIP's network.
+    has_neighbour: bool,
 }
 
 /// One other node.
@@ -64,6 +79,9 @@ pub struct Member {
     incarnation: Incarnation,
     /// When any advertisement arrived, even an old one.
     last_seen_at: Time,
+    /// The times that follow from that arrival. Every decision compares them for each member.
+    suspect_at: Time,
+    unresponsive_at: Time,
     /// The newest advertisement, and when it arrived.
     advertisement: Advertisement,
     advertised_at: Time,
@@ -94,7 +112,7 @@ impl Members {
         {
             // A beacon repeats the latest advertisement. An older one can be a recording, which says nothing about now.
             if advertisement.sequence == member.advertisement.sequence {
-                member.last_seen_at = now;
+                member.record_arrival(now);
             }
             member.losses = losses;
             return false;
@@ -105,27 +123,49 @@ impl Members {
             if vip.state == VipState::Active && resigned.get(&vip.vip).is_some_and(|term| vip.term <= *term) {
                 vip.state = VipState::Backup;
             }
+            // A restarted node sends none until its guard has started. Meanwhile its kernel can still have the VIP.
+            if vip.mac == Mac::default() {
+                vip.mac = self.advertised(id, vip.vip).map_or(vip.mac, |before| before.mac);
+            }
         }
         // `Member::advertised` searches them often.
         advertisement.vips.sort_unstable_by_key(|vip| vip.vip);
-        let member = Member {
+        let mut member = Member {
             address,
             incarnation,
             last_seen_at: now,
+            suspect_at: now,
+            unresponsive_at: now,
             advertisement,
             advertised_at: now,
             losses,
             resigned,
             confirmed_dead: false,
         };
-        if self.get(id).is_none_or(|before| member.differs_from(before)) {
-            self.revision += 1;
-        }
+        member.record_arrival(now);
+        let differs = self.get(id).is_none_or(|before| member.differs_from(before));
         match self.position(id) {
             Ok(index) => self.members[index].1 = member,
             Err(index) => self.members.insert(index, (id, member)),
         }
+        if differs {
+            self.summarize();
+        }
         true
+    }
+
+    /// Follows a change of the members or of their advertisements.
+    fn summarize(&mut self) {
+        self.revision += 1;
+        self.summaries.clear();
+        for (position, (_, member)) in self.members.iter().enumerate() {
+            for vip in &member.advertisement.vips {
+                let summary = self.summaries.entry(vip.vip).or_default();
+                summary.highest_term = summary.highest_term.max(vip.term);
+                summary.active.extend((vip.state == VipState::Active).then_some(position));
+                summary.has_neighbour |= vip.neighbour.is_some();
+            }
+        }
     }
 
     /// Stores that a member has released a VIP. Returns `false` if it advertises a later term, or not this VIP.
@@ -184,7 +224,9 @@ impl Members {
         };
         let removed: Vec<_> =
             self.members.extract_if(.., is_expired).map(|(id, member)| (id, member.address)).collect();
-        self.revision += removed.len() as u64;
+        if !removed.is_empty() {
+            self.summarize();
+        }
         removed
     }
 
@@ -225,6 +267,18 @@ impl Members {
         self.iter().filter(move |(_, member)| member.is_present(now))
     }
 
+    /// The [responsive](Member::is_responsive) members, in the order of their ids.
+    pub(super) fn responsive(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.iter().filter(move |(_, member)| member.is_responsive(now))
+    }
+
+    /// How many members are candidates for a VIP or hold one, by their last advertisements.
+    pub(super) fn count_ready(&self) -> usize {
+        let is_ready =
+            |member: &&Member| member.advertisement.vips.iter().any(|vip| vip.state != VipState::Initialize);
+        self.values().filter(is_ready).count()
+    }
+
     /// When this node last received each member's advertisement, for its own advertisement.
     pub fn last_seen(&self, now: Time) -> Vec<LastSeen> {
         self.iter()
@@ -239,14 +293,38 @@ impl Members {
 
     /// All members that advertise a VIP, and what they advertise about it.
     fn advertising(&self, vip: VipId) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
-        self.iter().filter_map(move |(id, member)| Some((id, member, member.advertised(vip)?)))
+        // Members with the same configuration have the VIP at the same position.
+        let mut position = 0;
+        self.iter().filter_map(move |(id, member)| {
+            let vips = &member.advertisement.vips;
+            if vips.get(position).is_none_or(|found| found.vip != vip) {
+                position = vips.binary_search_by_key(&vip, |advertised| advertised.vip).ok()?;
+            }
+            Some((id, member, &vips[position]))
+        })
+    }
+
+    /// The members that advertise a VIP as active.
+    fn active(&self, vip: VipId) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
+        let positions = self.summaries.get(&vip).into_iter().flat_map(|summary| &summary.active);
+        positions.filter_map(move |position| {
+            let (id, member) = self.members.get(*position)?;
+            // A resignation may have arrived since the advertisement.
+            Some((*id, member, member.advertised(vip).filter(|vip| vip.state == VipState::Active)?))
+        })
+    }
+
+    /// A machine on the VIP's network that an alive holder or candidate reaches.
+    pub(super) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
+        self.summaries.get(&vip).filter(|summary| summary.has_neighbour)?;
+        self.holders_and_candidates(vip, now).find_map(|(_, _, vip)| vip.neighbour)
     }
 
     /// The member whose last advertisement says that it holds the VIP, even if it is dead by now. Of several: an alive one,
     /// then the one with the latest term.
     pub fn holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
-        self.advertising(vip)
-            .filter(|(_, member, vip)| vip.state == VipState::Active && !member.advertisement.leaving)
+        self.active(vip)
+            .filter(|(_, member, _)| !member.advertisement.leaving)
             .max_by_key(|(_, member, vip)| {
                 (member.is_alive(now), vip.term, vip.effective_priority, member.address)
             })
@@ -268,7 +346,7 @@ impl Members {
     ///
     /// Packets of the holder, or of a dead holder's kernel, can reach some nodes only.
     pub(super) fn report_holder(&self, vip: VipId, me: MemberId, now: Time) -> bool {
-        self.alive_or_suspect(now).any(|(_, member)| {
+        self.responsive(now).any(|(_, member)| {
             let address_answers = member.advertised(vip).is_some_and(|vip| vip.address_answered);
             address_answers && member.is_alive(now) || self.holder_reported_by(member, vip, me, now).is_some()
         })
@@ -284,8 +362,10 @@ impl Members {
     ) -> Option<MemberId> {
         let holder = member.advertised(vip)?.reported_holder.filter(|holder| holder.member != me)?;
         // The member's report is outdated if it has not received the holder lately.
-        member.recent_sequence_of(holder.member, now)?;
-        (!self.has_resigned(holder.member, vip, holder.term)).then_some(holder.member)
+        let (seen_at, _) = member.last_receipt_from(holder.member)?;
+        let interval = self.get(holder.member).unwrap_or(member).advertisement.interval;
+        (now.since(seen_at) < suspect_after(interval) && !self.has_resigned(holder.member, vip, holder.term))
+            .then_some(holder.member)
     }
 
     /// What a member's newest advertisement contains about a VIP.
@@ -296,10 +376,7 @@ impl Members {
     /// How many alive members advertise that they hold the VIP, and which of them keeps it after a conflict: the one with
     /// the highest priority, then with the highest address.
     pub fn other_holders(&self, vip: VipId, now: Time) -> (Option<Holder>, usize) {
-        let holders = || {
-            self.advertising(vip)
-                .filter(|(_, member, vip)| vip.state == VipState::Active && member.is_alive(now))
-        };
+        let holders = || self.active(vip).filter(|(_, member, _)| member.is_alive(now));
         let best = holders().max_by_key(|(_, member, vip)| (vip.effective_priority, member.address));
         (best.map(|(id, _, vip)| Holder { member: id, term: vip.term }), holders().count())
     }
@@ -314,14 +391,14 @@ impl Members {
             .filter(move |(_, member, vip)| vip.state != VipState::Initialize && member.is_alive(now))
     }
 
-    /// The members that could take the VIP over: alive or suspect, and candidates for it.
+    /// The members that could take the VIP over: responsive, and candidates for it.
     pub fn candidates(
         &self,
         vip: VipId,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
         self.advertising(vip)
-            .filter(move |(_, member, vip)| vip.state == VipState::Backup && member.is_present(now))
+            .filter(move |(_, member, vip)| vip.state == VipState::Backup && member.is_responsive(now))
     }
 
     /// The alive members that are not candidates for the VIP yet.
@@ -336,7 +413,7 @@ impl Members {
 
     /// The highest term of the VIP that any member has advertised.
     pub fn highest_term(&self, vip: VipId) -> u32 {
-        self.advertising(vip).map(|(_, _, vip)| vip.term).max().unwrap_or(0)
+        self.summaries.get(&vip).map_or(0, |summary| summary.highest_term)
     }
 
     /// Whether `mac` is the link-layer address with which a member answers for the VIP.
@@ -346,7 +423,7 @@ impl Members {
 
     /// Whether `mac` is the link-layer address with which a member answers for the VIP, and the member is not silent.
     pub fn is_connected_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
-        self.advertising(vip).any(|(_, member, vip)| vip.mac == mac && member.is_present(now))
+        self.advertising(vip).any(|(_, member, vip)| vip.mac == mac && member.is_responsive(now))
     }
 
     /// How many alive members exchange advertisements with a member in both directions, by their latest reports.
@@ -367,16 +444,19 @@ impl Members {
     }
 
     /// The highest packet loss, per mille, that members' reports show for the advertisements that `me` sends every
-    /// `interval`. Losses that have just begun may show here first.
-    pub fn reported_packet_loss(&self, me: MemberId, interval: Duration, now: Time) -> u32 {
+    /// `interval` since `sent_since`. Losses that have just begun may show here first.
+    pub fn reported_packet_loss(&self, me: MemberId, interval: Duration, sent_since: Time, now: Time) -> u32 {
         let recent = self.values().filter(|member| now.since(member.last_seen_at) < LOSS_WINDOW);
-        recent.map(|member| loss_of_run(member.missed_advertisements(me, interval))).max().unwrap_or(0)
+        recent
+            .map(|member| loss_of_run(member.missed_advertisements(me, interval, sent_since)))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Whether there is a node that an alive member has recently seen, but this node never has.
     pub fn has_unseen_node(&self, me: MemberId, now: Time) -> bool {
         self.alive(now).any(|(_, member)| {
-            let recent = member.advertisement.interval * DEAD_INTERVALS;
+            let recent = member.advertisement.interval * RESPONSIVE_INTERVALS;
             let mut seen = member.advertisement.last_seen.iter().filter(|seen| seen.age < recent);
             seen.any(|seen| seen.member != me && self.get(seen.member).is_none())
         })
@@ -386,10 +466,11 @@ impl Members {
     /// node receives nothing.
     pub fn has_unreachable_node_above(&self, me: MemberId, address: IpAddr, now: Time) -> bool {
         let is_unreachable = |id: MemberId| {
-            self.get(id).is_none_or(|m| m.state(now) == MemberState::Dead && !m.confirmed_dead)
+            self.get(id)
+                .is_none_or(|m| !m.is_responsive(now) && !m.advertisement.leaving && !m.confirmed_dead)
         };
         self.values().any(|member| {
-            let recent = member.advertisement.interval * DEAD_INTERVALS;
+            let recent = member.advertisement.interval * RESPONSIVE_INTERVALS;
             member.advertisement.last_seen.iter().any(|seen| {
                 seen.member != me
                     && seen.address > address
@@ -399,15 +480,15 @@ impl Members {
         })
     }
 
-    /// Whether there are members, and all of them have left or are dead.
+    /// Whether there are members, and none of them is responsive.
     pub fn all_gone(&self, now: Time) -> bool {
-        !self.members.is_empty() && self.values().all(|member| member.state(now) >= MemberState::Dead)
+        !self.members.is_empty() && self.values().all(|member| !member.is_responsive(now))
     }
 
     /// Whether all members are gone, and at least one of them disappeared without a resignation.
     pub fn all_lost(&self, now: Time) -> bool {
         let is_lost = |member: &Member| member.state(now) == MemberState::Dead && !member.confirmed_dead;
-        self.all_gone(now) && self.values().any(is_lost)
+        self.alive_or_suspect(now).next().is_none() && self.values().any(is_lost)
     }
 }
 
@@ -471,10 +552,11 @@ impl Member {
     }
 
     /// How many advertisements of `other`, one each `interval`, the member had missed in a row when it sent its newest one.
-    fn missed_advertisements(&self, other: MemberId, interval: Duration) -> u64 {
+    fn missed_advertisements(&self, other: MemberId, interval: Duration, sent_since: Time) -> u64 {
         let Some((seen_at, _sequence)) = self.last_receipt_from(other) else { return 0 };
         // The next advertisement was due after one interval, and may have been half an interval late.
-        let half_intervals = self.advertised_at.since(seen_at).as_nanos() * 2 / interval.as_nanos().max(1);
+        let half_intervals =
+            self.advertised_at.since(seen_at.max(sent_since)).as_nanos() * 2 / interval.as_nanos().max(1);
         u64::try_from(half_intervals.saturating_sub(1) / 2).unwrap_or(u64::MAX)
     }
 
@@ -486,17 +568,28 @@ impl Member {
 
     /// When the member becomes suspect if it stays silent.
     pub fn suspect_at(&self) -> Time {
-        self.last_seen_at + suspect_after(self.advertisement.interval)
+        self.suspect_at
+    }
+
+    fn record_arrival(&mut self, at: Time) {
+        self.last_seen_at = self.last_seen_at.max(at);
+        self.suspect_at = self.last_seen_at + suspect_after(self.advertisement.interval);
+        self.unresponsive_at = self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
     }
 
     /// Whether the member's state is `Alive`.
     pub fn is_alive(&self, now: Time) -> bool {
-        self.state(now) == MemberState::Alive
+        now < self.suspect_at && self.is_responsive(now)
     }
 
     /// Whether the member's state is `Alive` or `Suspect`.
     pub fn is_present(&self, now: Time) -> bool {
         self.state(now) <= MemberState::Suspect
+    }
+
+    /// Whether the member runs, and has advertised within four of its intervals.
+    pub(super) fn is_responsive(&self, now: Time) -> bool {
+        now < self.unresponsive_at && !self.confirmed_dead && !self.advertisement.leaving
     }
 
     /// The member's state.
@@ -507,7 +600,7 @@ impl Member {
             MemberState::Dead
         } else if now < self.suspect_at() {
             MemberState::Alive
-        } else if now < self.last_seen_at + self.advertisement.interval * DEAD_INTERVALS {
+        } else if now < self.unresponsive_at.max(self.last_seen_at + self.advertisement.hang_timeout) {
             MemberState::Suspect
         } else {
             MemberState::Dead
@@ -525,10 +618,11 @@ impl Member {
     }
 }
 
-/// What an advertisement contains about the VIPs, without the time that has passed since the last success.
+/// What an advertisement contains about the VIPs, without the times that grow by themselves.
 fn vips_without_ages(advertisement: &Advertisement) -> impl Iterator<Item = VipAdvertisement> {
     let without_age = |vip: &VipAdvertisement| VipAdvertisement {
         backends_reached_ago: vip.backends_reached_ago.map(|_| Duration::ZERO),
+        held_for: Duration::ZERO,
         ..*vip
     };
     advertisement.vips.iter().map(without_age)

@@ -14,7 +14,7 @@ pub enum MemberState {
     Alive,
     /// Silent for longer.
     Suspect,
-    /// Silent for four of its intervals, or its guard has resigned in its name.
+    /// Silent for its `hang_timeout` and for four of its intervals, or its guard has resigned in its name.
     Dead,
     /// The member has announced that it is leaving.
     Left,

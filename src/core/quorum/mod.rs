@@ -8,11 +8,12 @@
 //!   member        └─ promises ─────────────────────── promise expires, by the member's clock
 //! ```
 //!
-//! The holder counts from its request, and a tenth less. The member counts from the request's arrival. So the grant
+//! The holder counts from its request, and a little less. The member counts from the request's arrival. So the grant
 //! expires first, although the two clocks show different times.
 //!
 //! The grants also cover what the kernel does after the daemon has died: the guard's hold ends with the grants, and
-//! beacons, which keep the fence open, are sent only while the grants last longer than the fence.
+//! beacons, which keep the fence open, are sent only while the grants last longer than the fence. With shorter grants
+//! the guard keeps the fence open until they end.
 
 mod votes;
 
@@ -25,10 +26,11 @@ use self::votes::{Vote, Votes};
 use super::ids::{MemberId, VipId};
 use super::message::{Grant, Incarnation, RequestedVip, VoteRequest};
 use super::time::Time;
-use super::timing::fence_time;
+use super::timing::{Timing, grant_for_holder};
 
-/// The shortest validity of a grant. With a long advertisement interval the fence is slower, and grants are valid longer.
-const MIN_GRANT_TIME: Duration = Duration::from_millis(500);
+/// The time until a request without a majority's answer is repeated. It doubles up to the second value.
+const FIRST_RETRY: Duration = Duration::from_millis(2);
+const LONGEST_RETRY: Duration = Duration::from_millis(20);
 /// Advertisements sent within this time share one entry, which limits the memory for their sequence numbers.
 const SENT_RESOLUTION: Duration = Duration::from_millis(5);
 
@@ -38,7 +40,6 @@ pub struct Quorum {
     me: MemberId,
     expected_nodes: u16,
     grant_time: Duration,
-    fence_time: Duration,
     /// The usual time between two requests.
     request_interval: Duration,
     /// This node grants nothing before: promises that it made before a restart may still be valid.
@@ -77,13 +78,12 @@ pub(super) struct Grants {
     pub(super) until: Time,
     /// How long a new grant is valid.
     pub(super) valid_for: Duration,
-    fence_time: Duration,
 }
 
 impl Grants {
-    /// Whether a hold may begin or be renewed: the grants last longer than the kernel answers without the daemon.
-    pub(super) fn allow_hold(self, now: Time) -> bool {
-        self.until >= now + self.fence_time
+    /// Whether a majority grants the VIP for this time from now on.
+    pub(super) fn last_for(self, time: Duration, now: Time) -> bool {
+        self.until >= now + time
     }
 
     /// Whether fewer nodes than a majority grant the VIP.
@@ -93,22 +93,20 @@ impl Grants {
 }
 
 impl Quorum {
-    /// `expected_nodes` is the number of nodes of the cluster, `interval` the time between two advertisements.
+    /// `expected_nodes` is the number of nodes of the cluster.
     pub(super) fn new(
         me: MemberId,
         expected_nodes: u16,
         vips: impl IntoIterator<Item = VipId>,
-        interval: Duration,
+        timing: Timing,
         now: Time,
     ) -> Self {
-        let fence_time = fence_time(interval);
-        let grant_time = MIN_GRANT_TIME.max(fence_time * 5 / 3);
+        let grant_time = timing.grant();
         Self {
             me,
             expected_nodes,
             grant_time,
-            fence_time,
-            request_interval: interval.min(grant_time / 5),
+            request_interval: timing.interval.min(grant_time / 5),
             grants_from: now + grant_time,
             vips: vips.into_iter().map(|vip| (vip, Votes::default())).collect(),
             requested_at: None,
@@ -120,16 +118,15 @@ impl Quorum {
         }
     }
 
-    /// Continues with other VIPs or another interval.
-    pub(super) fn reload(&mut self, vips: impl IntoIterator<Item = VipId>, interval: Duration, now: Time) {
-        let Self { grant_time, fence_time, request_interval, vips, .. } =
-            Self::new(self.me, self.expected_nodes, vips, interval, now);
+    /// Continues with other VIPs or other times.
+    pub(super) fn reload(&mut self, vips: impl IntoIterator<Item = VipId>, timing: Timing, now: Time) {
+        let Self { grant_time, request_interval, vips, .. } =
+            Self::new(self.me, self.expected_nodes, vips, timing, now);
         if grant_time != self.grant_time {
             // The grants that this node has can expire before its next regular request.
             (self.requested_at, self.attempts, self.urgent_until) = (None, 0, now + grant_time * 2);
         }
-        (self.grant_time, self.fence_time, self.request_interval) =
-            (grant_time, fence_time, request_interval);
+        (self.grant_time, self.request_interval) = (grant_time, request_interval);
         let before = std::mem::replace(&mut self.vips, vips);
         self.keep_votes(before, now);
     }
@@ -183,12 +180,7 @@ impl Quorum {
     pub(super) fn grants(&self, vip: VipId, now: Time) -> Grants {
         let needed = self.needed(now);
         let until = self.votes(vip).and_then(|votes| votes.granted_until(needed));
-        Grants {
-            needed,
-            until: until.unwrap_or(Time::ZERO),
-            valid_for: self.grant_time,
-            fence_time: self.fence_time,
-        }
+        Grants { needed, until: until.unwrap_or(Time::ZERO), valid_for: self.grant_time }
     }
 
     /// Records that an advertisement with this sequence number is sent now.
@@ -325,7 +317,7 @@ impl Quorum {
     /// promise to another node has to expire, more frequent requests don't help.
     fn retry_delay(&self) -> Duration {
         let doublings = self.attempts.saturating_sub(1).min(4);
-        (self.grant_time / 250 * 2_u32.pow(doublings)).min(self.grant_time / 25)
+        (FIRST_RETRY * 2_u32.pow(doublings)).min(LONGEST_RETRY)
     }
 
     /// Whether a majority has granted everything that the last request asked for.
@@ -347,10 +339,9 @@ impl Quorum {
         self.vips.iter_mut().find(|(id, _)| *id == vip).map(|(_, votes)| votes)
     }
 
-    /// When a grant expires for its holder. The tenth covers clocks that run at different speeds and a guard that wakes
-    /// late.
+    /// When a grant expires for its holder.
     fn grant_end(&self, requested_at: Time, valid_for: Duration) -> Time {
-        requested_at + valid_for.min(self.grant_time) * 9 / 10
+        requested_at + grant_for_holder(valid_for.min(self.grant_time))
     }
 }
 

@@ -2,7 +2,8 @@
 
 use super::*;
 
-const INTERVAL: Duration = Duration::from_millis(100);
+const TIMING: Timing =
+    Timing { interval: Duration::from_millis(100), hang_timeout: Duration::from_millis(250) };
 const VIP: VipId = VipId(1);
 
 fn at(milliseconds: u64) -> Time {
@@ -11,7 +12,7 @@ fn at(milliseconds: u64) -> Time {
 
 /// A node that started long ago, in a cluster of `expected_nodes`.
 fn node(number: u64, expected_nodes: u16) -> Quorum {
-    let mut quorum = Quorum::new(MemberId(number), expected_nodes, [VIP], INTERVAL, Time::ZERO);
+    let mut quorum = Quorum::new(MemberId(number), expected_nodes, [VIP], TIMING, Time::ZERO);
     quorum.record_advertisement(1, at(0));
     quorum
 }
@@ -57,12 +58,15 @@ fn the_grants_of_a_majority_allow_a_hold_until_they_expire() {
     let (mut one, mut two) = (node(1, 3), node(2, 3));
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [], at(0));
-    assert!(!one.grants(VIP, at(0)).allow_hold(at(0)), "only its own vote");
+    assert!(!one.grants(VIP, at(0)).last_for(Duration::from_millis(300), at(0)), "only its own vote");
     request_votes(&mut one, &mut [&mut two], at(20));
     let grants = one.grants(VIP, at(20));
-    assert!(grants.allow_hold(at(20)));
+    assert!(grants.last_for(Duration::from_millis(300), at(20)));
     assert_eq!(grants.until, at(470));
-    assert!(!grants.allow_hold(at(200)), "a beacon would keep the fence open for 300 ms");
+    assert!(
+        !grants.last_for(Duration::from_millis(300), at(200)),
+        "a beacon would keep the fence open for 300 ms"
+    );
     assert!(!grants.have_expired(at(469)) && grants.have_expired(at(470)));
 }
 
@@ -97,16 +101,19 @@ fn a_resignation_ends_the_promise_for_its_term_but_not_for_a_later_one() {
 
 #[test]
 fn a_started_node_grants_nothing_while_its_earlier_promises_may_be_valid() {
-    let mut voter = Quorum::new(MemberId(3), 3, [VIP], INTERVAL, at(0));
+    let mut voter = Quorum::new(MemberId(3), 3, [VIP], TIMING, at(0));
     voter.record_advertisement(1, at(0));
     assert!(!grants(&mut voter, 1, 1, at(499)));
     voter.record_advertisement(2, at(499));
     assert!(grants(&mut voter, 1, 1, at(500)));
 
-    let mut alone = Quorum::new(MemberId(1), 1, [VIP], INTERVAL, at(0));
+    let mut alone = Quorum::new(MemberId(1), 1, [VIP], TIMING, at(0));
     alone.set_intent(VIP, Intent::Acquire, 1, at(10));
     request_votes(&mut alone, &mut [], at(10));
-    assert!(!alone.grants(VIP, at(10)).allow_hold(at(10)), "it does not vote for itself either");
+    assert!(
+        !alone.grants(VIP, at(10)).last_for(Duration::from_millis(300), at(10)),
+        "it does not vote for itself either"
+    );
 }
 
 #[test]
@@ -137,7 +144,7 @@ fn an_unused_grant_is_given_back_and_does_not_count_if_it_arrives_later() {
     one.set_intent(VIP, Intent::Acquire, 1, at(20));
     one.next_request(at(20), false);
     one.record_grant(MemberId(3), &late_grant, at(20));
-    assert!(!one.grants(VIP, at(20)).allow_hold(at(20)));
+    assert!(!one.grants(VIP, at(20)).last_for(Duration::from_millis(300), at(20)));
 }
 
 #[test]
@@ -169,9 +176,9 @@ fn the_largest_configured_number_of_nodes_counts() {
     one.set_intent(VIP, Intent::Acquire, 1, at(0));
     request_votes(&mut one, &mut [&mut two], at(0));
     assert_eq!((one.expected_nodes(at(0)), one.needed(at(0))), (5, 3));
-    assert!(!one.grants(VIP, at(0)).allow_hold(at(0)), "two of five");
+    assert!(!one.grants(VIP, at(0)).last_for(Duration::from_millis(300), at(0)), "two of five");
     request_votes(&mut one, &mut [&mut two, &mut node(3, 3)], at(20));
-    assert!(one.grants(VIP, at(20)).allow_hold(at(20)));
+    assert!(one.grants(VIP, at(20)).last_for(Duration::from_millis(300), at(20)));
 }
 
 #[test]
@@ -182,7 +189,7 @@ fn a_member_has_one_vote_however_often_it_grants() {
         request_votes(&mut one, &mut [&mut two], at(20 * n));
     }
     assert_eq!(one.granted_by(VIP, at(80)).count(), 2);
-    assert!(!one.grants(VIP, at(80)).allow_hold(at(80)));
+    assert!(!one.grants(VIP, at(80)).last_for(Duration::from_millis(300), at(80)));
 }
 
 #[test]
@@ -205,7 +212,11 @@ fn requests_are_repeated_soon_for_a_limited_time_while_a_majority_has_not_answer
     }
     let last = one.request_due_at(at(2000)).expect("the VIP is still requested");
     request_votes(&mut one, &mut [], last);
-    assert_eq!(one.request_due_at(last), Some(last + INTERVAL * 5 / 4), "no majority has answered for long");
+    assert_eq!(
+        one.request_due_at(last),
+        Some(last + TIMING.interval * 5 / 4),
+        "no majority has answered for long"
+    );
 }
 
 #[test]
@@ -232,7 +243,10 @@ fn a_grant_with_an_impossible_time_does_not_count() {
     };
     request_votes(&mut one, &mut [], at(0));
     one.record_grant(MemberId(2), &grant(at(5000)), at(0));
-    assert!(!one.grants(VIP, at(0)).allow_hold(at(0)), "the request is in the future");
+    assert!(
+        !one.grants(VIP, at(0)).last_for(Duration::from_millis(300), at(0)),
+        "the request is in the future"
+    );
     one.record_grant(MemberId(2), &grant(at(0)), at(1));
     assert_eq!(one.grants(VIP, at(1)).until, at(450), "a grant is valid no longer than requested");
 }
@@ -249,6 +263,6 @@ fn a_grant_for_an_ended_term_does_not_count_for_a_request_of_the_same_moment() {
         let grant =
             voter.answer_request(MemberId(1), incarnation(1), &request, at(1)).expect("the VIP is free");
         one.record_grant(MemberId(3), &grant, at(1));
-        assert_eq!(one.grants(VIP, at(1)).allow_hold(at(1)), counts);
+        assert_eq!(one.grants(VIP, at(1)).last_for(Duration::from_millis(300), at(1)), counts);
     }
 }

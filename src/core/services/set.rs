@@ -177,6 +177,12 @@ impl Services {
         self.list.iter().all(Service::is_listening)
     }
 
+    /// How many services have a usable backend.
+    pub(crate) fn count_usable(&self) -> u16 {
+        let usable = self.list.iter().filter(|service| service.is_healthy() == Some(true));
+        u16::try_from(usable.count()).unwrap_or(u16::MAX)
+    }
+
     pub(crate) fn is_round_complete(&self) -> bool {
         self.list.iter().all(Service::is_round_complete)
     }

@@ -23,7 +23,6 @@ use crate::members::{Member, probes_needed};
 use crate::message::Message;
 use crate::quorum::Grants;
 use crate::time::Time;
-use crate::timing::hold_time;
 use crate::transition::Cause;
 
 /// A claim is withdrawn if it is neither confirmed nor rejected after this time.
@@ -61,7 +60,7 @@ impl Agreement {
     /// Whether this node has the votes that it needs for the VIP. If not, it requests them from now on.
     pub(super) fn obtain_votes(&mut self, context: &ElectionContext<'_>) -> bool {
         let now = context.now;
-        let missing = self.grants(context).filter(|grants| !grants.allow_hold(now));
+        let missing = self.grants(context).filter(|grants| !grants.last_for(context.node.new_hold, now));
         let (Some(grants), Self::Majority { attempt, .. }) = (missing, self) else { return true };
         // During this time every grant to another node expires.
         let duration = grants.valid_for * 2;
@@ -99,14 +98,14 @@ impl Agreement {
         self.grants(context).is_none_or(|grants| voters() >= usize::from(grants.needed))
     }
 
-    /// Whether a hold may begin or be renewed.
-    pub(crate) fn allows_hold(self, context: &ElectionContext<'_>) -> bool {
-        self.grants(context).is_none_or(|grants| grants.allow_hold(context.now))
+    /// Whether the holder may send a beacon: no grant ends before the fence that the beacon keeps open.
+    pub(crate) fn allows_beacon(self, context: &ElectionContext<'_>) -> bool {
+        self.grants(context).is_none_or(|grants| grants.last_for(context.node.timing.fence(), context.now))
     }
 
-    /// The end of a hold that begins or is renewed now.
-    pub(super) fn hold_end(self, context: &ElectionContext<'_>) -> Time {
-        let until = context.now + hold_time(context.node.interval);
+    /// The end of a hold that begins or is renewed now, and has this length if the grants allow it.
+    pub(crate) fn hold_end(self, length: Duration, context: &ElectionContext<'_>) -> Time {
+        let until = context.now + length;
         self.grants(context).map_or(until, |grants| until.min(grants.until))
     }
 
@@ -155,7 +154,7 @@ pub(super) enum Consent {
 impl Claim {
     pub(super) fn new(check: Option<VacancyCheck>, context: &ElectionContext<'_>) -> Self {
         // Nodes answer a claim by themselves. A query is only needed if the claim or an answer was lost.
-        let query_at = context.now + probe_interval(context.node.interval);
+        let query_at = context.now + probe_interval(context.node.timing.interval);
         Self {
             advertised_at: context.now,
             sequence_before: context.node.sequence,
@@ -181,7 +180,7 @@ impl Claim {
         // The vacancy check has shown that the suspect is silent.
         let suspect = self.check.as_ref().and_then(|check| check.holder);
         let unaware: Vec<MemberId> = members
-            .alive_or_suspect(now)
+            .responsive(now)
             .filter(|(id, member)| Some(*id) != suspect && !self.is_known_to(member, me))
             .map(|(id, _)| id)
             .collect();
@@ -192,7 +191,7 @@ impl Claim {
         }
         if is_query_due {
             self.queries += 1;
-            self.query_at = now + probe_interval(node.interval);
+            self.query_at = now + probe_interval(node.timing.interval);
             outputs.extend(unaware.into_iter().map(|to| Output::Send { to, message: Message::Query }));
         }
         Consent::Pending

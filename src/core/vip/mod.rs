@@ -70,14 +70,14 @@ use super::node::NodeState;
 use super::quorum::Intent;
 use super::settings::VipSettings;
 use super::time::Time;
-use super::timing::hold_time;
 use super::transition::{Cause, VipState};
 
 use self::State::{Acquiring, AwaitingTurn, Claiming, Following, Holding, Initialize, Releasing, Suspecting};
 use self::agreement::{Agreement, Claim};
 pub use self::candidacy::{Candidacy, Contribution};
 pub use self::handback::Damping;
-use self::ranking::{Ranking, Turn};
+pub(super) use self::ranking::Contest;
+use self::ranking::{RELAY_TIME, Ranking, Turn};
 use self::reach::Reach;
 use self::standing::Candidate;
 use self::vacancy::VacancyCheck;
@@ -94,8 +94,12 @@ pub struct VipInstance {
     pub(super) is_offered: bool,
     /// Clients are still connected through this node, although it has released the VIP. The holder passes their packets on.
     pub(super) is_draining: bool,
-    /// When this node last ran late: the next messages that it reads may be old.
-    stalled_at: Option<Time>,
+    /// When the current hold began.
+    held_since: Option<Time>,
+    /// When the last hold ended.
+    resigned_at: Option<Time>,
+    /// Since when this holder knows of a second one.
+    contested_since: Option<Time>,
     /// Actions for the driver. The core takes them after each call.
     pub(super) outputs: Vec<Output>,
     /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends it.
@@ -115,7 +119,7 @@ enum State {
     AwaitingTurn { resigned_at: Time, turn_at: Time, turn: Turn },
     /// This node has advertised that it is about to acquire the VIP, and waits for the answers of the others.
     Claiming(Claim, Takeover),
-    /// The guard was asked to add the addresses, and has to answer before `give_up_at`.
+    /// The guard was asked to add the addresses, and can't do so any more at `give_up_at`.
     Acquiring { takeover: Takeover, decided_at: Time, give_up_at: Time },
     /// The guard holds the addresses, and removes them at `until` unless the hold is renewed.
     Holding {
@@ -144,6 +148,7 @@ pub(super) struct SavedVip {
     is_backup: bool,
     /// The fields of [`State::Holding`].
     hold: Option<(Time, u64)>,
+    held_since: Option<Time>,
     is_draining: bool,
     link: Option<LinkState>,
     mac: Mac,
@@ -180,7 +185,9 @@ impl VipInstance {
             term: 0,
             is_offered: false,
             is_draining: false,
-            stalled_at: None,
+            held_since: None,
+            resigned_at: None,
+            contested_since: None,
             outputs: Vec::new(),
             resignation: None,
         }
@@ -200,7 +207,7 @@ impl VipInstance {
         let Candidate { link, mac, reach, since, peak_priority, damping, .. } = self.candidate.clone();
         let hold = match self.state {
             Holding { last_backup_sequence, .. } => {
-                Some((context.now + hold_time(context.node.interval), last_backup_sequence))
+                Some((self.agreement.hold_end(context.node.timing.hold(), context), last_backup_sequence))
             }
             _ => None,
         };
@@ -209,6 +216,7 @@ impl VipInstance {
             term,
             is_backup,
             hold,
+            held_since: self.held_since,
             is_draining,
             link,
             mac,
@@ -224,7 +232,7 @@ impl VipInstance {
         (own.link, own.mac, own.reach) = (saved.link, saved.mac, saved.reach);
         (own.since, own.peak_priority, own.damping) =
             (saved.candidate_since, saved.peak_priority, saved.damping);
-        (self.term, self.is_draining) = (saved.term, saved.is_draining);
+        (self.term, self.is_draining, self.held_since) = (saved.term, saved.is_draining, saved.held_since);
         if let Some((until, last_backup_sequence)) = saved.hold {
             self.state = Holding { until, last_backup_sequence };
         } else if saved.is_backup {
@@ -288,9 +296,10 @@ impl VipInstance {
         self.hold_until().is_some()
     }
 
-    /// Whether no other node waits for this node's advertisements: it follows a holder, or isn't a candidate.
+    /// Whether no other node waits for this node's advertisements: it follows a holder, waits for its turn to probe, or isn't a candidate.
     pub(super) fn is_passive(&self) -> bool {
-        matches!(self.state, Initialize | Following { .. })
+        matches!(&self.state, Initialize | Following { .. })
+            || matches!(&self.state, Suspecting(check) if !check.is_probing())
     }
 
     /// Whether this node is about to acquire the VIP. Other candidates wait for the outcome.
@@ -302,9 +311,13 @@ impl VipInstance {
         }
     }
 
-    /// Whether this node suspects that the holder is dead.
-    fn suspects_holder(&self) -> bool {
-        matches!(&self.state, Suspecting(check) if check.holder.is_some())
+    /// Whether this node probes the address, and another machine answers.
+    fn is_address_answered(&self) -> bool {
+        matches!(&self.state, Suspecting(check) if check.is_answered())
+    }
+
+    fn held_for(&self, now: Time) -> Duration {
+        self.held_since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// What this node needs a majority's grants for.
@@ -345,19 +358,14 @@ impl VipInstance {
         }
     }
 
-    /// The order to the guard that begins or renews a hold.
-    pub(super) fn hold_order(&self, context: &ElectionContext<'_>) -> Output {
-        Output::Hold { vip: self.id(), until: self.agreement.hold_end(context), term: self.term }
-    }
-
     /// This node's part of an advertisement.
     pub(super) fn advertisement(&self, context: &ElectionContext<'_>) -> VipAdvertisement {
         let own = &self.candidate;
         let (reported_holder, other_holders) = context.members.other_holders(self.id(), context.now);
         // The guard has removed the addresses, or does so before the advertisement arrives.
         let is_expired =
-            matches!(self.state, Releasing { cause: Cause::HoldExpired | Cause::NoMajority, .. });
-        let is_answered = |check: &VacancyCheck| check.is_answered(self.ranking(context).check_conditions());
+            matches!(self.state, Releasing { cause: Cause::HoldExpired | Cause::NoMajority, .. })
+                || self.hold_until().is_some_and(|until| context.now >= until);
         VipAdvertisement {
             vip: self.id(),
             state: if is_expired { VipState::Backup } else { self.state() },
@@ -366,11 +374,11 @@ impl VipInstance {
             obstacle: own.standing.obstacle,
             term: self.term,
             mac: own.mac,
-            suspects_holder: self.suspects_holder(),
+            held_for: self.held_for(context.now),
             acquiring: self.is_acquiring(),
             pinned: own.pinned_to() == Some(context.me),
             reported_holder,
-            address_answered: matches!(&self.state, Suspecting(check) if is_answered(check)),
+            address_answered: self.is_address_answered(),
             conflict: other_holders + usize::from(self.is_holding()) > 1,
             reached_backends: reach::count_reached_backends(self.settings(), context),
             backends_reached_ago: reach::backends_reached_ago(self.settings(), context),
@@ -387,7 +395,8 @@ impl VipInstance {
             self.state(),
             self.candidacy(),
             self.is_acquiring(),
-            self.suspects_holder(),
+            self.is_address_answered(),
+            self.contested_since.is_some(),
             self.is_draining,
             has_neighbour,
         )
@@ -398,16 +407,29 @@ impl VipInstance {
         let of_state = match &self.state {
             Initialize => self.candidate.barred_at(context.now).map(|(until, _)| until),
             Following { suspect_at, .. } => Some(*suspect_at),
-            Suspecting(check) => Some(check.deadline(self.ranking(context).check_conditions())),
+            Suspecting(check) => Some(check.deadline(context.now)),
             AwaitingTurn { turn_at, .. } => Some(*turn_at),
             Claiming(claim, _) => Some(claim.query_at),
             Acquiring { give_up_at, .. } => Some(*give_up_at),
             Holding { until, .. } => {
-                Some(self.agreement.release_at(context).map_or(*until, |at| at.min(*until)))
+                let contest_ends_at = self.contest_ends_at(context);
+                [Some(*until), self.agreement.release_at(context), contest_ends_at]
+                    .into_iter()
+                    .flatten()
+                    .min()
             }
             Releasing { repeat_at, .. } => Some(*repeat_at),
         };
         of_state.into_iter().chain(self.candidate.reach.deadline()).min()
+    }
+
+    /// When this node may have to give up an open contest.
+    fn contest_ends_at(&self, context: &ElectionContext<'_>) -> Option<Time> {
+        let since = self.contested_since?;
+        [RELAY_TIME, context.node.timing.interval]
+            .into_iter()
+            .map(|time| since + time)
+            .find(|at| context.now < *at)
     }
 
     fn ranking<'a>(&'a self, context: &'a ElectionContext<'_>) -> Ranking<'a> {

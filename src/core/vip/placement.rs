@@ -62,7 +62,7 @@ pub(crate) fn rebalance_target(
     let held = spread().filter(|vip| vip.state() == VipState::Active).count();
     let is_releasing = spread().any(|vip| vip.state() == VipState::Active && !vip.is_holding());
     // A member's advertisements have to show the last VIP that it received before it can receive another one.
-    let released_lately = node.released_at.is_some_and(|at| now.since(at) < node.interval * 2);
+    let released_lately = node.released_at.is_some_and(|at| now.since(at) < node.timing.interval * 2);
     if held < 2 || is_releasing || released_lately {
         return None;
     }

@@ -6,11 +6,11 @@
 //! |---|---|---|
 //! | the holder chooses a successor | the highest rank that is suitable (`standing`) | `best` |
 //! | the holder has resigned | its successor, then by rank; the higher address if two don't receive each other | `turn`, `wait_for` |
-//! | the holder is silent | by rank: each better candidate has the time of one vacancy check | `check_conditions` |
+//! | the holder is silent | by rank, in [slots](delay_of); no node begins while a better one is at work | `check_conditions`, `is_better_busy` |
 //! | the whole cluster starts | by rank, also among the nodes that are not ready yet | `waits_for_starting_node` |
 //! | two nodes claim the VIP | by rank | `other_claims` |
 //! | two machines without contact probe the address | the lower link-layer address | `first_competitor` |
-//! | two nodes hold the VIP | the higher priority, then the higher address | `outranks_holder`, `unreachable_holder` |
+//! | two nodes hold the VIP | the higher priority, then the higher address; but the older hold if that node may not preempt | `contest`, `unreachable_holder` |
 //!
 //! Where a majority has to agree, its votes overrule the last two: see `agreement`.
 
@@ -25,9 +25,34 @@ use crate::ids::{MemberId, VipId};
 use crate::members::{Member, Members};
 use crate::message::{Mac, VipAdvertisement};
 use crate::time::Time;
+use crate::timing::Timing;
 
 /// How long each candidate has to acquire a released VIP before the next one tries.
 pub(super) const TURN_TIME: Duration = Duration::from_millis(20);
+
+/// How long a holder waits for the advertisement of a better holder that a third node reports.
+pub(super) const RELAY_TIME: Duration = Duration::from_millis(10);
+/// A hold is the older one of two if it began this much earlier.
+const SENIORITY: Duration = Duration::from_secs(1);
+
+/// How long a candidate waits for the better ones, if each slot has this length.
+///
+/// The best candidate begins at once. The next two begin in the second slot, then four, eight and so on, so that the loss of many
+/// candidates costs few slots. Within a slot they begin in their order.
+pub(super) fn delay_of(better_candidates: u32, slot: Duration) -> Duration {
+    let place = better_candidates.saturating_add(1);
+    let (slots_before, in_slot) = (place.ilog2(), 1 << place.ilog2());
+    slot * slots_before + slot * (place - in_slot) / in_slot
+}
+
+/// How a conflict with a second holder ends for this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Contest {
+    Won,
+    /// The other node ranks higher but has the younger hold. It decides, because it knows whether it may preempt.
+    Open,
+    Lost,
+}
 
 /// What decides between two candidates, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,13 +151,19 @@ impl<'a> Ranking<'a> {
     pub(super) fn wait_for(&self, turn: Turn) -> Duration {
         let each =
             if turn == Turn::Other { TURN_TIME.max(self.context.node.acquisition_time) } else { TURN_TIME };
-        each * self.better_candidates().max(1)
+        delay_of(self.better_candidates().max(1), each)
     }
 
     /// What the length of a vacancy check depends on.
     pub(super) fn check_conditions(&self) -> Conditions {
         let node = self.context.node;
+        let hang_timeouts = self.members.iter().map(|(_, member)| member.advertisement().hang_timeout);
         Conditions {
+            // During a change of the configuration, another node can be more patient than this one.
+            timing: Timing {
+                hang_timeout: hang_timeouts.fold(node.timing.hang_timeout, Ord::max),
+                ..node.timing
+            },
             packet_loss: node.packet_loss(self.now),
             members_missing: self.members.alive(self.now).count() < node.settings.expected_peers,
             better_candidates: self.better_candidates(),
@@ -140,8 +171,16 @@ impl<'a> Ranking<'a> {
         }
     }
 
+    /// Whether a better candidate is about to acquire the VIP, or probes an address that still answers.
+    pub(super) fn is_better_busy(&self) -> bool {
+        self.members.candidates(self.vip, self.now).any(|other @ (_, member, advertised)| {
+            (advertised.acquiring || advertised.address_answered && member.is_alive(self.now))
+                && self.is_better(&other)
+        })
+    }
+
     /// Whether a better node is starting together with this one. When a whole cluster starts, its best node then
-    /// becomes the first holder. The wait ends soon after this node's start.
+    /// becomes the first holder. The wait ends soon after the last node has started.
     pub(super) fn waits_for_starting_node(&self) -> bool {
         self.context.node.readiness.has_just_started(self.now)
             && (self.members.initializing(self.vip, self.now).any(|other| self.is_better(&other))
@@ -150,7 +189,7 @@ impl<'a> Ranking<'a> {
 
     pub(super) fn other_claims(&self) -> OtherClaims {
         let mut claims = OtherClaims::default();
-        for (id, member) in self.members.alive_or_suspect(self.now) {
+        for (id, member) in self.members.responsive(self.now) {
             if let Some(advertised) = member.advertised(self.vip).filter(|vip| vip.acquiring) {
                 let is_better = self.is_better(&(id, member, advertised));
                 claims.by_better |= is_better;
@@ -168,10 +207,20 @@ impl<'a> Ranking<'a> {
         competitors.copied().min().filter(|mac| *mac < self.own.mac)
     }
 
-    /// Whether this node keeps the VIP when `other` holds it as well (RFC 9568 section 6.4.3).
-    pub(super) fn outranks_holder(&self, other: &Member) -> bool {
-        let other_priority = other.advertised(self.vip).map_or(0, |advertised| advertised.effective_priority);
-        (self.own.priority(), self.own_address()) > (other_priority, other.address())
+    /// Which node keeps the VIP when `other` holds it as well: the one with the higher priority (RFC 9568 section 6.4.3), unless it
+    /// may not replace a living holder. `held_for` is the age of this node's hold.
+    pub(super) fn contest(&self, other: &Member, held_for: Duration) -> Contest {
+        let Some(advertised) = other.advertised(self.vip) else { return Contest::Won };
+        let other_held_for = advertised.held_for + self.now.since(other.advertised_at());
+        if (self.own.priority(), self.own_address()) > (advertised.effective_priority, other.address()) {
+            let is_younger = other_held_for > held_for + SENIORITY;
+            if is_younger && !self.own.preempts(self.context) { Contest::Lost } else { Contest::Won }
+        } else {
+            // Half the difference, so that this node never gives up while the other one does. A holder that reports the conflict
+            // has decided to stay.
+            let is_older = held_for > other_held_for + SENIORITY / 2;
+            if is_older && !advertised.conflict { Contest::Open } else { Contest::Lost }
+        }
     }
 
     /// A second holder that this node doesn't receive. A member that receives both holders reports it as the better one.

@@ -11,6 +11,9 @@
 //! * **Proof**: a holder that loses its backends advertises that at once. The other nodes then check theirs at once and
 //!   advertise the result, and the holder hands over after milliseconds.
 //! * **Time**: without a proof, the other node has to reach more for a while.
+//!
+//! A node that receives nothing has no other node to compare with. If it loses all peers and the last machine on the VIP's network at
+//! about the same time, its own port has failed. It releases the VIP, which its advertisements would keep from the others.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -51,7 +54,12 @@ pub(crate) struct Reach {
     /// Another candidate reaches machines on the VIP's network, and this node reaches none.
     neighbours: Comparison,
     /// A machine on the VIP's network that this node reaches. Members don't count.
-    pub(crate) neighbour: Option<IpAddr>,
+    pub(super) neighbour: Option<IpAddr>,
+    /// Since when no such machine answers any more.
+    neighbours_lost_at: Option<Time>,
+    /// The peers were lost together with these machines.
+    #[serde(skip)]
+    is_cut_off: bool,
     /// The machine that the guard was last asked to try, because another node reaches it.
     #[serde(skip)]
     tried_neighbour: Option<IpAddr>,
@@ -184,7 +192,9 @@ impl Reach {
 
         // On networks that don't answer probes, a silent neighbour shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
-        let of_others = if is_missing { others().find_map(|(_, _, vip)| vip.neighbour) } else { None };
+        let of_others = if is_missing { context.members.neighbour(vip.id, now) } else { None };
+        let lost_at = self.neighbours_lost_at.filter(|_| is_missing);
+        self.is_cut_off = lost_at.is_some_and(|at| context.node.readiness.has_lost_peers_around(at));
         self.neighbours.update(of_others.is_some(), NEIGHBOURS_DELAY, now);
         let is_new = std::mem::replace(&mut self.tried_neighbour, of_others) != of_others;
         of_others.filter(|_| is_new).map(|address| Output::TryNeighbour { vip: vip.id, address })
@@ -200,6 +210,14 @@ impl Reach {
         times.into_iter().flatten().min()
     }
 
+    /// Stores the guard's report of a machine that answers, or that none does.
+    pub(crate) fn record_neighbour(&mut self, address: Option<IpAddr>, now: Time) {
+        if address.is_some() || self.neighbour.is_some() {
+            self.neighbours_lost_at = address.is_none().then_some(now);
+        }
+        self.neighbour = address;
+    }
+
     /// The VIP's interface has its link again, which proves nothing about the backends yet. The node waits as after a loss.
     pub(crate) fn suspect_loss(&mut self, now: Time) {
         self.loss.ended_at = Some(now);
@@ -210,9 +228,9 @@ impl Reach {
         self.loss.is_undecided(self.delay, now)
     }
 
-    /// Whether this node has reached no machine on the VIP's network for a while, although another node does.
+    /// Whether this node has reached no machine on the VIP's network for a while, although another node does or may.
     pub(super) fn misses_clients(&self) -> bool {
-        self.neighbours.yields
+        self.neighbours.yields || self.is_cut_off
     }
 
     /// Whether this node may be losing its clients, or has had its backends again only for a short time.

@@ -29,6 +29,8 @@ use crate::transition::{Cause, VipState};
 const LOWEST_PRIORITY: u8 = 1;
 /// How long a node isn't a candidate after the kernel has refused the address, or another program has removed it repeatedly.
 const BARRED: Duration = Duration::from_secs(30);
+/// A node that has just become a candidate waits this long at most for its backends, before it replaces a holder that has them.
+const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Another program that removes the address this often within this time will do so again.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
@@ -57,8 +59,8 @@ pub(crate) struct Candidate {
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(crate) moved_to: Option<MemberId>,
-    /// Since when this node has been a candidate.
-    pub(super) since: Time,
+    /// Since when this node has been a candidate with contact to the holder.
+    pub(crate) since: Time,
     /// Until when this node isn't a candidate, and why: it could not keep the addresses.
     barred: Option<(Time, Cause)>,
     /// When other programs lately removed the address from this node.
@@ -150,13 +152,24 @@ impl Candidate {
             || preempt_policy.preempt
                 && context.now.since(self.since) >= preempt_policy.preempt_delay
                 && !self.reach.is_unsteady(context.now)
+                && !self.is_returning_without_backends(context)
                 && !track.iter().any(|(tracked, _)| context.node.services.awaits_first_result(*tracked))
+    }
+
+    /// Whether this node has just returned, and serves fewer services than the holder. Its backends may need several checks to rise.
+    fn is_returning_without_backends(&self, context: &ElectionContext<'_>) -> bool {
+        let ElectionContext { now, members, node, .. } = *context;
+        let holder = || members.get(members.alive_holder(self.settings.id, now)?);
+        now.since(self.since) < RETURN_TIME
+            && holder()
+                .is_some_and(|holder| holder.advertisement().usable_services > node.services.count_usable())
     }
 
     /// Whether another node can have all addresses. Those that can have only some advertise the lowest priority.
     fn can_another_have_all(&self, context: &ElectionContext<'_>) -> bool {
-        let present = context.members.alive_or_suspect(context.now);
-        present
+        context
+            .members
+            .responsive(context.now)
             .filter_map(|(_, member)| member.advertised(self.settings.id))
             .any(|vip| vip.state != VipState::Initialize && vip.effective_priority > LOWEST_PRIORITY)
     }
@@ -245,7 +258,9 @@ impl Candidate {
             let connections: u64 =
                 context.node.services.tracked_by(&self.settings).map(Service::connections).sum();
             let is_damped = policy.damped && self.damping.delayed_until(target, now).is_some();
-            if is_damped || policy.connections_below.is_some_and(|limit| connections >= limit) {
+            // While the cluster starts, a still better node may follow.
+            let is_early = context.node.readiness.has_just_started(now);
+            if is_damped || is_early || policy.connections_below.is_some_and(|limit| connections >= limit) {
                 return None;
             }
             self.damping.record_hand_over(target, now);
@@ -279,7 +294,7 @@ impl Candidate {
 }
 
 /// Whether a node would acquire the VIP at once if this holder named it as its successor. It has to report this node as the holder,
-/// to have its forwarded connections, and to reach enough voters.
+/// to have a guard and its forwarded connections, and to reach enough voters.
 fn can_succeed(
     id: MemberId,
     advertised: &VipAdvertisement,
@@ -288,6 +303,8 @@ fn can_succeed(
     context: &ElectionContext<'_>,
 ) -> bool {
     advertised.reported_holder.is_some_and(|holder| (holder.member, holder.term) == (context.me, term))
-        && !context.members.get(id).is_some_and(|member| context.node.transfers.is_sending_to(member))
+        && context.members.get(id).is_some_and(|member| {
+            member.advertisement().guard_runs && !context.node.transfers.is_sending_to(member)
+        })
         && agreement.is_within_reach_of(id, context)
 }

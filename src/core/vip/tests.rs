@@ -53,6 +53,7 @@ impl Node {
             sync_timeout: Duration::ZERO,
             config: [0; 8],
             majority_of: None,
+            hang_timeout: Duration::from_millis(250),
             witness: false,
             expected_peers: 1,
             small_cluster_peers: 10,
@@ -107,13 +108,22 @@ impl Node {
             interval: INTERVAL,
             leaving: false,
             guard: Incarnation::default(),
+            guard_runs: true,
+            usable_services: 0,
+            hang_timeout: Duration::from_millis(250),
             vips: vec![vip],
             last_seen: vec![last_seen],
             wall_clock: 0,
         };
         let message = Message::Advertisement(advertisement);
         let incarnation = Incarnation::default();
-        self.handle(Input::Received { from: OTHER, address: address(OTHER), incarnation, message });
+        self.handle(Input::Received {
+            from: OTHER,
+            address: address(OTHER),
+            incarnation,
+            message,
+            age: Duration::ZERO,
+        });
     }
 
     fn run_for(&mut self, time: Duration) {
@@ -157,7 +167,7 @@ fn on_other_node(state: VipState, term: u32) -> VipAdvertisement {
         preempt: true,
         term,
         mac: LOWER_MAC,
-        suspects_holder: false,
+        held_for: Duration::ZERO,
         pinned: false,
         acquiring: false,
         reported_holder: None,
@@ -216,7 +226,7 @@ fn an_address_that_another_program_removes_comes_back_at_once() {
 fn a_removed_address_stays_away_if_another_node_holds_the_vip_by_now() {
     let mut node = Node::new(None);
     node.time_until_active();
-    node.handle(Input::Stalled);
+    node.handle(Input::Stalled(Duration::from_secs(1)));
     node.has_address = false;
     node.handle(Input::HoldLost { vip: VIP, cause: Cause::AddressRemoved });
     node.other = Some(on_other_node(VipState::Active, 2));

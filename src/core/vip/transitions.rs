@@ -7,8 +7,8 @@ use super::State::{
     self, Acquiring, AwaitingTurn, Claiming, Following, Holding, Initialize, Releasing, Suspecting,
 };
 use super::agreement::{Claim, Consent};
-use super::ranking::{TURN_TIME, Turn};
-use super::vacancy::{Step, VacancyCheck};
+use super::ranking::{Contest, RELAY_TIME, TURN_TIME, Turn};
+use super::vacancy::VacancyCheck;
 use super::{ElectionContext, Takeover, VipInstance};
 use crate::event::{Claimant, Output};
 use crate::ids::MemberId;
@@ -17,11 +17,8 @@ use crate::message::{Mac, Message, Resignation};
 use crate::quorum::Intent;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
-use crate::timing::GUARD_TIMEOUT;
+use crate::timing::{FENCE_MARGIN, GUARD_ANSWER};
 use crate::transition::{Cause, Phases, Transition, VipState};
-
-/// The number of best candidates that query all other members during a vacancy check.
-const QUERYING_CANDIDATES: u32 = 3;
 
 /// Events. The core calls [`VipInstance::update`] after each of them.
 impl VipInstance {
@@ -36,10 +33,11 @@ impl VipInstance {
                     assign: context.now.since(*decided_at),
                 };
                 self.candidate.peak_priority = self.candidate.priority();
+                self.held_since = Some(context.now);
                 self.state = Holding { until: end, last_backup_sequence: context.node.sequence };
                 self.report_transition(VipState::Backup, cause, Some(phases), context.now);
             }
-            // The new end can be earlier: the driver extends a hold while it replaces a lost guard.
+            // The new end can be earlier: a new guard may have a shorter lease.
             Holding { until, .. } => *until = end,
             Releasing { .. } => {}
             // The guard confirms an acquisition that this node has given up.
@@ -145,7 +143,7 @@ impl VipInstance {
             // If the address still answers, a second node has it. Replies by the node that resigned don't count:
             // they can be older than its resignation.
             Suspecting(check) if was_holder => {
-                if !check.is_answered_except_by(mac, self.ranking(context).check_conditions()) {
+                if !check.is_answered_except_by(mac) {
                     self.state = self.after_resignation(successor, context);
                 }
             }
@@ -171,18 +169,18 @@ impl VipInstance {
         }
     }
 
-    /// This node ran late, so what it has observed is out of date: another node may have acquired the VIP since, and silence proves
-    /// nothing. Every wait begins again, and every attempt to acquire the VIP ends.
-    pub(crate) fn stalled(&mut self, context: &ElectionContext<'_>) {
+    /// This node ran late, so what it has observed is out of date: another node may have acquired the VIP since. Every check begins
+    /// again, and every attempt to acquire the VIP ends.
+    pub(crate) fn stalled(&mut self, late: Duration, context: &ElectionContext<'_>) {
         let now = context.now;
-        self.stalled_at = Some(now);
         match &mut self.state {
-            Following { suspect_at, .. } => *suspect_at = now + context.node.interval * 3 / 2,
-            Suspecting(check) => check.stalled(now),
+            // The messages of a short stall wait in the socket, so the holder's silence still counts.
+            Suspecting(check) if late < context.node.timing.hang_timeout => check.repeat_probes(now),
+            Suspecting(check) => check.restart(now),
             &mut AwaitingTurn { resigned_at, turn, .. } => {
                 if self.doubts_resignation(turn == Turn::Successor, context) {
                     self.state = self.follow_or_suspect(None, context);
-                    return self.stalled(context);
+                    return;
                 }
                 self.state = self.wait_for_turn(resigned_at, turn, context);
             }
@@ -192,12 +190,8 @@ impl VipInstance {
             }
             Acquiring { .. } => self.state = self.give_up_acquisition(context),
             // A holder that ran late finds its hold expired in `update`.
-            Initialize | Holding { .. } | Releasing { .. } => {}
+            Initialize | Following { .. } | Holding { .. } | Releasing { .. } => {}
         }
-    }
-
-    fn has_just_stalled(&self, now: Time) -> bool {
-        self.stalled_at.is_some_and(|at| now.since(at) < TURN_TIME)
     }
 
     /// Whether a resignation that was read just before or after a stall needs a vacancy check. Its sender can have restarted and hold the
@@ -206,12 +200,13 @@ impl VipInstance {
     fn doubts_resignation(&self, is_successor: bool, context: &ElectionContext<'_>) -> bool {
         let relies_on_members = self.agreement.is_exclusive()
             || is_successor && self.settings().probe_method == ProbeMethod::Timeout;
-        self.has_just_stalled(context.now)
+        has_just_stalled(context)
             && (!relies_on_members || context.members.alive(context.now).next().is_none())
     }
 
     /// The guard has removed the addresses. The members learn of it only now: the next holder acquires the VIP at once.
     fn resign(&mut self, successor: Option<MemberId>, cause: Cause, context: &ElectionContext<'_>) {
+        self.held_since = None;
         self.resignation = Some(Resignation { id: 0, vip: self.id(), term: self.term, successor });
         // The reason of the loss may have arrived since the last update.
         self.state = if self.candidate.obstacle(self.candidacy().eligible, context).is_some() {
@@ -221,6 +216,7 @@ impl VipInstance {
         } else {
             self.follow_or_suspect(None, context)
         };
+        self.resigned_at = Some(context.now);
         self.report_transition(VipState::Active, cause, None, context.now);
     }
 
@@ -257,9 +253,10 @@ impl VipInstance {
             self.term = self.term.max(context.members.highest_term(self.id()));
         }
         self.update_standing(context);
-        if self.state() == VipState::Backup
-            && let Some(holder) = context.members.alive_holder(self.id(), context.now)
-        {
+        let other_holder = context.members.alive_holder(self.id(), context.now);
+        let rival = self.rival(other_holder, context);
+        self.contested_since = rival.map(|_| self.contested_since.unwrap_or(context.now));
+        if let Some(holder) = other_holder.filter(|_| self.state() == VipState::Backup) {
             return self.follow(holder, context);
         }
         self.state = match std::mem::replace(&mut self.state, Initialize) {
@@ -274,7 +271,7 @@ impl VipInstance {
             acquiring @ Acquiring { .. } => acquiring,
             Holding { until, last_backup_sequence } => {
                 self.candidate.peak_priority = self.candidate.peak_priority.max(self.candidate.priority());
-                match self.reason_to_release(until, last_backup_sequence, context) {
+                match self.reason_to_release(until, rival, context) {
                     Some((cause, successor)) => self.release(successor, cause, context.now),
                     None => Holding { until, last_backup_sequence },
                 }
@@ -316,7 +313,7 @@ impl VipInstance {
         self.candidate.damping.record_holder(holder, context.now);
         self.agreement.end_attempt();
         if let Acquiring { give_up_at, .. } = self.state {
-            if context.now < give_up_at && self.outranks(holder, context) {
+            if context.now < give_up_at && self.contest(holder, context) == Contest::Won {
                 return;
             }
             self.request_release();
@@ -324,12 +321,33 @@ impl VipInstance {
         self.state = following(holder, context);
     }
 
+    /// The second holder, if this node is the first: `other_holder`, or one that only other members receive.
+    fn rival(&self, other_holder: Option<MemberId>, context: &ElectionContext<'_>) -> Option<MemberId> {
+        let Holding { last_backup_sequence, .. } = self.state else { return None };
+        let reported = || self.ranking(context).unreachable_holder(last_backup_sequence);
+        other_holder.or_else(|| if self.agreement.is_exclusive() { None } else { reported() })
+    }
+
     /// Whether this node keeps the VIP when `other` holds it as well.
-    pub(crate) fn outranks(&self, other: MemberId, context: &ElectionContext<'_>) -> bool {
-        let Some(member) = context.members.get(other) else { return true };
+    pub(crate) fn contest(&self, other: MemberId, context: &ElectionContext<'_>) -> Contest {
+        let has_lasted = |time| self.contested_since.is_some_and(|since| context.now >= since + time);
+        let is_holder = |member: &&Member| {
+            member.is_alive(context.now)
+                && member.advertised(self.id()).is_some_and(|vip| vip.state == VipState::Active)
+        };
+        let Some(member) = context.members.get(other).filter(is_holder) else {
+            // A third node reports the other holder as the better one. After a split, its own advertisement can follow at once.
+            return if has_lasted(RELAY_TIME) { Contest::Lost } else { Contest::Open };
+        };
         let other_term = member.advertised(self.id()).map_or(0, |advertised| advertised.term);
-        !self.agreement.is_outvoted(self.term, other_term, context)
-            && self.ranking(context).outranks_holder(member)
+        if self.agreement.is_outvoted(self.term, other_term, context) {
+            return Contest::Lost;
+        }
+        match self.ranking(context).contest(member, self.held_for(context.now)) {
+            // The other holder may receive nothing from this node.
+            Contest::Open if has_lasted(context.node.timing.interval) => Contest::Lost,
+            contest => contest,
+        }
     }
 
     /// Follows the holder if it is alive. Otherwise starts a vacancy check, with `suspect` as the dead holder if known.
@@ -342,79 +360,66 @@ impl VipInstance {
             return following(holder, context);
         }
         let suspect = suspect.or_else(|| context.members.holder(self.id(), context.now));
-        Suspecting(VacancyCheck::new(
-            suspect,
-            self.settings().probe_method,
-            context.node.interval,
-            context.now,
-        ))
+        Suspecting(VacancyCheck::new(suspect, self.settings().probe_method, context.now))
     }
 
     /// The holder doesn't advertise the VIP any more, or it is silent.
     fn check_silence(&self, holder: MemberId, suspect_at: Time, context: &ElectionContext<'_>) -> State {
         let advertised = context.members.advertised(holder, self.id());
         let is_active = advertised.is_some_and(|advertised| advertised.state == VipState::Active);
-        if is_active && context.now < suspect_at {
+        // Silence counts only when everything that has arrived is read.
+        if is_active && (context.now < suspect_at || !context.node.caught_up) {
             return Following { holder, suspect_at };
         }
         self.follow_or_suspect(is_active.then_some(holder), context)
     }
 
     fn check_vacancy(&mut self, mut check: VacancyCheck, context: &ElectionContext<'_>) -> State {
-        // A slow check takes seconds. A better candidate would give up before this node returned the votes.
-        if self.agreement.is_requesting_votes() && self.waits_for_claim(context) {
+        let (now, ranking) = (context.now, self.ranking(context));
+        let conditions = ranking.check_conditions();
+        // The members' reports are as old as this node's own knowledge when the check begins. So they count only after it.
+        let is_free = check.is_free(now);
+        let needs_reports = is_free || check.is_postponed();
+        let has_holder = needs_reports && context.members.report_holder(self.id(), context.me, now);
+        let waits_for_others = needs_reports
+            && (self.waits_for_claim(context) || check.holder.is_none() && ranking.waits_for_starting_node());
+        if has_holder || waits_for_others || ranking.is_better_busy() {
             self.agreement.end_attempt();
-        }
-        match check.step(self.ranking(context).check_conditions(), context.now) {
-            Step::Wait => {}
-            Step::Probe => self.probe(&check, context),
-            Step::Acquire => {
-                let waits_for_starting_node =
-                    check.holder.is_none() && self.ranking(context).waits_for_starting_node();
-                if context.members.report_holder(self.id(), context.me, context.now) {
-                    self.agreement.end_attempt();
-                    check.restart(context.now);
-                } else if waits_for_starting_node || self.waits_for_claim(context) {
-                    self.agreement.end_attempt();
-                    check.repeat_probes(context.now);
-                } else if !self.agreement.obtain_votes(context) {
-                    check.repeat_probes(context.now);
-                } else {
-                    let holder = check.holder.and_then(|id| context.members.get(id));
-                    let takeover = Takeover {
-                        cause: if holder.is_some() { Cause::HolderSilent } else { Cause::Vacant },
-                        detect: holder
-                            .map_or(Duration::ZERO, |holder| check.started_at.since(holder.last_seen_at())),
-                        started_at: check.started_at,
-                    };
-                    return self.claim(takeover, Some(check), context);
-                }
+            if has_holder {
+                check.restart(now);
             }
+            check.postpone(conditions, now);
+        } else if is_free && self.agreement.obtain_votes(context) {
+            let holder = check.holder.and_then(|id| context.members.get(id));
+            let takeover = Takeover {
+                cause: if holder.is_some() { Cause::HolderSilent } else { Cause::Vacant },
+                detect: holder.map_or(Duration::ZERO, |holder| check.started_at.since(holder.last_seen_at())),
+                started_at: check.started_at,
+            };
+            return self.claim(takeover, Some(check), context);
+        } else if check.take_probe(conditions, now) {
+            self.probe(&check, context);
         }
         Suspecting(check)
     }
 
     fn probe(&mut self, check: &VacancyCheck, context: &ElectionContext<'_>) {
-        let holder = check.holder;
         if self.settings().probe_method == ProbeMethod::Arp {
-            let advertised = holder.and_then(|id| context.members.advertised(id, self.id()));
+            let advertised = check.holder.and_then(|id| context.members.advertised(id, self.id()));
             let mac = advertised.map(|advertised| advertised.mac).filter(|mac| *mac != Mac::default());
-            self.outputs.push(Output::ProbeAddress { vip: self.id(), mac });
+            self.outputs.push(Output::ProbeAddress { vip: self.id(), target: check.target(mac) });
         }
-        self.outputs.extend(holder.map(|to| Output::Send { to, message: Message::Query }));
-        // The other candidates act later, and by then the regular advertisements have arrived.
-        if check.probes % 4 == 1 && self.ranking(context).better_candidates() < QUERYING_CANDIDATES {
-            let silent = context.members.alive_or_suspect(context.now).filter(|(id, member)| {
-                Some(*id) != holder && !member.has_advertised_since(check.silent_since)
-            });
-            self.outputs.extend(silent.map(|(to, _)| Output::Send { to, message: Message::Query }));
-        }
+        let queried = check.holder.filter(|_| check.needs_query());
+        self.outputs.extend(queried.map(|to| Output::Send { to, message: Message::Query }));
     }
 
     /// The holder has resigned: its successor acquires the VIP at once, the others wait for their turn.
     fn after_resignation(&self, successor: Option<MemberId>, context: &ElectionContext<'_>) -> State {
-        // The member that resigned may not have been the only holder.
-        if context.members.present_holder(self.id(), context.now).is_some() {
+        // The member that resigned may not have been the only holder, or not the latest one. A late daemon keeps its VIPs.
+        let holder = context.members.holder(self.id(), context.now).and_then(|id| context.members.get(id));
+        let is_latest =
+            |holder: &Member| holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term);
+        if holder.is_some_and(|holder| holder.is_responsive(context.now) || is_latest(holder)) {
             return self.follow_or_suspect(None, context);
         }
         self.wait_for_turn(context.now, self.ranking(context).turn(successor), context)
@@ -422,8 +427,11 @@ impl VipInstance {
 
     fn wait_for_turn(&self, resigned_at: Time, turn: Turn, context: &ElectionContext<'_>) -> State {
         // After a stall the advertisement of a new holder may be unread. So this node waits, and even a successor needs a claim.
-        let has_stalled = self.has_just_stalled(context.now);
-        let turn = if has_stalled && turn == Turn::Successor { Turn::BestCandidate } else { turn };
+        let has_stalled = has_just_stalled(context);
+        // So does one that has just resigned itself: two holders may have named each other.
+        let has_resigned = self.resigned_at.is_some_and(|at| context.now.since(at) < TURN_TIME * 5);
+        let turn =
+            if (has_stalled || has_resigned) && turn == Turn::Successor { Turn::BestCandidate } else { turn };
         let wait = if has_stalled || turn == Turn::Other {
             self.ranking(context).wait_for(turn)
         } else {
@@ -517,16 +525,21 @@ impl VipInstance {
     /// Asks the guard to add the addresses.
     fn acquire(&mut self, takeover: Takeover, context: &ElectionContext<'_>) -> State {
         self.agreement.end_attempt();
+        // A guard that is starting would add the addresses late, when another candidate may have acquired the VIP.
+        if !context.node.guard_runs {
+            return self.follow_or_suspect(None, context);
+        }
         self.term = self.term.saturating_add(1);
-        self.outputs.push(self.hold_order(context));
-        Acquiring { takeover, decided_at: context.now, give_up_at: context.now + GUARD_TIMEOUT }
+        let until = self.agreement.hold_end(context.node.new_hold, context);
+        self.outputs.push(Output::Hold { vip: self.id(), until, term: self.term, opens_fence: false });
+        Acquiring { takeover, decided_at: context.now, give_up_at: until + FENCE_MARGIN }
     }
 
     /// Why this node has to release the VIP, and to which successor. The most urgent reason comes first.
     fn reason_to_release(
         &mut self,
         until: Time,
-        last_backup_sequence: u64,
+        rival: Option<MemberId>,
         context: &ElectionContext<'_>,
     ) -> Option<(Cause, Option<MemberId>)> {
         if let Some(cause) = self.candidate.standing.obstacle {
@@ -537,13 +550,8 @@ impl VipInstance {
         {
             return Some((cause, None));
         }
-        if let Some(other) = context.members.alive_holder(self.id(), context.now) {
-            return (!self.outranks(other, context)).then_some((Cause::Conflict, Some(other)));
-        }
-        if !self.agreement.is_exclusive()
-            && let Some(other) = self.ranking(context).unreachable_holder(last_backup_sequence)
-        {
-            return Some((Cause::Conflict, Some(other)));
+        if let Some(other) = rival {
+            return (self.contest(other, context) == Contest::Lost).then_some((Cause::Conflict, Some(other)));
         }
         let (cause, better) = self.candidate.hand_over_to(self.term, self.agreement, context)?;
         Some((cause, Some(better)))
@@ -552,8 +560,12 @@ impl VipInstance {
     fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) -> State {
         let planned = successor.is_some() && cause.leaves_holder_working();
         self.outputs.push(Output::Release { vip: self.id(), planned });
-        Releasing { successor, cause, repeat_at: now + GUARD_TIMEOUT }
+        Releasing { successor, cause, repeat_at: now + GUARD_ANSWER }
     }
+}
+
+fn has_just_stalled(context: &ElectionContext<'_>) -> bool {
+    context.node.stalled_at.is_some_and(|at| context.now.since(at) < TURN_TIME)
 }
 
 fn following(holder: MemberId, context: &ElectionContext<'_>) -> State {

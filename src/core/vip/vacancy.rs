@@ -4,6 +4,10 @@
 //! advertisement and ends the check (`transitions`). The address is free when enough probes in a row have stayed unanswered.
 //! With more packet loss more probes are needed.
 //!
+//! The cost does not grow with the number of nodes. Each candidate begins in its slot (`ranking`), and sends nothing before, or while
+//! a better one is at work. Probes go to the holder's link-layer address. Only the last few are broadcasts: they find a machine that has the
+//! address without this node's knowledge, and switches limit their rate.
+//!
 //! A probe counts only after the guard has confirmed it. The guard reads all replies before it confirms the next probe,
 //! so a guard that gets no CPU time can't make an answered probe look unanswered.
 //!
@@ -12,36 +16,37 @@
 //! hold the VIP. Here the one with the lower link-layer address goes first. The other one waits until its probes have stopped,
 //! and continues to probe: if the address is in use by then, it gets an answer.
 //!
-//! Without ARP and ND probes (`probe = "none"`) the check lasts until a dead holder's address must be gone: until the time
+//! Without ARP and ND probes (`probe = "none"`) the queries begin when a dead holder's address must be gone: until the time
 //! for which a holder keeps a VIP without renewing it, and the lifetime of the address in its kernel, have passed. A node that
 //! has received no member's advertisement lately has nothing else to notice a live holder by, so it also waits for several.
 
 use std::time::Duration;
 
+use super::ranking::delay_of;
+use crate::guard::ProbeTarget;
 use crate::ids::MemberId;
 use crate::members::{MAX_LOSS, probes_needed};
 use crate::message::Mac;
 use crate::settings::ProbeMethod;
 use crate::time::Time;
-use crate::timing::{LONGEST_HOLD, LONGEST_LEASE};
+use crate::timing::Timing;
 
 /// How many advertisements of an unknown holder may be lost in a row, if this node can send neither probes nor queries.
 const LOST_ADVERTISEMENTS: u32 = 16;
 /// If n probes were sent before an answer came, the address counts as free only after this many times n unanswered
 /// probes.
 const LOSS_FACTOR: u32 = 8;
-/// After this many probes the check slows down.
-const FAST_PROBES: u32 = 200;
-/// The time between two probes of a check that has slowed down.
-const SLOW_INTERVAL: Duration = Duration::from_millis(20);
-/// When an address stops answering a slow check, the required probes are sent within this time if possible.
-const SLOW_CHECK: Duration = Duration::from_millis(200);
-/// For this long after the last answer, a check that has slowed down sends its probes faster.
-const FAST_PROBE_WINDOW: Duration = Duration::from_secs(1);
+/// This many unanswered probes go to one machine, before broadcasts follow.
+const UNICAST_PROBES: u32 = 7;
+/// The time between two probes while the address answers.
+const ANSWERED_INTERVAL: Duration = Duration::from_millis(10);
+/// While the address answers, a query goes with one of this many probes. More would fill the socket of a late daemon.
+const PROBES_PER_QUERY: u32 = 8;
+/// The time between two probes while the address is free, and this node waits for votes.
+const FREE_INTERVAL: Duration = Duration::from_millis(250);
 /// Gives the candidate before this one time to advertise that it has acquired the VIP.
 const ADVERTISEMENT_TIME: Duration = Duration::from_millis(10);
-/// A competitor that has sent no probe for this long has acquired the address, or has stopped. In a check that has slowed
-/// down, this is the time of five probes.
+/// A competitor that has sent no probe for this long has acquired the address, or has stopped.
 const COMPETITOR_SILENCE: Duration = Duration::from_millis(100);
 /// Any machine can send probes. So all competitors together delay an acquisition by this time at most, unless the address
 /// answers again in between.
@@ -62,26 +67,38 @@ pub(super) struct VacancyCheck {
     pub(super) holder: Option<MemberId>,
     method: ProbeMethod,
     pub(super) started_at: Time,
-    advertisement_interval: Duration,
-    probe_interval: Duration,
-    next_probe_at: Time,
+    phase: Phase,
+    /// When the next probe is due, or when a postponed check is looked at again.
+    due_at: Time,
     /// Requested probes.
-    pub(super) probes: u32,
+    probes: u32,
+    /// How many probes have to stay unanswered, by the latest conditions.
+    required: u32,
     /// Confirmed probes since the last answer. The latest one may still be answered.
     unanswered: u32,
     last_confirmed_at: Option<Time>,
     /// The highest number of probes from one answer to the next. Those before the last one were lost.
     most_lost: u32,
     /// Since when no answer has come.
-    pub(super) silent_since: Time,
-    /// Since when enough probes have stayed unanswered.
-    free_since: Option<Time>,
+    silent_since: Time,
     responders: Responders,
+    /// How long answers count without an ICMP reply: until a dead node's lease has ended.
+    credible_for: Duration,
     /// When the first answer came from a member's link-layer address.
     member_answered_at: Option<Time>,
     /// When the first answer came from a machine outside the cluster.
     stranger_answered_at: Option<Time>,
     competition: Option<Competition>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Another node is at work, or reports a holder.
+    Postponed,
+    /// The better candidates have their slots from this time on.
+    Waiting(Time),
+    /// The probes have begun, with this many better candidates.
+    Probing(u32),
 }
 
 /// The probes of competitors that go first.
@@ -101,6 +118,7 @@ impl Competition {
 /// What the length of a vacancy check depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Conditions {
+    pub(super) timing: Timing,
     /// Datagrams lost in one direction, per thousand.
     pub(super) packet_loss: u32,
     /// Fewer nodes are alive than configured. A missing one may hold the VIP, and its packet loss is unknown.
@@ -119,39 +137,23 @@ enum Responders {
     Several,
 }
 
-/// What has to happen next in a vacancy check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
-    /// Nothing before the next deadline.
-    Wait,
-    /// Send one more probe.
-    Probe,
-    /// The address is free, and it is this node's turn.
-    Acquire,
-}
-
 impl VacancyCheck {
     /// Starts a check. Without a known `holder` it shows whether the VIP is held at all.
-    pub(super) fn new(
-        holder: Option<MemberId>,
-        method: ProbeMethod,
-        advertisement_interval: Duration,
-        now: Time,
-    ) -> Self {
+    pub(super) fn new(holder: Option<MemberId>, method: ProbeMethod, now: Time) -> Self {
         Self {
             holder,
             method,
             started_at: now,
-            advertisement_interval,
-            probe_interval: probe_interval(advertisement_interval),
-            next_probe_at: now,
+            phase: Phase::Waiting(now),
+            due_at: now,
             probes: 0,
+            required: u32::MAX,
             unanswered: 0,
             last_confirmed_at: None,
             most_lost: 0,
             silent_since: now,
-            free_since: None,
             responders: Responders::None,
+            credible_for: Duration::MAX,
             member_answered_at: None,
             stranger_answered_at: None,
             competition: None,
@@ -161,63 +163,110 @@ impl VacancyCheck {
     /// Continues with another method after a reload.
     pub(super) fn set_method(&mut self, method: ProbeMethod) {
         if self.method != method {
-            self.method = method;
-            // These were probes of another kind.
-            (self.unanswered, self.free_since) = (0, None);
+            // The probes so far were of another kind.
+            (self.method, self.phase, self.unanswered) = (method, Phase::Waiting(self.started_at), 0);
         }
     }
 
-    /// When [`step`](Self::step) is due.
-    pub(super) fn deadline(&self, conditions: Conditions) -> Time {
-        self.turn_at(conditions).map_or(self.next_probe_at, |turn_at| turn_at.min(self.next_probe_at))
+    /// When the next probe is due, or the check may end.
+    pub(super) fn deadline(&self, now: Time) -> Time {
+        let competition_ends_at = self.competition.map(Competition::ends_at).filter(|at| now < *at);
+        competition_ends_at.map_or(self.due_at, |at| at.min(self.due_at))
     }
 
-    /// Decides what to do now.
-    pub(super) fn step(&mut self, conditions: Conditions, now: Time) -> Step {
-        if self.turn_at(conditions).is_some_and(|turn_at| now >= turn_at) {
-            return Step::Acquire;
+    /// Whether a probe is due. It counts as requested.
+    pub(super) fn take_probe(&mut self, conditions: Conditions, now: Time) -> bool {
+        let has_lost_place =
+            matches!(self.phase, Phase::Probing(better) if conditions.better_candidates > better);
+        if has_lost_place || self.is_postponed() {
+            (self.phase, self.unanswered, self.responders) = (Phase::Waiting(now), 0, Responders::None);
         }
-        if now < self.next_probe_at {
-            return Step::Wait;
+        if let Phase::Waiting(since) = self.phase {
+            self.due_at = self.begins_at(since, conditions);
         }
-        self.probes = self.probes.saturating_add(1);
+        if now < self.due_at {
+            return false;
+        }
+        (self.phase, self.probes) =
+            (Phase::Probing(conditions.better_candidates), self.probes.wrapping_add(1));
+        self.credible_for = conditions.timing.longest_lease();
         match self.method {
             // Usually the guard's confirmation comes first and schedules the next probe.
-            ProbeMethod::Arp => self.next_probe_at = now + CONFIRMATION_TIMEOUT,
+            ProbeMethod::Arp => self.due_at = now + CONFIRMATION_TIMEOUT,
             ProbeMethod::Timeout => self.probe_confirmed(conditions, now),
         }
-        Step::Probe
+        true
+    }
+
+    /// Where the next probe goes. `holder` is the link-layer address of the suspected holder.
+    pub(super) fn target(&self, holder: Option<Mac>) -> ProbeTarget {
+        let mac = if let Responders::One(mac) = self.responders { Some(mac) } else { holder };
+        let is_doubtful = self.unanswered >= UNICAST_PROBES || self.responders == Responders::Several;
+        ProbeTarget { mac, is_broadcast: mac.is_none() || is_doubtful }
+    }
+
+    /// Whether a query to the suspected holder goes with the next probe.
+    pub(super) fn needs_query(&self) -> bool {
+        !self.has_just_answered() || self.probes.is_multiple_of(PROBES_PER_QUERY)
     }
 
     /// The guard has read all replies so far and sent one more probe.
     pub(super) fn probe_confirmed(&mut self, conditions: Conditions, now: Time) {
+        if !self.is_probing() {
+            return;
+        }
+        let interval = probe_interval(conditions.timing.interval);
         // A guard that stood still sends all requested probes at once. They count as one: no answer can come in between.
-        if let Some(last) = self.last_confirmed_at
-            && now.since(last) < self.probe_interval
-        {
-            self.next_probe_at = last + self.probe_interval;
+        if let Some(last) = self.last_confirmed_at.filter(|last| now.since(*last) < interval) {
+            self.due_at = last + interval;
             return;
         }
         self.last_confirmed_at = Some(now);
         self.unanswered = self.unanswered.saturating_add(1);
-        self.next_probe_at = now + self.pause(conditions, now);
-        let has_waited = match self.method {
-            ProbeMethod::Arp => true,
-            ProbeMethod::Timeout => now.since(self.silent_since) >= self.required_silence(conditions),
-        };
-        if has_waited && self.unanswered > self.required_probes(conditions) && self.free_since.is_none() {
-            self.free_since = Some(now);
-        }
+        self.required = self.required_probes(conditions);
+        self.due_at = now
+            + match self.competition {
+                None if self.is_free(now) => FREE_INTERVAL,
+                _ if self.has_just_answered() || self.unanswered > self.required => ANSWERED_INTERVAL,
+                _ => interval,
+            };
+    }
+
+    /// Whether enough probes have stayed unanswered, and the competitors that go first have stopped.
+    pub(super) fn is_free(&self, now: Time) -> bool {
+        self.unanswered > self.required
+            && self.competition.is_none_or(|competition| now >= competition.ends_at())
+    }
+
+    pub(super) fn is_probing(&self) -> bool {
+        matches!(self.phase, Phase::Probing(_))
+    }
+
+    pub(super) fn is_postponed(&self) -> bool {
+        self.phase == Phase::Postponed
+    }
+
+    /// Sends nothing for now. With the next [`take_probe`](Self::take_probe) the slots of the better candidates begin again.
+    pub(super) fn postpone(&mut self, conditions: Conditions, now: Time) {
+        (self.phase, self.unanswered, self.responders) = (Phase::Postponed, 0, Responders::None);
+        self.due_at = now + self.delay(conditions).max(ANSWERED_INTERVAL);
     }
 
     /// A machine answered for the address, and it isn't this one. `by_ip`: the address has answered an ICMP echo request as well.
     pub(super) fn address_answered(&mut self, mac: Mac, is_member: bool, by_ip: bool, now: Time) {
+        if !self.is_probing() {
+            // An announcement ends the silence. Only the answers to this node's own probes show whether the address stays in use.
+            if is_member {
+                self.silent_since = now;
+            }
+            return;
+        }
         let first_answer =
             if is_member { &mut self.member_answered_at } else { &mut self.stranger_answered_at };
         let answered_since = *first_answer.get_or_insert(now);
         // A dead node's kernel answers ARP requests until the address has expired. A machine that answers for longer has to prove by an
         // ICMP reply that it really uses the address.
-        let is_credible = by_ip || now.since(answered_since) < LONGEST_LEASE;
+        let is_credible = by_ip || now.since(answered_since) < self.credible_for;
         // If the holder is a known member, the answer of a machine outside the cluster says nothing about it.
         if is_credible && (is_member || self.holder.is_none()) {
             self.most_lost = self.most_lost.max(self.unanswered);
@@ -226,7 +275,8 @@ impl VacancyCheck {
                 Responders::One(known) if known == mac => Responders::One(mac),
                 Responders::One(_) | Responders::Several => Responders::Several,
             };
-            self.restart_silence(now);
+            (self.unanswered, self.silent_since, self.competition) = (0, now, None);
+            self.due_at = self.due_at.min(now + CONFIRMATION_TIMEOUT);
         }
     }
 
@@ -239,66 +289,58 @@ impl VacancyCheck {
     }
 
     /// Whether the address has answered lately: at most half of the required probes have stayed unanswered since.
-    pub(super) fn is_answered(&self, conditions: Conditions) -> bool {
-        self.responders != Responders::None && self.unanswered * 2 <= self.required_probes(conditions)
+    pub(super) fn is_answered(&self) -> bool {
+        self.responders != Responders::None && self.unanswered * 2 <= self.required
     }
 
     /// Whether a machine other than `except` has answered lately.
-    pub(super) fn is_answered_except_by(&self, except: Option<Mac>, conditions: Conditions) -> bool {
+    pub(super) fn is_answered_except_by(&self, except: Option<Mac>) -> bool {
         let only_by_except = except.is_some_and(|mac| self.responders == Responders::One(mac));
-        self.is_answered(conditions) && !only_by_except
+        self.is_answered() && !only_by_except
     }
 
-    /// This node ran late. The check begins again, as fast as a new one.
-    pub(super) fn stalled(&mut self, now: Time) {
-        self.restart(now);
-        self.probes = 0;
+    /// Whether the last probe was answered whose answer was due.
+    fn has_just_answered(&self) -> bool {
+        self.responders != Responders::None && self.unanswered <= 1
     }
 
-    /// Discards the results, but not the observed packet loss. The check continues at its speed.
+    /// Discards the results, but not the observed packet loss.
     pub(super) fn restart(&mut self, now: Time) {
-        self.restart_silence(now);
-        self.responders = Responders::None;
-        self.member_answered_at = None;
-        self.stranger_answered_at = None;
-        self.next_probe_at = now;
-    }
-
-    /// Repeats the probes, because this node can't acquire the VIP yet. The time that passed in silence still counts.
-    pub(super) fn repeat_probes(&mut self, now: Time) {
-        self.unanswered = 0;
-        self.free_since = None;
-        self.next_probe_at = now;
-    }
-
-    fn restart_silence(&mut self, now: Time) {
-        self.unanswered = 0;
-        self.free_since = None;
-        self.silent_since = now;
-        self.competition = None;
-    }
-
-    /// The time until the next probe.
-    fn pause(&self, conditions: Conditions, now: Time) -> Duration {
-        // The latest probe may still be answered.
-        let has_fallen_silent = self.responders != Responders::None
-            && self.unanswered > 1
-            && now.since(self.silent_since) < FAST_PROBE_WINDOW;
-        if self.probes <= FAST_PROBES {
-            self.probe_interval
-        } else if has_fallen_silent {
-            (SLOW_CHECK / self.required_probes(conditions)).clamp(self.probe_interval, SLOW_INTERVAL)
-        } else {
-            SLOW_INTERVAL
+        self.repeat_probes(now);
+        (self.silent_since, self.responders, self.competition) = (now, Responders::None, None);
+        (self.member_answered_at, self.stranger_answered_at) = (None, None);
+        if self.method == ProbeMethod::Timeout {
+            self.phase = Phase::Waiting(now);
         }
+    }
+
+    /// Discards the unanswered probes. The time that passed in silence still counts.
+    pub(super) fn repeat_probes(&mut self, now: Time) {
+        (self.unanswered, self.due_at) = (0, now);
+    }
+
+    /// When this node sends its first probe, if the slots count from `since`.
+    fn begins_at(&self, since: Time, conditions: Conditions) -> Time {
+        let first_slot = match self.method {
+            ProbeMethod::Arp => since,
+            ProbeMethod::Timeout => since.max(self.silent_since + self.required_silence(conditions)),
+        };
+        first_slot + self.delay(conditions)
+    }
+
+    /// The wait for the better candidates. In one slot a candidate completes its check, and its claim arrives.
+    fn delay(&self, conditions: Conditions) -> Duration {
+        let slot = probe_interval(conditions.timing.interval) * self.required_probes(conditions)
+            + ADVERTISEMENT_TIME.max(conditions.acquisition_time);
+        delay_of(conditions.better_candidates, slot)
     }
 
     /// How long nothing may be received from a holder, if the address can't be probed.
     fn required_silence(&self, conditions: Conditions) -> Duration {
-        let holder_is_gone = LONGEST_HOLD + LONGEST_LEASE;
+        let holder_is_gone = conditions.timing.longest_leftover();
         let knows_no_member = self.holder.is_none() && conditions.packet_loss == MAX_LOSS;
         if knows_no_member {
-            holder_is_gone.max(self.advertisement_interval * LOST_ADVERTISEMENTS)
+            holder_is_gone.max(conditions.timing.interval * LOST_ADVERTISEMENTS)
         } else {
             holder_is_gone
         }
@@ -319,16 +361,6 @@ impl VacancyCheck {
         let by_observed_loss = (self.most_lost * LOSS_FACTOR).min(probes_needed(MAX_LOSS, 2));
         required.max(by_observed_loss)
     }
-
-    /// When this node may acquire the VIP: after a pause for each better candidate, in which that one can complete its own
-    /// check, and after competitors that go first have stopped.
-    fn turn_at(&self, conditions: Conditions) -> Option<Time> {
-        let free_since = self.free_since?;
-        let time_per_candidate = self.probe_interval * self.required_probes(conditions)
-            + ADVERTISEMENT_TIME.max(conditions.acquisition_time);
-        let turn_at = free_since + time_per_candidate * conditions.better_candidates;
-        Some(self.competition.map_or(turn_at, |competition| turn_at.max(competition.ends_at())))
-    }
 }
 
 #[cfg(test)]
@@ -338,7 +370,9 @@ mod tests {
     const INTERVAL: Duration = Duration::from_millis(100);
     const START: Time = Time::from_nanos(1_000_000_000);
     const HOLDER: Option<MemberId> = Some(MemberId(1));
+    const TIMING: Timing = Timing { interval: INTERVAL, hang_timeout: Duration::from_millis(250) };
     const NO_LOSS: Conditions = Conditions {
+        timing: TIMING,
         packet_loss: 0,
         members_missing: false,
         better_candidates: 0,
@@ -346,7 +380,25 @@ mod tests {
     };
 
     fn check(holder: Option<MemberId>, method: ProbeMethod) -> VacancyCheck {
-        VacancyCheck::new(holder, method, INTERVAL, START)
+        VacancyCheck::new(holder, method, START)
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum Step {
+        Wait,
+        Probe,
+        Acquire,
+    }
+
+    /// What the state machine of the VIP does with a check.
+    fn step(check: &mut VacancyCheck, conditions: Conditions, now: Time) -> Step {
+        if check.is_free(now) {
+            Step::Acquire
+        } else if check.take_probe(conditions, now) {
+            Step::Probe
+        } else {
+            Step::Wait
+        }
     }
 
     /// An answer to a probe.
@@ -366,20 +418,12 @@ mod tests {
     fn duration(
         holder: Option<MemberId>,
         conditions: Conditions,
-        answer: impl FnMut(u32) -> Option<Answer>,
-    ) -> Option<Duration> {
-        rest(check(holder, ProbeMethod::Arp), conditions, answer)
-    }
-
-    /// Runs the rest of a check, as `duration` does.
-    fn rest(
-        mut check: VacancyCheck,
-        conditions: Conditions,
         mut answer: impl FnMut(u32) -> Option<Answer>,
     ) -> Option<Duration> {
+        let mut check = check(holder, ProbeMethod::Arp);
         let (mut now, mut probes) = (START, 0);
         while now.since(START) < Duration::from_secs(10) {
-            match check.step(conditions, now) {
+            match step(&mut check, conditions, now) {
                 Step::Acquire => return Some(now.since(START)),
                 Step::Probe => {
                     if let Some(Answer { by_member, by_ip }) = answer(probes) {
@@ -388,14 +432,14 @@ mod tests {
                     probes += 1;
                     check.probe_confirmed(conditions, now);
                 }
-                Step::Wait => now = check.deadline(conditions),
+                Step::Wait => now = check.deadline(now),
             }
         }
         None
     }
 
     fn is_about_the_longest_lease(duration: Duration) -> bool {
-        duration >= LONGEST_LEASE && duration < LONGEST_LEASE + Duration::from_millis(200)
+        duration >= TIMING.longest_lease() && duration < TIMING.longest_lease() + Duration::from_millis(200)
     }
 
     #[test]
@@ -404,11 +448,24 @@ mod tests {
     }
 
     #[test]
-    fn each_better_candidate_has_the_time_of_one_check() {
-        for (better_candidates, expected) in [(1, 60), (2, 95)] {
-            let conditions = Conditions { better_candidates, ..NO_LOSS };
-            assert_eq!(duration(HOLDER, conditions, |_| None), Some(Duration::from_millis(expected)));
+    fn twice_as_many_candidates_begin_in_each_slot_and_in_their_order() {
+        let with =
+            |better_candidates| duration(HOLDER, Conditions { better_candidates, ..NO_LOSS }, |_| None);
+        let ends: Vec<Duration> = (0..64).filter_map(with).collect();
+        assert_eq!([0, 1, 3, 7, 63].map(|better| ends[better].as_millis()), [25, 60, 95, 130, 235]);
+        assert!(ends.is_sorted_by(|a, b| a < b));
+    }
+
+    #[test]
+    fn only_the_last_probes_to_a_known_holder_are_broadcasts() {
+        let (mut check, mut now, mut broadcasts) = (check(HOLDER, ProbeMethod::Arp), START, Vec::new());
+        while step(&mut check, NO_LOSS, now) == Step::Probe {
+            broadcasts.push(check.target(Some(Mac([2; 6]))).is_broadcast);
+            assert!(check.target(None).is_broadcast);
+            check.probe_confirmed(NO_LOSS, now);
+            now = check.deadline(now);
         }
+        assert_eq!(broadcasts, [&[false; 7][..], &[true; 4]].concat());
     }
 
     #[test]
@@ -437,31 +494,12 @@ mod tests {
     }
 
     #[test]
-    fn the_probes_start_again_after_the_last_answer() {
-        let first_21 = |probe| (probe < 21).then_some(MEMBER_BY_ARP);
-        assert_eq!(duration(HOLDER, NO_LOSS, first_21), Some(Duration::from_millis(20 * 5 / 2 + 25)));
-    }
-
-    #[test]
-    fn a_long_check_ends_soon_after_the_address_falls_silent() {
-        let answered = (FAST_PROBES, 200);
-        let last_answer = Duration::from_micros(2500) * answered.0 + SLOW_INTERVAL * (answered.1 - 1);
-        for (members_missing, longest) in [(false, 200), (true, 350)] {
-            let conditions = Conditions { members_missing, ..NO_LOSS };
-            let answer = |probe| (probe < answered.0 + answered.1).then_some(STRANGER_BY_IP);
-            let silence =
-                duration(None, conditions, answer).expect("the check ends").saturating_sub(last_answer);
-            assert!(silence <= Duration::from_millis(longest), "{silence:?}");
+    fn a_check_ends_as_soon_after_the_last_answer_however_long_it_has_lasted() {
+        for answered in [21, 500] {
+            let answer = |probe| (probe < answered).then_some(MEMBER_BY_IP);
+            let expected = ANSWERED_INTERVAL * answered + Duration::from_micros(2500) * 9;
+            assert_eq!(duration(HOLDER, NO_LOSS, answer), Some(expected));
         }
-    }
-
-    #[test]
-    fn a_long_check_is_as_fast_as_a_new_one_after_this_node_ran_late() {
-        let conditions = Conditions { members_missing: true, ..NO_LOSS };
-        let mut check = check(None, ProbeMethod::Arp);
-        check.probes = FAST_PROBES + 100;
-        check.stalled(START);
-        assert_eq!(rest(check, conditions, |_| None), duration(None, conditions, |_| None));
     }
 
     #[test]
@@ -480,16 +518,19 @@ mod tests {
     #[test]
     fn unanswered_probes_before_an_answer_require_more_probes() {
         let seventh = |probe| (probe == 6).then_some(MEMBER_BY_ARP);
-        assert_eq!(duration(HOLDER, NO_LOSS, seventh), Some(Duration::from_millis((6 + 6 * 8) * 5 / 2)));
+        assert_eq!(
+            duration(HOLDER, NO_LOSS, seventh),
+            Some(Duration::from_micros((6 + 6 * 8 - 1) * 2500 + 10_000))
+        );
     }
 
     #[test]
     fn a_check_waits_until_a_competitor_has_stopped_but_not_longer_than_a_second() {
-        for (probes, expected) in [(1, 100), (40, 197), (10_000, 1000)] {
+        for (probes, expected) in [(1, 100), (40, 415), (10_000, 1000)] {
             let mut check = check(None, ProbeMethod::Arp);
             let (mut now, mut sent) = (START, 0);
             loop {
-                match check.step(NO_LOSS, now) {
+                match step(&mut check, NO_LOSS, now) {
                     Step::Acquire => break,
                     Step::Probe => {
                         check.probe_confirmed(NO_LOSS, now);
@@ -498,7 +539,7 @@ mod tests {
                             assert_eq!(check.competitor_probed(now), sent == 1);
                         }
                     }
-                    Step::Wait => now = check.deadline(NO_LOSS),
+                    Step::Wait => now = check.deadline(now),
                 }
             }
             assert_eq!(now.since(START).as_millis(), expected, "{probes} probes");
@@ -516,13 +557,15 @@ mod tests {
             (None, INTERVAL, alone, 4850),
             (None, second, alone, 16_000),
         ] {
-            let mut check = VacancyCheck::new(holder, ProbeMethod::Timeout, interval, START);
+            let conditions = Conditions { timing: Timing { interval, ..TIMING }, ..conditions };
+            let mut check = check(holder, ProbeMethod::Timeout);
             let mut now = START;
-            while check.step(conditions, now) != Step::Acquire {
-                now = check.deadline(conditions);
+            while step(&mut check, conditions, now) != Step::Acquire {
+                assert!(check.probes == 0 || now.since(START).as_millis() >= expected);
+                now = if check.is_free(now) { now } else { check.deadline(now) };
             }
-            let duration = now.since(START).as_millis();
-            assert!((expected..expected + 50).contains(&duration), "{duration} ms instead of {expected}");
+            let queries = Duration::from_micros(2500) * check.required;
+            assert_eq!((now - queries).since(START).as_millis(), expected);
         }
     }
 
@@ -530,13 +573,13 @@ mod tests {
     fn answers_of_a_node_that_has_resigned_are_ignored_but_not_those_of_another_node() {
         let (resigned, suspect) = (Mac([1; 6]), Mac([2; 6]));
         let mut check = check(HOLDER, ProbeMethod::Arp);
-        assert!(!check.is_answered_except_by(Some(resigned), NO_LOSS));
+        assert!(check.take_probe(NO_LOSS, START) && !check.is_answered_except_by(Some(resigned)));
         check.address_answered(resigned, true, false, START);
-        assert!(check.is_answered(NO_LOSS) && check.is_answered_except_by(Some(suspect), NO_LOSS));
-        assert!(!check.is_answered_except_by(Some(resigned), NO_LOSS));
+        assert!(check.is_answered() && check.is_answered_except_by(Some(suspect)));
+        assert!(!check.is_answered_except_by(Some(resigned)));
         check.address_answered(suspect, true, false, START);
         check.address_answered(resigned, true, false, START);
-        assert!(check.is_answered_except_by(Some(resigned), NO_LOSS));
+        assert!(check.is_answered_except_by(Some(resigned)));
     }
 
     #[test]
@@ -544,11 +587,11 @@ mod tests {
         let mut check = check(HOLDER, ProbeMethod::Arp);
         let mut now = START;
         for _ in 0..10 {
-            assert_eq!(check.step(NO_LOSS, now), Step::Probe);
-            now = check.deadline(NO_LOSS);
+            assert_eq!(step(&mut check, NO_LOSS, now), Step::Probe);
+            now = check.deadline(now);
         }
         (0..10).for_each(|_| check.probe_confirmed(NO_LOSS, now));
-        assert_ne!(check.step(NO_LOSS, now), Step::Acquire);
+        assert_ne!(step(&mut check, NO_LOSS, now), Step::Acquire);
     }
 
     #[test]
@@ -556,8 +599,8 @@ mod tests {
         let mut check = check(None, ProbeMethod::Arp);
         let mut now = START;
         for _ in 0..100 {
-            assert_ne!(check.step(NO_LOSS, now), Step::Acquire);
-            now = check.deadline(NO_LOSS);
+            assert_ne!(step(&mut check, NO_LOSS, now), Step::Acquire);
+            now = check.deadline(now);
         }
     }
 }

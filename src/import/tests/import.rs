@@ -688,6 +688,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "cluster.expected_nodes",
     "cluster.quorum",
     "cluster.witness",
+    "cluster.hang_timeout",
     "metrics",
     "service.check.body",
     "service.check.database",

@@ -44,7 +44,7 @@ use crate::upgrade::{
     Reason, Replaced, Requester, Sockets, failure,
 };
 use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
-use chinthe_core::guard::{OldHolders, Report, VipOrder, VipReport};
+use chinthe_core::guard::{OldHolders, ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{self as core, Core, Input, Output, ProbeMethod, Time, VipId};
 use chinthe_health::HealthReport;
@@ -199,14 +199,17 @@ impl Driver {
         if woke_at >= deadline {
             self.report.metrics.counters.driver_lateness.with([]).observe(late.as_secs_f64());
         }
-        if self.pacing.wake(&self.core, deadline, woke_at) {
+        if let Some(late) = self.pacing.wake(&self.core, deadline, woke_at) {
+            if self.report.incidents.record_stall(late, self.core.timing().hang_timeout, woke_at) {
+                self.report.status.mark_changed();
+            }
             if let Some(more) = self.report.throttle.admit(("late", ""), woke_at) {
                 Event::NodeLate { late_ms: milliseconds(late), more }.emit();
             }
             self.report.metrics.counters.driver_stalls.with([]).inc();
             self.services.workers.extend_time(woke_at);
             self.guard.supervisor.extend_answer_time(woke_at);
-            self.handle(Input::Stalled);
+            self.handle(Input::Stalled(late));
         }
     }
 
@@ -492,10 +495,10 @@ impl Driver {
                 self.network.advertise(advertisement, &self.core, &self.report);
             }
             Output::Send { to, message } => self.network.send(to, message, &self.core, &self.report),
-            Output::Hold { vip, until, term } => {
+            Output::Hold { vip, until, term, opens_fence } => {
                 self.services.draining.end(vip);
                 let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));
-                self.guard.order_vip(vip, VipOrder::Hold { until, term, old_holders });
+                self.guard.order_vip(vip, VipOrder::Hold { until, term, old_holders, opens_fence });
             }
             Output::Release { vip, planned } => {
                 let now = clock::now();
@@ -507,7 +510,7 @@ impl Driver {
                 self.guard.order_vip(vip, VipOrder::Release { drain: planned });
             }
             Output::Announce { vip, restart } => self.guard.order_vip(vip, VipOrder::Announce { restart }),
-            Output::ProbeAddress { vip, mac } => self.guard.order_vip(vip, VipOrder::Probe { mac }),
+            Output::ProbeAddress { vip, target } => self.guard.order_vip(vip, VipOrder::Probe(target)),
             Output::TryNeighbour { vip, address } => self.guard.order(&Order::TryNeighbour(vip, address)),
             Output::PoolsChanged => {
                 self.report.status.mark_changed();
@@ -572,7 +575,7 @@ impl Driver {
             .filter(|(vip, configured)| vip.hold_until().is_some() && configured.probe == ProbeMethod::Arp);
         let held: Vec<VipId> = held.map(|(vip, _)| vip.id()).collect();
         if let Some(vip) = self.report.incidents.next_probe(&held, now) {
-            self.guard.order_vip(vip, VipOrder::Probe { mac: None });
+            self.guard.order_vip(vip, VipOrder::Probe(ProbeTarget::ALL));
         }
     }
 
@@ -756,7 +759,7 @@ impl Driver {
             let state = State { reload_again, ..self.save(now) };
             // The holds and the fence that `save` has renewed outlast the offer.
             return Ok(new
-                .offer(&state, now, self.core.fence_time() / 2)
+                .offer(&state, now, self.core.timing().hold() / 2)
                 .map_err(|error| failure(&error))?);
         };
         if now < deadline { Ok(false) } else { Err(obstacle.into()) }

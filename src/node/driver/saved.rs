@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -74,6 +75,7 @@ impl State {
                 address: member.address,
                 incarnation: member.incarnation,
                 message: message::decode(&member.advertisement).ok()?,
+                age: Duration::ZERO,
             };
             Some((input, member.seen_at))
         });

@@ -450,7 +450,10 @@ address = "192.168.56.11:80"
             .expect("it advertises at once");
         let message = Message::Advertisement(advertisement);
         let (from, incarnation) = (member_id("ha2"), Incarnation([2; 16]));
-        core.handle(Input::Received { from, address: other.address, incarnation, message }, Time::ZERO);
+        core.handle(
+            Input::Received { from, address: other.address, incarnation, message, age: Duration::ZERO },
+            Time::ZERO,
+        );
         ForecastInput { core, config, identity, check_results: CheckResults::new(), now: Time::ZERO }
     }
 

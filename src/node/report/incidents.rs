@@ -14,6 +14,8 @@ use chinthe_wire::seal::Reject;
 const RECENT: Duration = Duration::from_secs(10);
 /// Dropped packets count for this long, because the clients of stalled connections repeat them less and less often.
 const STALLED: Duration = Duration::from_secs(60);
+/// A long stall counts for this long, so that an operator sees it.
+const LATE: Duration = Duration::from_secs(300);
 /// The time between two questions for other machines that use a VIP of this node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer is refused only if its messages arrive for this long. A single datagram proves little.
@@ -45,6 +47,8 @@ pub(crate) struct Incidents {
     shortages: u64,
     /// When the firewall last dropped packets for an old holder.
     pub(crate) copies_dropped_at: Option<Time>,
+    /// When the control loop was last late by a considerable part of `hang_timeout`.
+    late_at: Option<Time>,
     /// Why the latest reload was refused.
     pub(crate) reload_error: Option<String>,
 }
@@ -68,8 +72,18 @@ impl Incidents {
         refused
             .chain(drops_copies.then_some(Problem::DrainingBlocked {}))
             .chain(self.is_out_of_resources(now).then_some(Problem::OutOfResources {}))
+            .chain(self.late_at.filter(|at| now.since(*at) < LATE).map(|_| Problem::NodeLate {}))
             .chain(self.reload_error.as_deref().map(|error| Problem::ReloadRefused { error }))
             .collect()
+    }
+
+    /// Records that the control loop was late. True if it has used up more than a quarter of `hang_timeout`.
+    pub(crate) fn record_stall(&mut self, late: Duration, hang_timeout: Duration, now: Time) -> bool {
+        let is_long = late > hang_timeout / 4;
+        if is_long {
+            self.late_at = Some(now);
+        }
+        is_long
     }
 
     pub(crate) fn record_backend_failure(

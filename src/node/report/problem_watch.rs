@@ -11,13 +11,15 @@ pub(crate) struct ProblemWatch(BTreeMap<(ProblemKind, String), Time>);
 
 impl ProblemWatch {
     /// Takes the problems of this moment, and returns those that have lasted for their kind's delay. A node that has just
-    /// started reports nothing else.
+    /// started reports only that, and the listeners without which its start can't end.
     pub(crate) fn update(&mut self, mut found: Vec<ProblemText>, now: Time) -> Vec<ProblemText> {
         let key = |problem: &ProblemText| (problem.kind, problem.subject.clone());
         let before = std::mem::take(&mut self.0);
         self.0 = found.iter().map(key).map(|key| (key.clone(), *before.get(&key).unwrap_or(&now))).collect();
-        if let Some(starting) = found.iter().find(|problem| problem.kind == ProblemKind::NodeStarting) {
-            return vec![starting.clone()];
+        if found.iter().any(|problem| problem.kind == ProblemKind::NodeStarting) {
+            found.retain(|problem| {
+                matches!(problem.kind, ProblemKind::NodeStarting | ProblemKind::ListenerMissing)
+            });
         }
         found.retain(|problem| now.since(self.0[&key(problem)]) >= problem.kind.delay());
         found

@@ -22,7 +22,8 @@ pub(crate) fn started(config: &str) -> (Config, Identity, Core) {
 /// A node without peers that holds its only VIP, and the time.
 pub(crate) fn holder() -> (Config, Identity, Core, Time) {
     let vip = "[[vip]]\nname = 'vi_1'\naddress = '192.168.56.69'\ninterface = 'eth1'\n";
-    let (config, identity, mut core) = started(&format!("[cluster]\nname = 'myweb'\nseeds = []\n{vip}"));
+    let (config, identity, mut core) =
+        started(&format!("[cluster]\nname = 'myweb'\nseeds = []\nhang_timeout = '250ms'\n{vip}"));
     let vip = core.vips()[0].id();
     core.handle(Input::Link { vip, state: LinkState::Up, mac: Mac([2; 6]) }, Time::ZERO);
     let mut now = Time::ZERO;

@@ -51,6 +51,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         },
         config: std::array::from_fn(|i| digest[i]),
         majority_of: config.cluster.quorum.majority_of(),
+        hang_timeout: config.cluster.hang_timeout,
         witness: config.cluster.witness.contains(&identity.name),
         expected_peers,
         small_cluster_peers: SMALL_CLUSTER_PEERS,

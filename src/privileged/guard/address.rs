@@ -32,13 +32,14 @@ use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder};
 use super::clock;
 use super::requests::Requests;
 use chinthe_core::Mac;
-use chinthe_core::timing::LEASE;
+use chinthe_core::timing::SLOWEST;
 
 pub(super) use self::batch::{Batch, subnet};
 pub(super) use self::routes::{ANY_ROUTE, Routes};
 pub(super) use self::tables::{MAIN_TABLE, Route, Tables};
 
-const LEASE_SECONDS: u32 = LEASE.as_secs() as u32;
+/// No guard gives an address a longer lifetime.
+const LONGEST_LEASE_SECONDS: u32 = SLOWEST.lease().as_secs() as u32;
 /// The kernel's number of the loopback interface.
 pub(super) const LOOPBACK: u32 = 1;
 /// The protocol number of the addresses and routes. It marks them as added by this program.
@@ -287,7 +288,7 @@ fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
 /// Whether a message reports a VIP that was added, or whose lease was renewed.
 fn is_lease(message: &AddressMessage) -> bool {
     message.attributes.iter().any(
-        |attribute| matches!(attribute, AddressAttribute::CacheInfo(lease) if lease.ifa_valid <= LEASE_SECONDS),
+        |attribute| matches!(attribute, AddressAttribute::CacheInfo(lease) if lease.ifa_valid <= LONGEST_LEASE_SECONDS),
     )
 }
 

@@ -33,6 +33,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
@@ -46,7 +47,6 @@ use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Attributes, adopt_socket, octets};
 use chinthe_core::Mac;
 use chinthe_core::guard::OldHolders;
-use chinthe_core::timing::RULE_LIFETIME;
 
 /// The kernel's hooks: before the search for a route, and ARP from this machine.
 const ARRIVAL: u32 = 0;
@@ -144,11 +144,11 @@ impl Moves {
     }
 
     /// Rewrites the table of a family, or removes it if it is not needed.
-    fn table(&self, name: &TableName, family: Family) -> Batch {
+    fn table(&self, name: &TableName, family: Family, lifetime: Duration) -> Batch {
         match family {
             _ if !self.has_table(family) => Batch::removal(family, name),
-            Family::Arp => arp_table(name, &self.draining),
-            _ => ip_table(name, family, self),
+            Family::Arp => arp_table(name, &self.draining, lifetime),
+            _ => ip_table(name, family, self, lifetime),
         }
     }
 }
@@ -156,6 +156,8 @@ impl Moves {
 /// The rules in the kernel.
 pub(super) struct MoveRules {
     table: TableName,
+    /// How long the rules apply without a renewal.
+    lifetime: Duration,
     requests: Requests,
     /// `None` if the state of the kernel is unknown.
     installed: Option<Moves>,
@@ -171,11 +173,16 @@ pub(super) struct MoveRules {
 
 impl MoveRules {
     /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
-    pub(super) fn open(table: TableName, spare_owner: Option<OwnedFd>) -> io::Result<Self> {
+    pub(super) fn open(
+        table: TableName,
+        lifetime: Duration,
+        spare_owner: Option<OwnedFd>,
+    ) -> io::Result<Self> {
         let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok());
         let requests = Requests::start_with_spare("moves", Some(NETFILTER), spare_owner)?;
         Ok(Self {
             table,
+            lifetime,
             requests,
             installed: None,
             renewals: Vec::new(),
@@ -216,8 +223,9 @@ impl MoveRules {
             && answer.wait().await.and_then(Answer::accepted).is_err()
         {
             for family in FAMILIES {
-                let replacement =
-                    self.requests.send(moves.table(&self.table, family).after_removal().encode());
+                let replacement = self
+                    .requests
+                    .send(moves.table(&self.table, family, self.lifetime).after_removal().encode());
                 if moves.needs_table(family) {
                     replacement.wait().await?.accepted()?;
                 }
@@ -300,7 +308,8 @@ impl MoveRules {
             moves.needs_table(*family) || installed.is_some_and(|old| old.needs_table(*family))
         });
         let send = |table: &TableName, families: &[Family]| {
-            let tables: Vec<Batch> = families.iter().map(|family| moves.table(table, *family)).collect();
+            let tables: Vec<Batch> =
+                families.iter().map(|family| moves.table(table, *family, self.lifetime)).collect();
             (!tables.is_empty()).then(|| self.requests.send_on(table.is_spare(), encode_together(&tables)))
         };
         let answer = send(&self.table, &needed);
@@ -316,12 +325,19 @@ impl MoveRules {
 }
 
 /// The table that keeps other machines from learning that this one has a VIP.
-fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
+fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Duration) -> Batch {
     let mut batch = Batch::rewrite(Family::Arp, table);
     let address = (TYPE_IPV4, 4);
-    add_set(&mut batch, "draining", address, None, draining.iter().map(|(vip, _)| element(&vip.octets())));
+    add_set(
+        &mut batch,
+        lifetime,
+        "draining",
+        address,
+        None,
+        draining.iter().map(|(vip, _)| element(&vip.octets())),
+    );
     let senders = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
-    add_set(&mut batch, "senders", address, Some(address), senders);
+    add_set(&mut batch, lifetime, "senders", address, Some(address), senders);
     batch.add_base_chain("output", "filter", &batch.hook(ARP_OUTPUT, 0));
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
@@ -331,7 +347,7 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)]) -> Batch {
 }
 
 /// The table that passes packets on to the old holders of VIPs.
-fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
+fn ip_table(table: &TableName, family: Family, moves: &Moves, lifetime: Duration) -> Batch {
     let is_ipv6 = family == Family::Ipv6;
     let addresses = || moves.addresses_in(family);
     let most_copies = addresses().map(|moved| moved.old_holders.macs().count()).max().unwrap_or(0);
@@ -348,21 +364,21 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
     let address = (kind, length);
     for (name, old_holders) in [("moved", 0), ("passed_on", 1), ("passed_to_several", 2)] {
         let vips = addresses().filter(|moved| moved.old_holders.macs().count() >= old_holders);
-        add_set(&mut batch, name, address, None, vips.map(|moved| element(&octets(moved.vip))));
+        add_set(&mut batch, lifetime, name, address, None, vips.map(|moved| element(&octets(moved.vip))));
     }
     let places = addresses().map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
-    add_set(&mut batch, "places", (kind << 6 | TYPE_INTERFACE_NAME, length + 16), None, places);
+    add_set(&mut batch, lifetime, "places", (kind << 6 | TYPE_INTERFACE_NAME, length + 16), None, places);
 
     for set in ["sent", "copied"] {
         batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, address, None);
     }
     batch.add_base_chain("departure", "filter", &batch.hook(DEPARTURE.0, DEPARTURE.1));
     let copy = target().in_set("passed_on").load(Header::Network, ttl_offset, 1, 0).has_none(&NOT_A_COPY);
-    let sent = copy.load(Header::Network, target_offset, length, 0).renew_in("sent", RULE_LIFETIME);
+    let sent = copy.load(Header::Network, target_offset, length, 0).renew_in("sent", lifetime);
     batch.add_rule("departure", &sent);
 
     batch.add_chain("copy");
-    batch.add_rule("copy", &target().renew_in("copied", RULE_LIFETIME));
+    batch.add_rule("copy", &target().renew_in("copied", lifetime));
     // The register behind an address.
     let interface = length / 4;
     let interfaces: Vec<_> =
@@ -371,6 +387,7 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
         let name = format!("old_holder{copy}");
         add_set(
             &mut batch,
+            lifetime,
             &name,
             address,
             Some(address),
@@ -439,13 +456,14 @@ fn ip_table(table: &TableName, family: Family, moves: &Moves) -> Batch {
 /// Adds a set or a map whose elements expire.
 fn add_set(
     batch: &mut Batch,
+    lifetime: Duration,
     name: &str,
     key: (u32, u32),
     value: Option<(u32, u32)>,
     elements: impl Iterator<Item = Attributes>,
 ) {
     batch.add_set(name, NFT_SET_TIMEOUT, key, value);
-    let elements: Vec<_> = elements.map(|element| element.duration(4, RULE_LIFETIME)).collect();
+    let elements: Vec<_> = elements.map(|element| element.duration(4, lifetime)).collect();
     batch.change_elements(Operation::AddElements, name, &elements);
 }
 

@@ -9,15 +9,15 @@
 //!          <── reports: Held, Expired, Answered, Link, … ──       ── ARP, ND, ICMP ─> network
 //! ```
 //!
-//! A *hold* is the time during which the guard keeps the addresses of a VIP on this node. It has a deadline, a fraction of a
-//! second away. The daemon renews it with each advertisement, and the guard confirms that. This covers all failures:
+//! A *hold* is the time during which the guard keeps the addresses of a VIP on this node. It has a deadline, about
+//! `hang_timeout` away. The daemon renews it with each advertisement, and the guard confirms that. This covers all failures:
 //!
 //! * The daemon dies: the channel closes. The guard removes the addresses and resigns in the daemon's name, so that a peer
 //!   takes over at once.
 //! * The daemon hangs: it does not renew its holds. The guard does the same at their deadlines.
 //! * The guard dies or hangs: the daemon gets no answer. It lets the launcher start another guard, which continues the holds.
 //! * Both die or hang: no beacons leave this node any more, and so the fence in the kernel blocks the VIPs after about
-//!   three intervals. The addresses also have a lifetime of two seconds, the *lease*. As no guard renews it, the kernel
+//!   the same time. The addresses also have a lifetime of a few seconds, the *lease*. As no guard renews it, the kernel
 //!   removes them.
 
 mod address;

@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use chinthe_config::{Route, SharedPort};
 use chinthe_core::guard::{GuardVip, VipOrder};
+use chinthe_core::timing::Timing;
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::seal::Sealer;
 
@@ -30,8 +30,8 @@ pub struct GuardConfig {
     pub address: IpAddr,
     /// The number of the daemon in its network namespace.
     pub instance: u8,
-    /// How long the fence stays open after each beacon of the holder.
-    pub fence_timeout: Duration,
+    /// How long the fence stays open after a beacon, and how long leases and rules last.
+    pub timing: Timing,
     /// Seals the resignations that the guard sends when the daemon is dead.
     pub sealer: Sealer,
 }
@@ -97,7 +97,7 @@ mod tests {
             ],
             address,
             instance: 1,
-            fence_timeout: Duration::MAX,
+            timing: chinthe_core::timing::SLOWEST,
             sealer: keyring.sealer(seal::Channel::Guard, MemberId(1), Incarnation::default()),
         };
         let (daemon, _guard) = Channel::pair().expect("a socket pair");

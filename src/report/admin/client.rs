@@ -110,6 +110,9 @@ pub enum ClientError {
     /// A connection, but no complete reply in time.
     #[error("the node at `{0}` does not answer")]
     Timeout(Target),
+    /// The daemon closed its socket before it replied.
+    #[error("the daemon at `{0}` has ended before it answered")]
+    Closed(Target),
     /// The reply is not from a chinthe node, or is too large.
     #[error("the server at `{0}` is not a chinthe node: {1}")]
     NotANode(Target, String),
@@ -152,7 +155,7 @@ impl ClientError {
             }
             Self::Declined(_) => "the node's report has the hints",
             Self::StreamEnded(_) => "the node may be restarting",
-            Self::Timeout(_) => "see the log of that node",
+            Self::Timeout(_) | Self::Closed(_) => "see the log of that node",
             Self::NotANode(..) => {
                 "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate"
             }
@@ -345,7 +348,10 @@ async fn send(
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| not_a_node(target, &error))?;
     // The connection transfers the data. The reply reports its errors.
     tokio::task::spawn_local(connection);
-    let reply = sender.send_request(request).await.map_err(|error| not_a_node(target, &error))?;
+    let reply = sender.send_request(request).await.map_err(|error| match target {
+        Target::Socket(_) if !error.is_parse() => ClientError::Closed(target.clone()),
+        _ => not_a_node(target, &error),
+    })?;
     let status = reply.status();
     if status == StatusCode::OK {
         return Ok(reply);

@@ -196,6 +196,8 @@ problems! {
         "A backend answers health checks with HTTP status 503, and another one serves.";
     SubnetUnknown(vip: &'a str, interface: &'a str) "subnet_unknown" Note Node after 3 s:
         "A node has no route to the subnet of a VIP.";
+    NodeLate() "node_late" Note Node after 0 s:
+        "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`.";
     SecretChanges(used: u32, others: &'a [u32]) "secret_changes" Note Node after 0 s:
         "A node accepts two secrets, because the cluster's secret is being changed.";
     HandBackDelayed(vip: &'a str, member: &'a str) "hand_back_delayed" Note Node after 1 s:
@@ -339,6 +341,12 @@ impl Problem<'_> {
                     "`{service}/{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
                 ),
                 "move the backend to another machine, or use `forward = \"proxy\"`",
+            ),
+            Self::NodeLate {} => text(
+                node,
+                format!("`{node}` has lately got no CPU time for more than a quarter of `hang_timeout`"),
+                "its VIPs move if that lasts for all of `cluster.hang_timeout`; give the daemon more CPU time, or raise the option; \
+                 `chinthe_driver_lateness_seconds` has the times",
             ),
             Self::DrainingBlocked {} => text(
                 node,

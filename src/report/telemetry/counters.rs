@@ -60,7 +60,7 @@ counters! {
     driver_lateness: HistogramVec[] vec![], HistogramOpts::new(
         "chinthe_driver_lateness_seconds", "How late the control loop woke up for its deadlines.")
         // A timer is exact to 0.1 ms. 15 ms are a stall at the usual interval. Seconds mean that the host was paused.
-        .buckets(vec![0.000_1, 0.000_5, 0.001, 0.002_5, 0.005, 0.015, 0.05, 0.25, 1.0, 10.0]);
+        .buckets(vec![0.000_1, 0.000_5, 0.001, 0.002_5, 0.005, 0.015, 0.05, 0.25, 0.5, 1.0, 2.0, 10.0]);
 
     member_transitions: IntCounterVec["to"] vec![names::<MemberState>()], Opts::new(
         "chinthe_member_transitions_total",

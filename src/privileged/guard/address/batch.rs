@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
@@ -19,7 +20,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{ANY_ROUTE, InterfaceAddress, LEASE_SECONDS, LOOPBACK, PROTOCOL, Refusals};
+use super::{ANY_ROUTE, InterfaceAddress, LOOPBACK, PROTOCOL, Refusals};
 use crate::guard::requests::Requests;
 use crate::guard::source_routing::{Entry, Path};
 use chinthe_config::Route;
@@ -28,14 +29,16 @@ use chinthe_core::Mac;
 /// The number of changes per request. The kernel reports each change to all programs that watch the network, and drops
 /// reports if too many wait.
 const MAX_CHANGES: usize = 100;
-/// How long a route to the subnet of an IPv6 VIP lasts without renewal. The kernel removes an IPv4 route with its address.
-pub(super) const ROUTE_SECONDS: u32 = LEASE_SECONDS + 1;
 /// The priority of routing rules: the last one before the rule for the main table.
 const RULE_PRIORITY: u32 = 32_765;
 
 /// Changes that the kernel makes in this order. One that it refuses does not stop the others.
 #[derive(Default)]
-pub(in crate::guard) struct Batch(Vec<Change>);
+pub(in crate::guard) struct Batch {
+    changes: Vec<Change>,
+    /// The lifetime of the addresses that it adds.
+    lease_seconds: u32,
+}
 
 struct Change {
     /// The address that the change is for.
@@ -58,6 +61,16 @@ impl Change {
 }
 
 impl Batch {
+    /// A batch whose addresses have this lifetime.
+    pub(in crate::guard) fn with_lease(lease: Duration) -> Self {
+        Self { changes: Vec::new(), lease_seconds: lease.as_secs() as u32 }
+    }
+
+    /// How long an IPv6 route lasts without a renewal. The kernel removes an IPv4 route with its address.
+    pub(super) fn route_lifetime(&self) -> RouteAttribute {
+        RouteAttribute::Expires(self.lease_seconds + 1)
+    }
+
     /// Adds an address of a VIP, or renews its lease.
     pub(in crate::guard) fn lease(&mut self, interface: u32, address: IpAddr) {
         self.lease_with(address_message(interface, address, host_prefix(address)), address);
@@ -72,7 +85,7 @@ impl Batch {
 
     fn lease_with(&mut self, mut message: AddressMessage, address: IpAddr) {
         let mut lease = CacheInfo::default();
-        lease.ifa_valid = LEASE_SECONDS;
+        lease.ifa_valid = self.lease_seconds;
         lease.ifa_preferred = 0;
         message.attributes.push(AddressAttribute::CacheInfo(lease));
         message.attributes.push(AddressAttribute::Protocol(AddressProtocol::Other(PROTOCOL)));
@@ -93,7 +106,7 @@ impl Batch {
             // Each VIP of the subnet has a route of its own.
             NLM_F_CREATE | NLM_F_APPEND
         } else {
-            message.attributes.push(RouteAttribute::Expires(ROUTE_SECONDS));
+            message.attributes.push(self.route_lifetime());
             NLM_F_CREATE | NLM_F_REPLACE
         };
         self.push(address, RouteNetlinkMessage::NewRoute(message), flags, &[libc::EEXIST]);
@@ -138,7 +151,7 @@ impl Batch {
     pub(super) fn add_route(&mut self, route: Route, message: RouteMessage) {
         let message = RouteNetlinkMessage::NewRoute(message);
         let harmless = &[libc::EEXIST];
-        self.0.push(Change {
+        self.changes.push(Change {
             address: ANY_ROUTE,
             route: Some(route),
             message,
@@ -149,7 +162,7 @@ impl Batch {
 
     pub(super) fn remove_route(&mut self, route: Route, message: RouteMessage) {
         let (message, harmless) = (RouteNetlinkMessage::DelRoute(message), &[libc::ESRCH, libc::EOPNOTSUPP]);
-        self.0.push(Change { address: ANY_ROUTE, route: Some(route), message, flags: 0, harmless });
+        self.changes.push(Change { address: ANY_ROUTE, route: Some(route), message, flags: 0, harmless });
     }
 
     /// Adds a rule, or adds or replaces a route.
@@ -222,13 +235,13 @@ impl Batch {
     }
 
     fn push(&mut self, address: IpAddr, message: RouteNetlinkMessage, flags: u16, harmless: &'static [i32]) {
-        self.0.push(Change { address, route: None, message, flags, harmless });
+        self.changes.push(Change { address, route: None, message, flags, harmless });
     }
 
     /// Sends the changes, and returns the errors by address.
     pub(super) async fn apply(self, requests: Requests) -> Refusals {
         let mut refused = Refusals::new();
-        for changes in self.0.chunks(MAX_CHANGES) {
+        for changes in self.changes.chunks(MAX_CHANGES) {
             match requests.send(encode(changes)).wait().await {
                 Ok(answer) => {
                     for (sequence, code) in answer.refused {
@@ -376,7 +389,7 @@ mod tests {
         batch.lease(7, ip("192.0.2.1"));
         batch.connect(7, ip("192.0.2.1"), 24);
         batch.remove(7, ip("2001:db8::1"));
-        let (bytes, mut at, mut flags) = (encode(&batch.0), 0, Vec::new());
+        let (bytes, mut at, mut flags) = (encode(&batch.changes), 0, Vec::new());
         while let Some(header) = bytes.get(at..).and_then(|rest| rest.first_chunk::<12>()) {
             let number = |from: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| header[from + byte]));
             assert_eq!(number(8) as usize, flags.len(), "the sequence number");

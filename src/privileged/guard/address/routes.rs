@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope};
 
 use super::Batch;
-use super::batch::{ROUTE_SECONDS, route_message};
+use super::batch::route_message;
 use chinthe_config::Route;
 use chinthe_core::VipId;
 
@@ -32,7 +32,7 @@ impl Routes {
     pub(in crate::guard) fn add(&self, vip: VipId, addresses: &[IpAddr], interface: u32, batch: &mut Batch) {
         for route in self.of(vip).filter(|route| addresses.contains(&route.source)) {
             let mut message = message(route, interface);
-            message.attributes.extend(route.to.is_ipv6().then_some(RouteAttribute::Expires(ROUTE_SECONDS)));
+            message.attributes.extend(route.to.is_ipv6().then_some(batch.route_lifetime()));
             batch.add_route(*route, message);
         }
     }

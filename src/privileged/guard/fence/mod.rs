@@ -1,11 +1,11 @@
 //! The fence: firewall rules that block a held VIP when its node stops sending beacons.
 //!
 //! A node that holds a VIP sends multicast advertisements, the *beacons*. Each beacon that leaves the machine keeps the
-//! fence open for about three intervals. If daemon and guard both hang or die, no beacons leave, and the kernel drops all
+//! fence open for a little longer than `hang_timeout`. If daemon and guard both hang or die, no beacons leave, and the kernel drops all
 //! packets from and to the VIP. So the VIP is silent long before the kernel removes its addresses.
 //!
 //! The rules are one `nf_tables` table, written over netlink without nft(8). They need Linux 5.16. Without them the lease
-//! of the addresses still ends the hold, after two to three seconds.
+//! of the addresses still ends the hold, a few seconds later.
 //!
 //! The guard does not wait for the kernel while it renews the fence: the kernel answers only after it has finished the changes
 //! of other programs.
@@ -24,6 +24,7 @@ use crate::netlink::Answer;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
 use chinthe_core::guard::count_recent;
+use chinthe_core::timing::Timing;
 
 use self::table::Table;
 use super::address::Link;
@@ -42,8 +43,6 @@ const SETTLE_TIME: Duration = Duration::from_millis(200);
 /// The fence of this node. VIPs are given by their index in the guard's list.
 pub(super) struct Fence {
     table: Table,
-    /// How long one beacon keeps the fence open.
-    timeout: Duration,
     /// Why there is no fence, or why a part of it may be missing. `None` if it is complete.
     missing: Option<String>,
     /// When the guard installs the fence, for the first time or again.
@@ -63,10 +62,9 @@ pub(super) struct Fence {
 
 impl Fence {
     /// Opens the connection to the kernel. Nothing is changed yet.
-    pub(super) fn open(timeout: Duration, name: TableName, now: Time) -> io::Result<Self> {
+    pub(super) fn open(timing: Timing, name: TableName, now: Time) -> io::Result<Self> {
         Ok(Self {
-            table: Table(name),
-            timeout,
+            table: Table { name, timing },
             missing: Some("not installed yet".into()),
             install_at: Some(now),
             requests: Requests::start("fence", Some(NETFILTER))?,
@@ -76,11 +74,6 @@ impl Fence {
             restoration: None,
             is_gone: false,
         })
-    }
-
-    /// How long one beacon keeps the fence open.
-    pub(super) fn timeout(&self) -> Duration {
-        self.timeout
     }
 
     pub(super) fn is_installed(&self) -> bool {
@@ -134,12 +127,13 @@ impl Fence {
         let covered = links.iter().filter(|link| link.needs_fence);
         self.interfaces = covered.map(|link| (link.index, link.name.clone())).collect();
         let names: Vec<String> = self.interfaces.values().cloned().collect();
-        self.table.install(vips, &names, self.timeout)
+        self.table.install(vips, &names)
     }
 
-    /// Opens the fence for VIPs that this node takes. Fails if another program has removed the fence.
-    pub(super) async fn open_around(&self, vips: &[usize]) -> io::Result<()> {
-        self.change(&self.table.open(&numbers(vips), self.timeout)).await
+    /// Opens the fence for VIPs, each for its time. Fails if another program has removed the fence.
+    pub(super) async fn open_around(&self, vips: &[(usize, Duration)]) -> io::Result<()> {
+        let vips: Vec<_> = vips.iter().map(|(vip, time)| (*vip as u32, *time)).collect();
+        self.change(&self.table.open(&vips)).await
     }
 
     /// Closes the fence for VIPs.

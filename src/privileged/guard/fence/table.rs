@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   vips4, vips6   each address with the chain of its VIP: `vip0`, `vip1`, …
-//!   held           the VIPs that this node holds. The guard renews them. If it is dead, they expire after five seconds,
+//!   held           the VIPs that this node holds. The guard renews them. If it is dead, they expire after the leases,
 //!                  and with them the fence.
 //!   open           those of the `held` that are not blocked. Beacons renew them.
 //! ```
@@ -30,7 +30,7 @@ use crate::netlink::nf_tables::{
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
 use crate::netlink::{Attributes, octets};
 use chinthe_core::Mac;
-use chinthe_core::timing::RULE_LIFETIME;
+use chinthe_core::timing::Timing;
 use chinthe_wire::beacon;
 
 /// The fence sees all packets of the interfaces.
@@ -68,21 +68,24 @@ pub(in crate::guard) struct FencedVip {
 
 /// A table, by its name. `nft list table netdev NAME` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Table(pub(super) TableName);
+pub(super) struct Table {
+    pub(super) name: TableName,
+    pub(super) timing: Timing,
+}
 
 impl Table {
-    /// Replaces the table. `timeout` is how long one beacon keeps a VIP open. The number of a VIP is its index.
-    pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String], timeout: Duration) -> Batch {
-        let mut batch = Batch::replacement(FAMILY, &self.0);
+    /// Replaces the table. The number of a VIP is its index.
+    pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
+        let mut batch = Batch::replacement(FAMILY, &self.name);
         add_sets(&mut batch);
         for chain in ["beacons", "outgoing", "incoming"] {
             batch.add_chain(chain);
         }
         for (number, vip) in (0..).zip(vips) {
-            batch.add_rule("beacons", &renew_open(number, vip.interface, timeout));
+            batch.add_rule("beacons", &renew_open(number, vip.interface, self.timing.fence()));
             add_chains(&mut batch, number, vip);
             if let Some(open_for) = vip.open_for {
-                add_open(&mut batch, &[number], open_for);
+                self.add_open(&mut batch, &[(number, open_for)]);
             }
         }
         batch.change_elements(Operation::AddElements, "vips4", &jumps(vips, IpAddr::is_ipv4, "vip"));
@@ -111,36 +114,44 @@ impl Table {
 
     /// Removes the table, whether it exists or not.
     pub(super) fn remove(&self) -> Batch {
-        Batch::removal(FAMILY, &self.0)
+        Batch::removal(FAMILY, &self.name)
     }
 
-    /// Puts the fence around VIPs, and opens it for `time`.
-    pub(super) fn open(&self, vips: &[u32], time: Duration) -> Batch {
+    /// Puts the fence around VIPs, and opens it for each one's time.
+    pub(super) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
         // Adding an element that exists does not renew it, so it has to be removed.
-        let mut batch = self.release(vips);
-        remove_from(&mut batch, "open", vips);
-        add_open(&mut batch, vips, time);
+        let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
+        let mut batch = self.release(&numbers);
+        remove_from(&mut batch, "open", &numbers);
+        self.add_open(&mut batch, vips);
         batch
+    }
+
+    fn add_open(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
+        let held = vips.iter().map(|(vip, _)| timed(*vip, self.timing.rule_lifetime()));
+        batch.change_elements(Operation::AddElements, "held", &held.collect::<Vec<_>>());
+        let open = vips.iter().filter(|(_, time)| !time.is_zero()).map(|(vip, time)| timed(*vip, *time));
+        batch.change_elements(Operation::AddElements, "open", &open.collect::<Vec<_>>());
     }
 
     /// Closes the fence for VIPs.
     pub(super) fn close(&self, vips: &[u32]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.0);
+        let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "open", vips);
         batch
     }
 
     /// Keeps the fence around held VIPs, open or closed as it is.
     pub(super) fn renew(&self, vips: &[u32]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.0);
+        let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "held", vips);
-        batch.change_elements(Operation::AddElements, "held", &timed(vips, RULE_LIFETIME));
+        self.add_open(&mut batch, &vips.iter().map(|vip| (*vip, Duration::ZERO)).collect::<Vec<_>>());
         batch
     }
 
     /// Removes the fence around VIPs that this node does not hold any more.
     pub(super) fn release(&self, vips: &[u32]) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.0);
+        let mut batch = Batch::new(FAMILY, &self.name);
         // They stay in `open`. Otherwise a packet could find its VIP in `held` before the change, and miss it in `open` after it.
         remove_from(&mut batch, "held", vips);
         batch
@@ -148,7 +159,7 @@ impl Table {
 
     /// A request for the VIPs whose fence is open. [`open_vips`] reads the answer.
     pub(super) fn list_open(&self) -> Vec<u8> {
-        nf_tables::list_elements(FAMILY, &self.0, "open")
+        nf_tables::list_elements(FAMILY, &self.name, "open")
     }
 }
 
@@ -201,17 +212,11 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
     addresses.filter(|(_, address)| is_version(address)).map(jump).collect()
 }
 
-fn add_open(batch: &mut Batch, vips: &[u32], open_for: Duration) {
-    batch.change_elements(Operation::AddElements, "held", &timed(vips, RULE_LIFETIME));
-    if !open_for.is_zero() {
-        batch.change_elements(Operation::AddElements, "open", &timed(vips, open_for));
-    }
-}
-
 /// Removes VIPs from a set, whether they are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
     // The kernel refuses to remove an element that does not exist, so this adds it before.
-    batch.change_elements(Operation::AddElements, set, &timed(vips, RULE_LIFETIME));
+    let added: Vec<Attributes> = vips.iter().map(|vip| timed(*vip, Duration::from_secs(1))).collect();
+    batch.change_elements(Operation::AddElements, set, &added);
     let keys: Vec<Attributes> = vips.iter().map(|vip| element(&key(*vip))).collect();
     batch.change_elements(Operation::RemoveElements, set, &keys);
 }
@@ -281,9 +286,8 @@ fn key(vip: u32) -> [u8; 4] {
     vip.to_ne_bytes()
 }
 
-/// Elements that expire.
-fn timed(vips: &[u32], lifetime: Duration) -> Vec<Attributes> {
-    // With zero, the kernel would keep the elements forever.
-    let lifetime = lifetime.max(Duration::from_millis(1));
-    vips.iter().map(|vip| element(&key(*vip)).duration(4, lifetime)).collect()
+/// An element that expires.
+fn timed(vip: u32, lifetime: Duration) -> Attributes {
+    // With zero, the kernel would keep the element forever.
+    element(&key(vip)).duration(4, lifetime.max(Duration::from_millis(1)))
 }

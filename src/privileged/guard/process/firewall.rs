@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
-use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
@@ -44,29 +43,24 @@ impl Firewall {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,
-            fence: Fence::open(config.fence_timeout, table.clone(), now()),
+            fence: Fence::open(config.timing, table.clone(), now()),
             last_fence_report: None,
-            move_rules: MoveRules::open(table.clone(), spare_owner).ok(),
+            move_rules: MoveRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner).ok(),
             table,
             changes: Changes::open().and_then(async_socket).ok(),
             is_forwarding_unused: false,
         }
     }
 
-    /// Installs the whole fence: around the VIPs that this node holds, and open as after a beacon for those in `new`.
-    pub(super) async fn install_fence(
-        &mut self,
-        new: &[usize],
-        vips: &[GuardedVip],
-        interfaces: &Interfaces,
-    ) {
+    /// Installs the whole fence: around the VIPs that this node holds, and open until the holds end.
+    pub(super) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         for _ in 0..INSTALL_ATTEMPTS {
             let Some(fence) = self.fence.as_mut().ok().filter(|fence| !fence.is_given_up()) else { break };
             let links = match self.reporter.wait_for(interfaces.kernel.links()).await {
                 Ok(links) => links,
                 Err(error) => return self.reporter.trouble(format!("can't list the interfaces: {error}")),
             };
-            let fenced = fenced_vips(vips, |vip| new.contains(&vip), fence.timeout(), interfaces);
+            let fenced = fenced_vips(vips, interfaces);
             self.reporter.wait_for(fence.install(&fenced, &links, now())).await;
             if fence.is_installed() {
                 self.reporter.add(&Report::FenceInstalled);
@@ -78,9 +72,11 @@ impl Firewall {
 
     pub(super) async fn open_fence(&mut self, new: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
         let Some(fence) = self.installed_fence() else { return };
-        if self.reporter.wait_for(fence.open_around(new)).await.is_err() {
+        let open_for = |vip: &usize| Some((*vip, vips[*vip].fence_open_for(now())?));
+        let opened: Vec<_> = new.iter().filter_map(open_for).collect();
+        if self.reporter.wait_for(fence.open_around(&opened)).await.is_err() {
             // Another program has removed the table, and the guard has not read that message yet.
-            self.install_fence(new, vips, interfaces).await;
+            self.install_fence(vips, interfaces).await;
         }
     }
 
@@ -247,11 +243,15 @@ impl Firewall {
             && !is_due
             && let Ok(links) = self.reporter.wait_for(interfaces.kernel.links()).await
         {
-            // The fence is open as for new holds. The renewal of a hold may be unread, and the rest of its time may end before the
+            // The fence is open as after a beacon. The renewal of a hold may be unread, and the rest of its time may end before the
             // next beacon.
-            fence.restore(&fenced_vips(guard.vips(), |_| true, fence.timeout(), interfaces), &links);
+            let mut fenced = fenced_vips(guard.vips(), interfaces);
+            let open =
+                fenced.iter_mut().filter_map(|vip| vip.open_for.as_mut()).filter(|time| !time.is_zero());
+            open.for_each(|time| *time = guard.timing().fence());
+            fence.restore(&fenced, &links);
         } else if was_removed || is_due {
-            self.install_fence(&[], guard.vips(), interfaces).await;
+            self.install_fence(guard.vips(), interfaces).await;
         }
         if was_removed {
             self.reporter.trouble("another program removed the fence; it is installed again".into());
@@ -260,17 +260,12 @@ impl Firewall {
     }
 }
 
-fn fenced_vips(
-    vips: &[GuardedVip],
-    is_new: impl Fn(usize) -> bool,
-    timeout: Duration,
-    interfaces: &Interfaces,
-) -> Vec<FencedVip> {
+fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
     let fenced = vips.iter().enumerate().map(|(at, vip)| FencedVip {
         addresses: vip.config.addresses.clone(),
         interface: interfaces.of(at).name_in_rules(),
         mac: interfaces.of(at).mac(),
-        open_for: vip.fence_open_for(is_new(at), timeout, now()),
+        open_for: vip.fence_open_for(now()),
     });
     fenced.collect()
 }

@@ -85,7 +85,7 @@ impl Leases {
 
     /// The changes that add the addresses of VIPs, or renew their leases.
     fn lease(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
-        let mut batch = Batch::default();
+        let mut batch = Batch::with_lease(guard.timing().lease());
         for at in vips.iter().copied() {
             let (vip, lease, interface) = (&guard.vips()[at], &mut self.vips[at], interfaces.of(at));
             let mut addresses = vip.config.addresses.clone();

@@ -193,7 +193,7 @@ impl GuardProcess {
             Action::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
             Action::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
 
-            Action::InstallFence => firewall.install_fence(&[], guard.vips(), interfaces).await,
+            Action::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
             Action::OpenFence(vips) => firewall.open_fence(&vips, guard.vips(), interfaces).await,
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
             Action::RemoveFence(vips) => firewall.remove_fence_around(&vips),
@@ -206,8 +206,8 @@ impl GuardProcess {
             Action::Ping(vip, range) => {
                 network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip));
             }
-            Action::Probe(vip, range, mac) => {
-                network::probe(&guard.vips()[vip].config.addresses[range], mac, interfaces.of(vip));
+            Action::Probe(vip, range, target) => {
+                network::probe(&guard.vips()[vip].config.addresses[range], target, interfaces.of(vip));
             }
             Action::Resign(resignations) => self.peers.resign(resignations),
             Action::Pause(time) => tokio::time::sleep(time).await,
@@ -266,7 +266,7 @@ impl GuardProcess {
             newly_usable.extend((update.is_replaced || update.comes_up).then_some(at));
         }
         if is_replaced {
-            self.firewall.install_fence(&[], self.guard.vips(), &self.interfaces).await;
+            self.firewall.install_fence(self.guard.vips(), &self.interfaces).await;
         }
         for at in newly_usable {
             self.interfaces.forget_unresolved(at).await;

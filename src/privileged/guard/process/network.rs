@@ -9,8 +9,8 @@ use std::task::Poll;
 use super::interfaces::{Interface, Interfaces};
 use super::reachability::ReachabilityWatch;
 use super::reporter::Reporter;
-use chinthe_core::guard::{Event, VipReport};
-use chinthe_core::{Mac, Message, Resignation};
+use chinthe_core::guard::{Event, ProbeTarget, VipReport};
+use chinthe_core::{Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
 
@@ -85,14 +85,13 @@ pub(super) fn ping(addresses: &[IpAddr], interface: &Interface) {
     }
 }
 
-/// Asks all machines on the network, and `mac` in particular, whether they use the addresses.
-pub(super) fn probe(addresses: &[IpAddr], mac: Option<Mac>, interface: &Interface) {
+/// Asks the machines of `target` whether they use the addresses.
+pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Interface) {
     // The daemon knows when the interface is missing or down. Then there are no replies.
     let Some(open) = &interface.open else { return };
     for address in addresses {
-        let _ = open.neighbours.probe(*address, None);
-        if mac.is_some() {
-            let _ = open.neighbours.probe(*address, mac);
+        for recipient in target.is_broadcast.then_some(None).into_iter().chain(target.mac.map(Some)) {
+            let _ = open.neighbours.probe(*address, recipient);
         }
     }
 }

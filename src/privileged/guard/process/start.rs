@@ -55,7 +55,7 @@ async fn run(socket: OwnedFd) -> io::Result<()> {
         routing: Routing::new(config.instance, reporter.clone()),
         direct_requests: DirectRequests::default(),
         peers: Peers::open(config.address, config.sealer)?,
-        guard: Guard::new(config.vips, now()),
+        guard: Guard::new(config.vips, config.timing, now()),
         reporter,
         has_ended: false,
     };

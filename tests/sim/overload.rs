@@ -1,0 +1,128 @@
+//! Daemons that get no CPU time, while their kernels work.
+
+use std::time::Duration;
+
+use crate::faults::{Fault, draw_stalls};
+use crate::machine::Common;
+use crate::takeover::{STEP, cluster_with, wait_about};
+use crate::world::World;
+
+const LONGEST_STALL: Duration = Duration::from_millis(900);
+
+fn milliseconds(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// Stalls of all machines for this time, in their order.
+fn stalls(world: &mut World, time: Duration) -> Vec<(Duration, Fault)> {
+    let machines = 0..world.machines.len();
+    let mut all: Vec<_> = machines
+        .flat_map(|machine| draw_stalls(&mut world.random, machine, true, LONGEST_STALL, time))
+        .collect();
+    all.sort_by_key(|(at, _)| *at);
+    all
+}
+
+/// Injects faults at their times, and returns for how long no machine from `first` on has answered.
+fn silence(world: &mut World, faults: &[(Duration, Fault)], first: usize, time: Duration) -> Duration {
+    let (begin, mut silence, mut faults) = (world.now, Duration::ZERO, faults.iter().peekable());
+    while world.now < begin + time {
+        while let Some((_, fault)) = faults.next_if(|(at, _)| begin + *at <= world.now) {
+            world.inject(fault);
+        }
+        world.run_to(world.now + STEP);
+        if !world.machines[first..].iter().any(|machine| machine.answers(0)) {
+            silence += STEP;
+        }
+    }
+    assert_eq!(world.invariants.violations, []);
+    silence
+}
+
+#[test]
+fn nodes_that_stall_again_and_again_move_no_vip_and_lose_no_packet() {
+    for (nodes, majority) in [(2, false), (3, false), (3, true), (5, true), (16, false), (16, true)] {
+        for seed in 0..48 / nodes as u64 {
+            let mut world = cluster_with(nodes, seed, &Common::defaults(majority));
+            let (begin, minute) = (world.now, Duration::from_secs(60));
+            let faults = stalls(&mut world, minute);
+            let silence = silence(&mut world, &faults, 0, minute);
+            let transitions = world.invariants.transitions_since(begin);
+            assert_eq!((silence, transitions), (Duration::ZERO, 0), "{nodes} nodes, {majority}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_power_off_during_the_stalls_costs_little_more_than_the_longest_stall() {
+    for seed in 0..300 {
+        let mut world = cluster_with(2 + seed as usize % 2, seed, &Common::defaults(false));
+        let (before, after) = (Duration::from_secs(3), Duration::from_secs(4));
+        let mut faults = stalls(&mut world, before + after);
+        faults.insert(faults.partition_point(|(at, _)| *at < before), (before, Fault::PowerOff(0)));
+        let outage = silence(&mut world, &faults, 0, before + after);
+        assert!(outage <= LONGEST_STALL + milliseconds(300), "seed {seed}: {outage:?}");
+    }
+}
+
+#[test]
+fn a_daemon_that_is_late_by_almost_the_hang_timeout_keeps_its_vip() {
+    for seed in 0..80 {
+        let (majority, guard) = (seed & 1 == 1, seed & 2 == 2);
+        let mut world = cluster_with(3, seed, &Common::defaults(majority));
+        wait_about(&mut world, Duration::ZERO);
+        let (begin, stop) = (world.now, Fault::Stop { machine: 0, daemon: true, guard });
+        // The second stall begins before the next regular renewal of the hold.
+        let faults = [(0, &stop), (1990, &Fault::Continue(0)), (2000, &stop), (3990, &Fault::Continue(0))];
+        let faults = faults.map(|(at, fault)| (milliseconds(at), fault.clone()));
+        assert_eq!(silence(&mut world, &faults, 0, Duration::from_secs(6)), Duration::ZERO, "seed {seed}");
+        assert_eq!(world.invariants.transitions_since(begin), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn each_fault_of_the_holder_ends_within_its_limit_at_both_hang_timeouts() {
+    let hang = |guard| Fault::Stop { machine: 0, daemon: true, guard };
+    let kill = |guard| Fault::Kill { machine: 0, daemon: true, guard };
+    for timeout in [250, 2000] {
+        for (fault, limit, limit_with_majority) in [
+            (Fault::Terminate(0), 20, 20),
+            (kill(false), 20, 20),
+            (Fault::PowerOff(0), 150, timeout + 350),
+            (hang(false), timeout + 150, timeout + 350),
+            (hang(true), timeout + 150, timeout + 350),
+            (kill(true), timeout + 150, timeout + 350),
+        ] {
+            for (majority, limit) in [(false, limit), (true, limit_with_majority)] {
+                let common = Common { hang_timeout: milliseconds(timeout), ..Common::defaults(majority) };
+                let mut outages = [0, 1, 2, 3, 4, 5, 6, 7, 8].map(|seed| {
+                    let mut world = cluster_with(3, seed, &common);
+                    wait_about(&mut world, Duration::ZERO);
+                    silence(&mut world, &[(Duration::ZERO, fault.clone())], 1, Duration::from_secs(3))
+                });
+                outages.sort_unstable();
+                assert!(
+                    outages[4] <= milliseconds(limit),
+                    "{timeout} ms, {majority}, {fault:?}: {outages:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_node_whose_guard_is_starting_gets_a_vip_only_afterwards() {
+    for seed in 0..40 {
+        let mut world = cluster_with(2, seed, &Common::defaults(false));
+        let node = crate::machine::Node::plain(1);
+        world.inject(&Fault::SlowKernel { machine: 1, delay: milliseconds(400) });
+        world.inject_for(&Fault::Kill { machine: 1, daemon: false, guard: true }, milliseconds(2));
+        world.inject_for(&Fault::Configure { machine: 0, node, config: 1 }, milliseconds(8));
+        world.inject(&Fault::SlowKernel { machine: 1, delay: Duration::ZERO });
+        let begin = world.now;
+        world.inject(&Fault::Reload(0));
+        assert!(crate::takeover::longest_outage(&mut world) <= milliseconds(5), "seed {seed}");
+        assert_eq!(world.invariants.transitions_since(begin), 2, "seed {seed}");
+        assert_eq!(world.invariants.longest_double, Duration::ZERO, "seed {seed}");
+    }
+}

@@ -1,0 +1,106 @@
+//! The right holder in networks that are partly broken, and after their repair.
+
+use std::time::Duration;
+
+use crate::converged::converged;
+use crate::faults::Fault;
+use crate::machine::{Common, Node};
+use crate::trace::Trace;
+use crate::world::{CLIENTS, World};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Nodes with these settings, of which the first one has the highest priority.
+fn nodes(count: usize, seed: u64, node: &Node, common: &Common) -> World {
+    let nodes: Vec<Node> =
+        (0..count).map(|index| Node { base_priority: 150 - 20 * index as u8, ..node.clone() }).collect();
+    World::new(seed, &nodes, common, &vec![0; count], Trace::silent())
+}
+
+fn separate_first(world: &mut World, is_separate: bool) {
+    let stations = 0..world.machines.len() + CLIENTS;
+    world.inject(&Fault::Partition(stations.map(|station| u8::from(is_separate && station == 0)).collect()));
+}
+
+fn holders(world: &World) -> Vec<usize> {
+    (0..world.machines.len()).filter(|machine| world.machines[*machine].answers(0)).collect()
+}
+
+/// The best node starts behind a switch port that forwards only later. Returns at the moment when it does.
+fn boot_behind_blocked_port(world: &mut World) {
+    separate_first(world, true);
+    (1..world.machines.len()).for_each(|machine| world.start(machine));
+    world.run_to(world.now + SECOND * 5);
+    let blocked_for = world.random.between(SECOND * 6, SECOND * 7);
+    world.inject_for(&Fault::Start(0), blocked_for);
+    separate_first(world, false);
+}
+
+#[test]
+fn after_a_split_a_node_that_may_not_preempt_leaves_the_vip_to_the_older_holder() {
+    for seed in 0..40 {
+        let node = Node { preempt: false, ..Node::plain(0) };
+        let mut world = nodes(2 + seed as usize % 2, seed, &node, &Common::defaults(false));
+        boot_behind_blocked_port(&mut world);
+        assert_eq!(holders(&world), [0, 1]);
+        let healed_at = world.now;
+        world.run_to(healed_at + SECOND * 3);
+        assert_eq!(
+            (holders(&world), world.invariants.transitions_since(healed_at)),
+            (vec![1], 1),
+            "seed {seed}"
+        );
+        assert_eq!(world.invariants.violations, []);
+    }
+}
+
+#[test]
+fn after_a_split_the_preempt_delay_counts_from_the_repair() {
+    for seed in 0..40 {
+        let common = Common { preempt_delay: SECOND * 3, ..Common::defaults(seed % 2 == 0) };
+        let mut world = nodes(3, seed, &Node::plain(0), &common);
+        boot_behind_blocked_port(&mut world);
+        world.run_to(world.now + SECOND * 5 / 2);
+        assert_eq!(holders(&world), [1], "seed {seed}");
+        world.run_to(world.now + SECOND * 2);
+        assert_eq!(holders(&world), [0], "seed {seed}");
+        assert_eq!(world.invariants.violations, []);
+    }
+}
+
+#[test]
+fn a_holder_that_sends_but_receives_nothing_is_replaced() {
+    for count in [2, 3] {
+        let common = Common { watches_neighbours: true, ..Common::defaults(false) };
+        let mut world = nodes(count, 1, &Node::plain(0), &common);
+        (0..count).for_each(|machine| world.start(machine));
+        world.run_to(world.now + SECOND * 5);
+        for cut in [true, false] {
+            (1..count + CLIENTS).for_each(|from| world.inject(&Fault::Cut { from, to: 0, cut }));
+            world.inject_for(&Fault::Neighbours { machine: 0, reached: !cut }, SECOND * 4);
+            assert_eq!(holders(&world), [usize::from(cut)]);
+        }
+        assert_eq!(world.invariants.violations, []);
+    }
+}
+
+#[test]
+fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
+    for service in [Some(2), None] {
+        let common = Common { backends: 1, rise: 2, check_interval: Some(SECOND), ..Common::defaults(false) };
+        let mut world = nodes(2, 1, &Node { service, ..Node::plain(0) }, &common);
+        (0..2).for_each(|machine| world.start(machine));
+        world.run_to(world.now + SECOND * 5);
+        world.inject(&Fault::Reach { machine: 0, backend: 0, reaches: false });
+        world.inject_for(&Fault::Link { machine: 0, up: false }, SECOND * 15);
+        let returned_at = world.now;
+        world.inject_for(&Fault::Link { machine: 0, up: true }, SECOND * 2);
+        assert_eq!(
+            (holders(&world), world.invariants.transitions_since(returned_at)),
+            (vec![1], 1),
+            "{service:?}"
+        );
+        world.inject_for(&Fault::Reach { machine: 0, backend: 0, reaches: true }, SECOND * 7);
+        assert_eq!(converged(&world), Ok(vec![Some(0)]));
+    }
+}
