@@ -130,7 +130,10 @@ impl Table {
     fn add_open(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
         let held = vips.iter().map(|(vip, _)| timed(*vip, self.timing.rule_lifetime()));
         batch.change_elements(Operation::AddElements, "held", &held.collect::<Vec<_>>());
-        let open = vips.iter().filter(|(_, time)| !time.is_zero()).map(|(vip, time)| timed(*vip, *time));
+        // A beacon changes only the expiry. A listing in which it is later than the element's timeout could not be loaded again.
+        let open = vips.iter().filter(|(_, time)| !time.is_zero()).map(|(vip, time)| {
+            timed(*vip, self.timing.fence().max(*time)).duration(5, *time.max(&Duration::from_millis(1)))
+        });
         batch.change_elements(Operation::AddElements, "open", &open.collect::<Vec<_>>());
     }
 
