@@ -50,7 +50,7 @@ struct Router {
     failure: Option<(Time, String)>,
     /// `None` while this node does not advertise.
     advertise_at: Option<Time>,
-    /// What has arrived since this node last resigned.
+    /// What has arrived since this node last resigned, or the last difference before that.
     received: Option<Result<(), &'static str>>,
 }
 
@@ -103,7 +103,8 @@ impl Router {
 
     fn resign(&mut self, now: Time) {
         self.read();
-        (self.received, self.advertise_at) = (None, None);
+        // A difference still counts: keepalived may send nothing more while it receives advertisements that it refuses.
+        (self.received, self.advertise_at) = (self.received.filter(Result::is_err), None);
         self.send(RESIGNED, now);
     }
 
