@@ -88,6 +88,7 @@ enum Source {
 
 /// What a datagram was.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly every datagram is an input")]
 pub enum Received {
     /// A message for the core.
     Input(Channel, Input),

@@ -18,7 +18,7 @@ use chinthe_wire::seal::MAX_DATAGRAM;
 const RECEIVE_BUFFER: usize = 512 << 10;
 
 /// The request for the arrival time of the last datagram, as a `timespec`: socket(7).
-const SIOCGSTAMPNS: u32 = 0x8907;
+const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 
 /// The bytes of a datagram, its sender, and how long it has waited in the socket.
 type Datagram<'a> = (&'a [u8], SocketAddr, Duration);
@@ -171,7 +171,7 @@ impl BeaconInterface {
 fn age_of_last(socket: &UdpSocket, empty_at: Instant) -> Duration {
     let mut stamp = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one `timespec`. The first call turns the time stamps on.
-    if unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS as _, &raw mut stamp) } != 0 {
+    if unsafe { libc::ioctl(socket.as_raw_fd(), SIOCGSTAMPNS, &raw mut stamp) } != 0 {
         return Duration::ZERO;
     }
     let now = Duration::try_from(clock_gettime(ClockId::Realtime)).unwrap_or_default();

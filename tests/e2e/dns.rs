@@ -145,7 +145,7 @@ fn queries(sandbox: Sandbox, forward: &str) -> Outcome {
     let [noticed, last_loss] = [Some(noticed_at), output.last_loss()].map(|at| at.map(|at| at - began));
     eprintln!("noticed after {noticed:?}, last lost query after {last_loss:?}");
     assert!(
-        noticed < Some(Duration::from_secs(SECONDS_WITH_FAULT) - TIMEOUT * 2),
+        noticed < Some(Duration::from_secs(SECONDS_WITH_FAULT).saturating_sub(TIMEOUT * 2)),
         "too late to see the effect"
     );
     // dnsperf prints a loss up to a second late.

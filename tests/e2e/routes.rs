@@ -21,7 +21,7 @@ fn config() -> String {
     with(POST, "address = \"192.168.56.69\"", vip)
 }
 
-/// Waits until a node's kernel sends packets to 198.51.100.7, 198.51.101.7 and 2001:db8:2::7 to a gateway of the VIP, or doesn't.
+/// Waits until a node's kernel sends packets to 198.51.100.7, 198.51.101.7 and `2001:db8:2::7` to a gateway of the VIP, or doesn't.
 fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
     let is_routed = |to| {
         let route = node.machine().command("ip").args(["route", "get", to]).exit_with(&[0, 2]);

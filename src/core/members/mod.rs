@@ -11,7 +11,7 @@
 //!    any state -- it advertises that it is leaving ---> Left ----> removed after 1 minute
 //! ```
 //!
-//! A member is dead after four intervals at the earliest. An election waits no longer than that for it, whatever its `hang_timeout`: only
+//! A member is dead after four intervals at the earliest. An election waits no longer than that for it, even with a long `hang_timeout`: only
 //! a [responsive](Member::is_responsive) member has a turn, and has to answer a claim.
 //!
 //! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead, hangs or can't reach the
@@ -56,7 +56,7 @@ const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 #[derive(Debug, Clone, Default)]
 pub struct Members {
     /// Sorted by id. Every input leads to several passes, which are much faster over a list than over a map.
-    members: Vec<(MemberId, Member)>,
+    list: Vec<(MemberId, Member)>,
     /// What every decision asks about each VIP. With it, a node at rest does no work per VIP and member.
     summaries: BTreeMap<VipId, VipSummary>,
     revision: u64,
@@ -145,8 +145,8 @@ impl Members {
         member.record_arrival(now);
         let differs = self.get(id).is_none_or(|before| member.differs_from(before));
         match self.position(id) {
-            Ok(index) => self.members[index].1 = member,
-            Err(index) => self.members.insert(index, (id, member)),
+            Ok(index) => self.list[index].1 = member,
+            Err(index) => self.list.insert(index, (id, member)),
         }
         if differs {
             self.summarize();
@@ -158,7 +158,7 @@ impl Members {
     fn summarize(&mut self) {
         self.revision += 1;
         self.summaries.clear();
-        for (position, (_, member)) in self.members.iter().enumerate() {
+        for (position, (_, member)) in self.list.iter().enumerate() {
             for vip in &member.advertisement.vips {
                 let summary = self.summaries.entry(vip.vip).or_default();
                 summary.highest_term = summary.highest_term.max(vip.term);
@@ -202,7 +202,7 @@ impl Members {
 
     /// For a VIP that a reload has removed. If it is added again, its terms can start at 0.
     pub(super) fn forget_resignations(&mut self, vip: VipId) {
-        for (_, member) in &mut self.members {
+        for (_, member) in &mut self.list {
             member.resigned.remove(&vip);
         }
     }
@@ -223,7 +223,7 @@ impl Members {
             MemberState::Left => now.since(member.last_seen_at) > LEFT_EXPIRY,
         };
         let removed: Vec<_> =
-            self.members.extract_if(.., is_expired).map(|(id, member)| (id, member.address)).collect();
+            self.list.extract_if(.., is_expired).map(|(id, member)| (id, member.address)).collect();
         if !removed.is_empty() {
             self.summarize();
         }
@@ -237,24 +237,24 @@ impl Members {
 
     /// All members, in the order of their ids.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (MemberId, &Member)> {
-        self.members.iter().map(|(id, member)| (*id, member))
+        self.list.iter().map(|(id, member)| (*id, member))
     }
 
     /// The member with this id.
     pub fn get(&self, id: MemberId) -> Option<&Member> {
-        self.position(id).ok().map(|index| &self.members[index].1)
+        self.position(id).ok().map(|index| &self.list[index].1)
     }
 
     fn get_mut(&mut self, id: MemberId) -> Option<&mut Member> {
-        self.position(id).ok().map(|index| &mut self.members[index].1)
+        self.position(id).ok().map(|index| &mut self.list[index].1)
     }
 
     fn position(&self, id: MemberId) -> Result<usize, usize> {
-        self.members.binary_search_by_key(&id, |(id, _)| *id)
+        self.list.binary_search_by_key(&id, |(id, _)| *id)
     }
 
     fn values(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().map(|(_, member)| member)
+        self.list.iter().map(|(_, member)| member)
     }
 
     /// The members in state `Alive`, in the order of their ids.
@@ -308,7 +308,7 @@ impl Members {
     fn active(&self, vip: VipId) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
         let positions = self.summaries.get(&vip).into_iter().flat_map(|summary| &summary.active);
         positions.filter_map(move |position| {
-            let (id, member) = self.members.get(*position)?;
+            let (id, member) = self.list.get(*position)?;
             // A resignation may have arrived since the advertisement.
             Some((*id, member, member.advertised(vip).filter(|vip| vip.state == VipState::Active)?))
         })
@@ -482,7 +482,7 @@ impl Members {
 
     /// Whether there are members, and none of them is responsive.
     pub fn all_gone(&self, now: Time) -> bool {
-        !self.members.is_empty() && self.values().all(|member| !member.is_responsive(now))
+        !self.list.is_empty() && self.values().all(|member| !member.is_responsive(now))
     }
 
     /// Whether all members are gone, and at least one of them disappeared without a resignation.

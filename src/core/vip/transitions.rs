@@ -346,7 +346,7 @@ impl VipInstance {
         match self.ranking(context).contest(member, self.held_for(context.now)) {
             // The other holder may receive nothing from this node.
             Contest::Open if has_lasted(context.node.timing.interval) => Contest::Lost,
-            contest => contest,
+            outcome => outcome,
         }
     }
 

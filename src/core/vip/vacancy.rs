@@ -68,7 +68,7 @@ pub(super) struct VacancyCheck {
     method: ProbeMethod,
     pub(super) started_at: Time,
     phase: Phase,
-    /// When the next probe is due, or when a postponed check is looked at again.
+    /// When the next probe is due, or when a postponed check reads the reports again.
     due_at: Time,
     /// Requested probes.
     probes: u32,

@@ -190,7 +190,7 @@ impl Sessions {
             session => session,
         };
         let session = session.inspect_err(|rejection| {
-            context.shared.shortages.add((*rejection == Rejection::Resources).into())
+            context.shared.shortages.add((*rejection == Rejection::Resources).into());
         })?;
         // Another worker can take the place that an eviction has freed.
         while !context.add_connection(service) {
