@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use chinthe_core::{OverrideTarget, OverrideValue};
+
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::machine::{Common, Node};
+use crate::faults::{Fault, OperatorCommand};
+use crate::machine::{Common, Node, member, vip_name};
 use crate::trace::Trace;
 use crate::world::{CLIENTS, World};
 
@@ -102,5 +104,27 @@ fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
         );
         world.inject_for(&Fault::Reach { machine: 0, backend: 0, reaches: true }, SECOND * 7);
         assert_eq!(converged(&world), Ok(vec![Some(0)]));
+    }
+}
+
+#[test]
+fn a_move_that_replaces_another_goes_through_no_third_node() {
+    for seed in 0..10 {
+        let common = Common { gossip: Some(SECOND / 2), ..Common::defaults(false) };
+        let mut world = nodes(3, seed, &Node::plain(0), &common);
+        (0..3).for_each(|machine| world.start(machine));
+        world.run_to(world.now + SECOND * 5);
+        for to in [1, 2] {
+            let (target, value) =
+                (OverrideTarget::Vip { vip: vip_name(0) }, OverrideValue::Holder(Some(member(to))));
+            let (command, begin) =
+                (OperatorCommand { machine: to - 1, target, value, lasting: None }, world.now);
+            world.inject_for(&Fault::Command(command), SECOND * 3);
+            assert_eq!(
+                (holders(&world), world.invariants.transitions_since(begin)),
+                (vec![to], 2),
+                "seed {seed}"
+            );
+        }
     }
 }

@@ -242,7 +242,9 @@ impl Candidate {
         if self.follows_leader() {
             return Some((Cause::Group, pinned?));
         }
-        if pinned.is_some() || self.moved_to == Some(context.me) {
+        // A move that a candidate has not received yet must not send the VIP to a third node meanwhile.
+        let is_awaited = ranking.best(|id, _| self.moved_to == Some(id)).is_some();
+        if is_awaited || self.moved_to == Some(context.me) {
             return Some((Cause::Moved, pinned?));
         }
         let priority = self.standing.priority_to_exceed;
