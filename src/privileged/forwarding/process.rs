@@ -455,6 +455,12 @@ impl Forwarder {
                 if let Some([add, later @ ..]) = changes.get(index as usize..)
                     && !later.contains(&KernelChange::Remove(add.key()))
                 {
+                    // Before the rules existed, a host that forwards may have taken a backend's packet for a new connection.
+                    if let KernelChange::Add(connection) = add
+                        && self.is_held_elsewhere(connection)
+                    {
+                        replacements.push(KernelChange::Remove(connection.reply_key()));
+                    }
                     replacements.extend([KernelChange::Remove(add.key()), *add]);
                 }
             }

@@ -136,6 +136,12 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// The key of an entry that has the backend's packets, whichever side has begun it.
+    pub(super) fn reply_key(&self) -> Key {
+        let frontend = SocketAddr::new(self.frontend.ip(), self.source_port);
+        Key { transport: self.transport, client: self.backend, frontend }
+    }
+
     /// What distinguishes this connection from all others.
     pub fn key(&self) -> Key {
         Key { transport: self.transport, client: self.client, frontend: self.frontend }
