@@ -84,7 +84,8 @@ impl Supervisor {
 
     fn timeout(&self) -> Duration {
         match self.state {
-            State::Starting { .. } => self.answer_timeout.max(START_TIMEOUT),
+            // On a busy machine, the next guard would start no faster.
+            State::Starting { .. } => (self.answer_timeout * 2).max(START_TIMEOUT),
             // A guard without VIPs gets orders only for a takeover, which clients wait for. Its replacement costs nothing.
             _ if self.present.is_empty() => self.answer_timeout.min(GUARD_ANSWER),
             _ => self.answer_timeout,

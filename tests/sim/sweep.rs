@@ -96,7 +96,8 @@ const GUARD_FAILURES: [u64; 6] = [0x73d, 0x8b4, 0x8da, 0xd28, 0xdbe, 0x1327];
 /// Seeds that failed once with [`Features::Overload`], and what was wrong.
 ///
 /// * `0x2e4b`: two holders resigned at the same moment, and each named the other one as its successor.
-const OVERLOAD_FAILURES: [u64; 1] = [0x2e4b];
+/// * `0x18960`: after a stall, a node took its VIP again before it had read that a late node held it.
+const OVERLOAD_FAILURES: [u64; 2] = [0x2e4b, 0x18960];
 
 #[test]
 fn sweep() {

@@ -415,14 +415,19 @@ impl VipInstance {
 
     /// The holder has resigned: its successor acquires the VIP at once, the others wait for their turn.
     fn after_resignation(&self, successor: Option<MemberId>, context: &ElectionContext<'_>) -> State {
-        // The member that resigned may not have been the only holder, or not the latest one. A late daemon keeps its VIPs.
-        let holder = context.members.holder(self.id(), context.now).and_then(|id| context.members.get(id));
-        let is_latest =
-            |holder: &Member| holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term);
-        if holder.is_some_and(|holder| holder.is_responsive(context.now) || is_latest(holder)) {
+        if self.has_other_holder(context) {
             return self.follow_or_suspect(None, context);
         }
         self.wait_for_turn(context.now, self.ranking(context).turn(successor), context)
+    }
+
+    /// Whether the member that resigned may not have been the only holder, or not the latest one. A late daemon keeps its VIPs.
+    fn has_other_holder(&self, context: &ElectionContext<'_>) -> bool {
+        let holder = context.members.holder(self.id(), context.now).and_then(|id| context.members.get(id));
+        holder.is_some_and(|holder| {
+            holder.is_responsive(context.now)
+                || holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term)
+        })
     }
 
     fn wait_for_turn(&self, resigned_at: Time, turn: Turn, context: &ElectionContext<'_>) -> State {
@@ -447,6 +452,10 @@ impl VipInstance {
         turn: Turn,
         context: &ElectionContext<'_>,
     ) -> State {
+        if self.has_other_holder(context) {
+            self.agreement.end_attempt();
+            return self.follow_or_suspect(None, context);
+        }
         let now = context.now;
         let is_due = now >= turn_at;
         let wait_until = |turn_at| AwaitingTurn { resigned_at, turn_at, turn };
