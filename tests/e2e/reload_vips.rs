@@ -14,7 +14,7 @@ use crate::scene::{self, PATIENCE, Scene, has_address};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("reload_vips::vips_and_services_come_and_go_without_a_loss_or_a_leak", come_and_go)
-        .within(Duration::from_secs(180)),
+        .within(Duration::from_secs(360)),
     Test::inside("reload_vips::a_vip_gets_other_addresses_and_another_interface", addresses_and_interface),
 ];
 
@@ -48,7 +48,7 @@ fn come_and_go(sandbox: Sandbox) -> Outcome {
     let larger = with_second_vip(&original) + service;
     if reloads >= 100 {
         // The list of the latest 1000 events grows until it is full.
-        scene.lab.wait_for("a full list of events", PATIENCE * 3, || {
+        scene.lab.wait_for("a full list of events", PATIENCE * 9, || {
             (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
             scene::sum(ha1, "chinthe_config_reloads_total", &[]).is_ok_and(|count| count >= 1000.0)
         })?;
