@@ -73,7 +73,7 @@ async fn tls_hello(conversation: &mut Conversation) -> Outcome {
 async fn redis(conversation: &mut Conversation) -> Outcome {
     conversation.send(b"*1\r\n$4\r\nPING\r\n").await?;
     let answer = conversation.receive(|answer| answer.ends_with(b"\n")).await?;
-    if answer.starts_with(b"+PONG") { Ok(()) } else { Err(conversation.unexpected()) }
+    if answer.starts_with(b"+PONG\r\n") { Ok(()) } else { Err(conversation.unexpected()) }
 }
 
 /// Greets a mail server and leaves (RFC 5321).

@@ -71,16 +71,23 @@ async fn check_server(
     reason.map_or(Ok(()), |reason| Err(HealthCheckFailure::Agent(reason)))
 }
 
+/// The bytes of a process's name that the kernel stores.
+const STORED_BYTES: usize = 15;
+
 /// Compares the names that the kernel stores, as killall(1) and keepalived do. A script has the name of its file.
 fn check_process(name: String) -> Result<(), CommandFailure> {
-    const STORED_BYTES: usize = 15;
     let wanted = &name.as_bytes()[..name.len().min(STORED_BYTES)];
     for entry in std::fs::read_dir("/proc").map_err(|_| CommandFailure::Resources)?.flatten() {
         if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
             continue;
         }
         match std::fs::read(entry.path().join("comm")) {
-            Ok(found) if found.strip_suffix(b"\n") == Some(wanted) => return Ok(()),
+            Ok(found) if found.strip_suffix(b"\n") == Some(wanted) => {
+                let command_line = || std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
+                if name.len() <= STORED_BYTES || has_long_name(&command_line(), name.as_bytes()) {
+                    return Ok(());
+                }
+            }
             Err(error)
                 if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) =>
             {
@@ -91,6 +98,18 @@ fn check_process(name: String) -> Result<(), CommandFailure> {
         }
     }
     Err(CommandFailure::NoProcess(name))
+}
+
+/// Whether a process whose stored name is the beginning of `name` has all of it. Its command line has the rest, unless the process
+/// has overwritten it; then the beginning is enough, as for killall(1).
+fn has_long_name(command_line: &[u8], name: &[u8]) -> bool {
+    let stored = &name[..name.len().min(STORED_BYTES)];
+    // The interpreter and its options come before a script. A title such as `name: worker` can replace the arguments.
+    let words = command_line.split(|byte| matches!(byte, 0 | b' '));
+    let mut files = words.filter_map(|word| word.rsplit(|byte| *byte == b'/').next());
+    files
+        .find(|file| file.starts_with(stored))
+        .is_none_or(|file| file == name || file.strip_suffix(b":") == Some(name))
 }
 
 /// Does not use `/sys`, which can belong to another network namespace.
@@ -128,14 +147,20 @@ fn check_file(path: &Path) -> Option<Result<(), CommandFailure>> {
     })
 }
 
-/// The decimal number at the start of a text, or 0.
+/// The number at the start of a text, or 0. As in keepalived, it is hexadecimal after `0x` and octal after `0`.
 fn parse_number(text: &[u8]) -> i16 {
     let (sign, rest) = match text.trim_ascii_start() {
         [b'-', rest @ ..] => (-1, rest),
         [b'+', rest @ ..] | rest => (1, rest),
     };
-    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit());
-    sign * digits.fold(0_i16, |number, digit| number.saturating_mul(10).saturating_add((digit - b'0').into()))
+    let (base, rest) = match rest {
+        [b'0', b'x' | b'X', rest @ ..] => (16, rest),
+        [b'0', rest @ ..] => (8, rest),
+        rest => (10, rest),
+    };
+    let digits = rest.iter().map_while(|byte| char::from(*byte).to_digit(base));
+    let number = digits.fold(0_u32, |number, digit| number.saturating_mul(base).saturating_add(digit));
+    sign * i16::try_from(number).unwrap_or(i16::MAX)
 }
 
 #[cfg(test)]
@@ -146,6 +171,28 @@ mod tests {
     fn a_text_that_does_not_begin_with_a_number_counts_as_0() {
         for (text, number) in [(" -20\n", -20), ("+5 x", 5), ("", 0), ("x1", 0), ("99999999999", i16::MAX)] {
             assert_eq!(parse_number(text.as_bytes()), number, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_number_can_be_hexadecimal_or_octal() {
+        for (text, number) in [("0x1", 1), ("-0XfF", -255), ("010", 8), ("08", 0), ("0x", 0), ("0", 0)] {
+            assert_eq!(parse_number(text.as_bytes()), number, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_long_name_does_not_match_another_process_with_the_same_beginning() {
+        for (command_line, is_found) in [
+            ("/usr/bin/my-long-service-daemon\0-f\0", true),
+            ("/bin/sh\0./my-long-service-daemon\0", true),
+            ("my-long-service-daemon: worker", true),
+            ("", true),
+            ("/usr/bin/my-long-service-helper\0my-long-service-daemon\0", false),
+            ("my-long-service-daemon2\0", false),
+        ] {
+            let found = has_long_name(command_line.as_bytes(), b"my-long-service-daemon");
+            assert_eq!(found, is_found, "{command_line:?}");
         }
     }
 
