@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 /// The part of a script that is read, in bytes.
 const LONGEST_SCRIPT: u64 = 64 * 1024;
@@ -22,8 +23,21 @@ pub struct Host<'n> {
 pub struct HostFile {
     /// Whether every user may run it.
     pub is_public: bool,
+    /// Whether some users may not read it.
+    pub is_secret: bool,
+    /// Why chinthe doesn't run it, whichever user the daemon has.
+    pub flaw: Option<Flaw>,
     /// The beginning of its text if it is a readable script, otherwise empty.
     pub script: String,
+}
+
+/// Why chinthe doesn't run a file that keepalived runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flaw {
+    /// Others than its owner can change or replace it.
+    Writable,
+    /// It is neither a binary nor a script that names its interpreter.
+    NoInterpreter,
 }
 
 impl<'n> Host<'n> {
@@ -44,14 +58,47 @@ fn read_file(path: &str) -> Option<HostFile> {
     let metadata = std::fs::metadata(path).ok().filter(|file| file.is_file() && path.starts_with('/'))?;
     let mut start = Vec::new();
     // The permissions are known even if the file is unreadable.
-    let _ = std::fs::File::open(path).and_then(|file| file.take(LONGEST_SCRIPT).read_to_end(&mut start));
+    let read = std::fs::File::open(path).and_then(|file| file.take(LONGEST_SCRIPT).read_to_end(&mut start));
     let is_script = start.starts_with(b"#!");
     // The interpreter has to read a script.
     let needed = if is_script { 0o005 } else { 0o001 };
+    let mode = metadata.permissions().mode();
+    let flaw = if mode & 0o022 != 0 || is_in_writable_folder(Path::new(path)) {
+        Some(Flaw::Writable)
+    } else {
+        (read.is_ok() && !is_script && !start.starts_with(b"\x7fELF")).then_some(Flaw::NoInterpreter)
+    };
     Some(HostFile {
-        is_public: metadata.permissions().mode() & needed == needed,
+        is_public: mode & needed == needed,
+        is_secret: mode & 0o004 == 0,
+        flaw,
         script: if is_script { String::from_utf8_lossy(&start).into_owned() } else { String::new() },
     })
+}
+
+/// Whether every user can replace the file, or a folder above it. The sticky bit prevents that.
+fn is_in_writable_folder(file: &Path) -> bool {
+    let is_writable =
+        |folder: &Path| folder.metadata().is_ok_and(|folder| folder.permissions().mode() & 0o1002 == 0o002);
+    file.canonicalize().is_ok_and(|file| file.ancestors().skip(1).any(is_writable))
+}
+
+/// Why a command would fail in chinthe, as far as this machine shows it.
+pub(super) fn obstacle(command: &[String], host: Host<'_>) -> Option<&'static str> {
+    let flaw = command.iter().enumerate().find_map(|(index, word)| {
+        // Of the arguments, only scripts count.
+        (host.file)(word).filter(|file| index == 0 || !file.script.is_empty())?.flaw
+    });
+    match flaw {
+        _ if needs_root(command, host) => Some("it needs root, but runs as the daemon's user"),
+        Some(Flaw::Writable) => Some(
+            "chinthe doesn't run a file that others than its owner can change; use `chmod go-w` on it and its folders",
+        ),
+        Some(Flaw::NoInterpreter) => {
+            Some("chinthe starts no shell for it; add `#!/bin/sh` as its first line")
+        }
+        None => None,
+    }
 }
 
 /// The words of a command and the lines of the scripts that it names, without comments.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use chinthe_config::options::{self as key, Setting};
 use chinthe_config::{self as config, duration_text};
 
-use super::toml_text::{options_text, quoted};
+use super::toml_text::{list, options_text, quoted};
 
 /// Values as TOML, by the option's path in the table of options: `service.check.interval`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,6 +35,14 @@ impl Options {
     /// Sets the `steps` of the health check, unless there are none.
     pub(super) fn set_steps(&mut self, steps: &[String]) -> bool {
         steps.is_empty() || self.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
+    }
+
+    /// Adds texts to the end of a list. Returns whether chinthe accepts the result.
+    pub(super) fn append(&mut self, key: impl Into<&'static Setting>, texts: &[String]) -> bool {
+        let (setting, added) = (key.into(), list(texts));
+        let known = self.get(setting).and_then(|known| known.strip_suffix(']')).filter(|known| *known != "[");
+        let all = known.map_or(added.clone(), |known| format!("{known}, {}", &added[1..]));
+        self.set(setting, all)
     }
 
     pub(super) fn get(&self, key: impl Into<&'static Setting>) -> Option<&str> {

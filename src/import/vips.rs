@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::host::{Host, code_of, needs_root};
+use super::host::{Host, code_of, obstacle};
 use super::keepalived::{Instance, Node, Script, Weight, checks_process, without_prefix, without_signal};
 use super::report::{Report, Severity};
 use super::words::{unique_name, valid_name};
@@ -14,8 +14,6 @@ const MAX_PRIORITY: i16 = 254;
 
 /// The priority of nodes that a VIP doesn't name.
 const DEFAULT_PRIORITY: i16 = 100;
-
-const NEEDS_ROOT: &str = "it needs root, but runs as the daemon's user";
 
 /// `[[vip]]`.
 #[derive(Debug)]
@@ -80,10 +78,9 @@ impl<'a> VipMerger<'a> {
             let vips_of_other_nodes = vips.len();
             for instance in &node.instances {
                 let track = self.track(index, node, instance);
-                for (keyword, _) in
-                    instance.notify.iter().filter(|(_, command)| needs_root(command, self.host))
-                {
-                    let text = format!("`{keyword}` of instance {}: {NEEDS_ROOT}", instance.name);
+                for (keyword, command) in &instance.notify {
+                    let Some(reason) = obstacle(command, self.host) else { continue };
+                    let text = format!("`{keyword}` of instance {}: {reason}", instance.name);
                     self.report.for_file(index).left_out(instance.line, text);
                 }
                 let is_same = |vip: &&mut Vip| {
@@ -240,18 +237,21 @@ impl<'a> VipMerger<'a> {
     fn add_check(&mut self, index: usize, script: &Script) -> TrackTarget {
         let mut report = self.report.for_file(index);
         let name = valid_name(&script.name);
+        let is_secret = |path: &str| (self.host.file)(path).is_some_and(|file| file.is_secret);
         let (script, remark) = match without_signal(script) {
             Some((other, is_same)) => {
                 let text = "looks for the process by its name, because only root may send signals to other users' processes";
                 (other, Some((if is_same { Severity::Note } else { Severity::LeftOut }, text)))
             }
-            None if script.watched.is_some() || checks_process(&script.command) => (script.clone(), None),
-            None if needs_root(&script.command, self.host) => {
-                (script.clone(), Some((Severity::LeftOut, NEEDS_ROOT)))
+            None if matches!(&script.watched, Some(("file", path)) if is_secret(path)) => {
+                let text = "the check fails unless the daemon's user may read its file";
+                (script.clone(), Some((Severity::LeftOut, text)))
             }
+            None if script.watched.is_some() || checks_process(&script.command) => (script.clone(), None),
             None => {
                 let text = "runs as the daemon's user; make sure that it works without root";
-                (script.clone(), Some((Severity::Note, text)))
+                let reported = obstacle(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
+                (script.clone(), reported.or(Some((Severity::Note, text))))
             }
         };
         if let Some((severity, text)) = remark {

@@ -1,4 +1,7 @@
-//! `tcp-request` rules about the addresses of clients. They become `allow`, `deny` and `accept_proxy`.
+//! `tcp-request` rules about the addresses of clients. They become `allow`, `deny`, `accept_proxy` and
+//! `max_connections_per_source`.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::super::report::{FileReport, Severity};
 use super::super::services::Service;
@@ -39,7 +42,6 @@ pub(super) fn read<'s>(
             converted.push(rule);
         }
     }
-    let mut denied = Vec::new();
     for phase in ["connection", "session", "content"] {
         let rules: Vec<&Line> = rules(phase, &["accept", "reject"]).collect();
         if phase == "connection" && service.options.get(key::SERVICE_ACCEPT_PROXY).is_some() {
@@ -52,10 +54,14 @@ pub(super) fn read<'s>(
         }
         // A client that a rule accepts is exempt from the later ones.
         for rule in rules.iter().take_while(|rule| rule.word(2) == "reject") {
-            if let Some(Clients::Within(networks)) = clients(rule, 3, lines)
-                && service.options.set(key::SERVICE_DENY, list(denied.iter().chain(&networks)))
-            {
-                denied.extend(networks);
+            let is_converted = match clients(rule, 3, lines) {
+                // The list can already have the networks of the frontend.
+                Some(Clients::Within(networks)) => {
+                    service.options.append(key::SERVICE_DENY, &with_ipv4(&networks))
+                }
+                _ => phase == "connection" && limit_per_client(rule, lines, service, report).is_some(),
+            };
+            if is_converted {
                 converted.push(rule);
             }
         }
@@ -70,7 +76,74 @@ pub(super) fn read<'s>(
 
 /// Sets a list of networks, unless another rule has set the option: the second list must not replace the first one.
 pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: &mut Service) -> bool {
-    service.options.get(option).is_none() && service.options.set(option, list(networks))
+    service.options.get(option).is_none() && service.options.set(option, list(with_ipv4(networks)))
+}
+
+/// Adds the IPv4 clients that IPv6 networks contain: haproxy compares such a client as `::ffff:a.b.c.d`.
+fn with_ipv4(networks: &[&str]) -> Vec<String> {
+    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().to_bits();
+    let ipv4_part = |network: &str| {
+        let (address, length) = network.split_once('/').unwrap_or((network, "128"));
+        let (address, length) = (address.parse::<Ipv6Addr>().ok()?, length.parse::<u32>().ok()?);
+        let overlaps = (address.to_bits() ^ mapped).leading_zeros() >= length.min(96);
+        let start = address.to_ipv4_mapped().filter(|_| length > 96).unwrap_or(Ipv4Addr::UNSPECIFIED);
+        overlaps.then(|| format!("{start}/{}", length.saturating_sub(96)))
+    };
+    let added = networks.iter().filter_map(|network| ipv4_part(network));
+    let added = added.filter(|network| !networks.contains(&network.as_str()));
+    networks.iter().map(|network| (*network).to_owned()).chain(added).collect()
+}
+
+/// Converts `reject if { src_conn_cur ge 100 }`. `None` if the rule is another one.
+///
+/// chinthe counts the connections of each client address in one service. haproxy does that only with one `track-sc` rule for
+/// `src`, and a table that stores the count.
+fn limit_per_client(
+    rule: &Line,
+    lines: &[&Line],
+    service: &mut Service,
+    report: &mut FileReport<'_>,
+) -> Option<()> {
+    let words: Vec<&str> = rule.after(3).collect();
+    let ["if", "{", counter, operator @ ("ge" | "gt"), number, "}"] = words[..] else { return None };
+    let (name, arguments) = counter.trim_end_matches(')').split_once('(').unwrap_or((counter, ""));
+    let (slot, table) = match name {
+        "src_conn_cur" => (None, arguments),
+        "sc0_conn_cur" | "sc1_conn_cur" | "sc2_conn_cur" => (Some(&name[2..3]), arguments),
+        "sc_conn_cur" => {
+            let (slot, table) = arguments.split_once(',').unwrap_or((arguments, ""));
+            (Some(slot), table)
+        }
+        _ => return None,
+    };
+    let is_tracking = |line: &&Line| line.word(0) == "tcp-request" && line.word(2).starts_with("track-sc");
+    let tracking: Vec<&Line> = lines.iter().copied().filter(is_tracking).collect();
+    let is_tracked_before = tracking.iter().any(|line| {
+        let is_same_slot = slot.is_none_or(|slot| line.word(2).strip_prefix("track-sc") == Some(slot));
+        line.word(1) == "connection" && line.number < rule.number && is_same_slot
+    });
+    let includes_new = is_tracked_before || slot.is_some();
+    let limit = number.parse::<u32>().ok()?.saturating_add((operator == "gt").into());
+    let limit = limit.saturating_sub(includes_new.into());
+    // Of several rules, the lowest limit counts.
+    let known = service.options.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE);
+    let limit = known.and_then(|known| known.parse().ok()).map_or(limit, |known| limit.min(known));
+    service.options.set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit).then_some(())?;
+    let stores_count = |line: &&Line| {
+        line.word(0) == "stick-table"
+            && line.after(1).flat_map(|word| word.split(',')).any(|stored| stored == "conn_cur")
+    };
+    let difference = if !table.is_empty() || !matches!(tracking[..], [only] if only.after(3).eq(["src"])) {
+        "the limit per client counts all connections of an address to this service, unlike its `track-sc` rules"
+    } else if slot.is_some() && !is_tracked_before {
+        "the limit now applies; in haproxy it doesn't, because no `track-sc` rule fills this counter before"
+    } else if !lines.iter().any(stores_count) {
+        "the limit now applies; in haproxy it doesn't, because no `stick-table` has `store conn_cur`"
+    } else {
+        return Some(());
+    };
+    report.left_out(rule.number, format!("{}: {difference}", rule.quote()));
+    Some(())
 }
 
 /// The networks that the rules of one phase let pass, and the rules that name them.

@@ -232,7 +232,6 @@ pub(super) const ANY: &[Row] = &[
         Reported(Note, "has an effect only through the lines that use it"),
         "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc*",
     ),
-    (Protects(limit_source), "tcp-request/connection/reject"),
     (Reported(Decide, NO_ROUTING), "tcp-request tcp-response filter"),
     (Reported(Note, KEEPALIVE), "option/tcpka"),
     (Reported(LeftOut, "data in either direction restarts both timeouts"), "option/independent-streams"),
@@ -459,19 +458,6 @@ fn set_server_limit(words: &[&str], options: &mut Options) -> bool {
 
 fn set_duration(option: impl Into<&'static Setting>, words: &[&str], options: &mut Options) -> bool {
     parse_duration(only(words)).is_some_and(|duration| options.set_duration(option, duration))
-}
-
-/// `if { src_conn_cur ge 100 }`. The `sc…` counters include the new connection.
-fn limit_source(words: &[&str], options: &mut Options) -> bool {
-    let ["if", "{", counter, operator @ ("ge" | "gt"), number, "}"] = words else { return false };
-    let includes_new = match counter.split('(').next() {
-        Some("src_conn_cur") => 0,
-        Some("sc_conn_cur" | "sc0_conn_cur" | "sc1_conn_cur" | "sc2_conn_cur") => 1,
-        _ => return false,
-    };
-    let Ok(number) = number.parse::<u32>() else { return false };
-    let limit = number.saturating_add((*operator == "gt").into()).saturating_sub(includes_new);
-    options.set(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE, limit)
 }
 
 fn set_when_down(_: &[&str], options: &mut Options) -> bool {

@@ -212,6 +212,18 @@ fn service(
             _ => {}
         }
     }
+    if back_lines.iter().any(|line| line.word(0) == "dispatch") {
+        // haproxy uses either the servers or the address of `dispatch`.
+        let is_balanced = back_lines.iter().any(|line| line.word(0) == "balance");
+        let reason = if is_balanced { "with `balance`" } else { "beside `dispatch` without `balance`" };
+        servers.retain(|(line, _)| {
+            let is_used = (line.word(0) == "dispatch") != is_balanced;
+            if !is_used {
+                report.note(line.number, format!("{}: gets no clients {reason}", line.quote()));
+            }
+            is_used
+        });
+    }
     for line in back_lines.iter().filter(|line| line.word(0) == "default-server") {
         if servers.last().is_some_and(|(last, _)| last.number < line.number) {
             report.note(line.number, format!("{}: has no effect below the last server", line.quote()));
@@ -268,7 +280,6 @@ fn service(
         let reason = "`balance first` follows the order in the file; sort the backends by their `id`";
         report.left_out(line.number, format!("`id` of server {}: {reason}", line.word(1)));
     }
-    report_limit_per_client(front_lines, &service, report);
     let ports: BTreeSet<u16> = common.listen.iter().map(|listener| listener.address.port()).collect();
     let mut is_port_relative =
         ports.len() > 1 && servers.iter().any(|(line, _)| server::has_relative_port(line));
@@ -308,19 +319,6 @@ fn service(
         }
     }
     services
-}
-
-/// chinthe counts the connections of each client address in one service. haproxy does that only with one kind of rule.
-fn report_limit_per_client(lines: &[&Line], service: &Service, report: &mut FileReport<'_>) {
-    let mut tracking = lines
-        .iter()
-        .filter(|line| line.word(0) == "tcp-request" && line.word(2).starts_with("track-sc"))
-        .peekable();
-    let is_same = tracking.peek().is_some() && tracking.all(|line| line.after(3).eq(["src"]));
-    if service.options.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE).is_some() && !is_same {
-        let reason = "the limit per client counts all connections of an address to this service, unlike its `track-sc` rules";
-        report.left_out(service.line, format!("{}: {reason}", service.origin));
-    }
 }
 
 fn read_lines(

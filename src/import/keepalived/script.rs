@@ -195,14 +195,18 @@ pub(in super::super) fn without_signal(script: &Script) -> Option<(Script, bool)
         .find(|word| matches!(*word, "killall" | "pkill" | "kill"))?;
     let has_only = |options: &str| words.iter().all(|word| !word.starts_with('-') || contains(options, word));
     let mut replaced = script.clone();
-    if program == "pkill" && !words.contains(&"-x") {
-        // The name is a regular expression for a part of the name.
+    // For pkill, the name is a regular expression for the 15 bytes that the kernel stores, or for a part of them.
+    let is_plain = name.len() <= 15 && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let is_whole = program != "pkill" || words.contains(&name.as_str());
+    if program == "pkill" && !words.contains(&"-x") && !words.contains(&"--exact") {
         replaced.command = vec!["pgrep".to_owned(), name];
+    } else if program == "pkill" && !is_plain {
+        replaced.command = vec!["pgrep".to_owned(), "-x".to_owned(), name];
     } else {
         (replaced.command, replaced.watched) = (Vec::new(), Some(("process", name)));
     }
     // The name of a file with a process id is only a guess for the name of the process.
-    Some((replaced, program != "kill" && has_only("-0 -s -c -q -x -e --quiet --exact --signal")))
+    Some((replaced, program != "kill" && is_whole && has_only("-0 -s -c -q -x -e --quiet --exact --signal")))
 }
 
 /// Whether a word has a meaning only in a shell.

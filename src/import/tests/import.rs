@@ -483,6 +483,27 @@ fn a_rule_that_limits_the_connections_of_one_client_is_converted_and_other_rules
 }
 
 #[test]
+fn the_limit_per_client_includes_the_new_connection_once_that_is_tracked() {
+    for (rules, limit) in [
+        ("connection track-sc0 src; connection reject if { src_conn_cur ge 3 }", 2),
+        ("connection reject if { src_conn_cur ge 3 }; connection track-sc0 src", 3),
+        ("content track-sc0 src; connection reject if { src_conn_cur ge 3 }", 3),
+        ("connection track-sc1 src; connection reject if { sc_conn_cur(1) gt 3 }", 3),
+        (
+            "connection track-sc0 src; connection reject if { sc0_conn_cur gt 3 }; connection reject if { sc0_conn_cur gt 9 }",
+            3,
+        ),
+    ] {
+        let rules = rules.replace("; ", "\n tcp-request ");
+        let imported = listen(&format!(
+            " stick-table type ip size 1k store gpc0,conn_cur\n tcp-request {rules}\n server a 10.0.0.3:80"
+        ));
+        assert_eq!(only_service(&imported).max_connections_per_source, Some(limit), "{rules}");
+        assert!(imported.is_complete(), "{rules}: {:?}", imported.report);
+    }
+}
+
+#[test]
 fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
     let with = |rules: &str| {
         let rules = rules.replace("; ", "\n tcp-request ");
@@ -511,6 +532,15 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
             "10.0.0.0/8 ::1/128",
             "10.0.0.1/32",
         ),
+        (
+            "connection reject if { src 192.0.2.1 }\n default_backend b\nbackend b; content reject if { src 192.0.2.2 }",
+            "",
+            "192.0.2.1/32 192.0.2.2/32",
+        ),
+        ("connection reject if { src ::ffff:127.0.0.1 }", "", "::ffff:127.0.0.1/128 127.0.0.1/32"),
+        ("connection reject if { src ::ffff:10.0.0.0/104 }", "", "::ffff:10.0.0.0/104 10.0.0.0/8"),
+        ("connection reject unless { src ::/0 }", "::/0 0.0.0.0/0", ""),
+        ("connection reject unless { src 2001:db8::/32 }", "2001:db8::/32", ""),
     ] {
         let service = only_service(&with(rules));
         assert_eq!([text(service.allow), text(service.deny)], [allow, deny], "{rules}");
@@ -605,6 +635,16 @@ fn dispatch_and_server_template_are_backends() {
     assert_eq!((&*service.backends[0].name, service.backends[0].weight), ("web", 7));
     let service = only_service(&listen(" server-template db 3 _db._tcp.example.net resolvers dns check"));
     assert_eq!(service.backends[0].address, Endpoint::Service("_db._tcp.example.net".into()));
+}
+
+#[test]
+fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
+    for (balance, expected) in [("", "10.0.0.3:80"), (" balance roundrobin\n", "10.0.0.4:80")] {
+        let service =
+            only_service(&listen(&format!("{balance} dispatch 10.0.0.3:80\n server a 10.0.0.4:80")));
+        let addresses: Vec<_> = service.backends.iter().map(|backend| backend.address.to_string()).collect();
+        assert_eq!(addresses, [expected], "{balance}");
+    }
 }
 
 #[test]
@@ -1033,6 +1073,18 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
             "resolvers r",
         ),
         ("tcp-request connection reject if { src_conn_cur ge 10 }", "track-sc"),
+        (
+            "stick-table type ip size 1k store conn_cur\n tcp-request connection reject if { sc0_conn_cur ge 3 }\n tcp-request connection track-sc0 src",
+            "fills this counter",
+        ),
+        (
+            "stick-table type ip size 1k store conn_cur\n tcp-request connection track-sc1 src\n tcp-request connection reject if { sc0_conn_cur ge 3 }",
+            "fills this counter",
+        ),
+        (
+            "stick-table type ip size 1k store conn_rate(3s)\n tcp-request connection reject if { src_conn_cur ge 2 }\n tcp-request connection track-sc0 src",
+            "store conn_cur",
+        ),
         ("log 10.0.0.8 local0\n log 10.0.0.9 local0", "one log server"),
         ("log 10.0.0.8 sample 1:10 local0", "sample"),
         ("log tcp@10.0.0.8:514 local0", "UDP"),
@@ -1109,7 +1161,7 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
             }
             _ => return None,
         };
-        Some(HostFile { is_public: path != "/private", script: script.to_owned() })
+        Some(HostFile { is_public: path != "/private", script: script.to_owned(), ..HostFile::default() })
     };
     for (name, command, expected) in [
         ("haproxy", "/plain", None),
@@ -1120,6 +1172,7 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         ("c", "/private", Some("needs root")),
         ("c", "/plain | grep x", Some("shell")),
         ("c", "killall -0 -r ng.*", Some("by its name")),
+        ("c", "pkill -0 ^web$", Some("by its name")),
     ] {
         let text = format!(
             "vrrp_script {name} {{\n script \"{command}\"\n}}\n{INSTANCE} track_script {{ {name} }}\n}}\n"
@@ -1130,6 +1183,53 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         let reported = remarks(&imported, Severity::LeftOut);
         assert_eq!(reported.len(), usize::from(expected.is_some()), "{command}: {reported:?}");
         assert!(expected.is_none_or(|text| reported[0].contains(text)), "{command}: {reported:?}");
+    }
+}
+
+#[test]
+fn a_pattern_of_pkill_stays_a_pattern() {
+    let pgrep = |name: &str| CheckKind::Command(vec!["pgrep".into(), "-x".into(), name.into()]);
+    for (arguments, expected) in [
+        ("-x web.", pgrep("web.")),
+        ("-x my-long-service-daemon", pgrep("my-long-service-daemon")),
+        ("--exact web", CheckKind::Process("web".into())),
+    ] {
+        let text = format!(
+            "vrrp_script c {{\n script \"pkill -0 {arguments}\"\n}}\n{INSTANCE} track_script {{ c }}\n}}\n"
+        );
+        let imported = import_texts(&text, "").expect("it has a VIP");
+        assert_eq!(config(&imported).checks[0].kind, expected, "{arguments}");
+        assert!(imported.is_complete(), "{arguments}");
+    }
+}
+
+#[test]
+fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
+    use std::os::unix::fs::PermissionsExt;
+    let path = std::env::temp_dir().join(format!("chinthe-tracked-{}", std::process::id()));
+    let script = "vrrp_script c {\n script PATH\n}\nINSTANCE track_script { c }\n}\n";
+    let argument = &*script.replace("PATH", "\"/bin/sh PATH\"");
+    let notify = "INSTANCE notify PATH\n}\n";
+    let number = "track_file c {\n file PATH\n}\nINSTANCE track_file { c }\n}\n";
+    for (text, content, mode, expected) in [
+        (script, "#!/bin/sh\n", 0o755, None),
+        (script, "#!/bin/sh\n", 0o775, Some("chmod go-w")),
+        (script, "#!/bin/sh\n", 0o757, Some("chmod go-w")),
+        (script, "exit 0\n", 0o755, Some("first line")),
+        (argument, "exit 0\n", 0o755, None),
+        (argument, "#!/bin/sh\n", 0o775, Some("chmod go-w")),
+        (notify, "exit 0\n", 0o755, Some("first line")),
+        (number, "0\n", 0o666, None),
+        (number, "0\n", 0o600, Some("may read")),
+    ] {
+        std::fs::write(&path, content).expect("the temporary folder is writable");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("the file is ours");
+        let text = text.replace("INSTANCE", INSTANCE).replace("PATH", &path.to_string_lossy());
+        let imported = chinthe_import::import(&files(&[("n1.conf", &text)]), &[], Host::this("n1"));
+        std::fs::remove_file(&path).expect("the file is ours");
+        let reported = remarks(&imported.expect("it has a VIP"), Severity::LeftOut);
+        assert_eq!(reported.len(), usize::from(expected.is_some()), "{mode:o} {text}: {reported:?}");
+        assert!(expected.is_none_or(|text| reported[0].contains(text)), "{mode:o} {text}: {reported:?}");
     }
 }
 
