@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
+use chinthe_wire::secret_id;
 
 use crate::harness::{Outcome, Test};
 use crate::scene::{self, PATIENCE, POST, Scene, VIP, has_vip, is_ready, sum};
@@ -110,9 +111,14 @@ fn assert_refused(scene: &Scene, reason: &str, some: f64, deed: impl FnOnce() ->
 
 /// Writes another secret beside the configuration of `node`.
 fn wrong_secret(node: &Node) -> io::Result<PathBuf> {
+    // The lab's secret is random. A datagram names its secret by one byte, and counts as forged if that byte is the right one.
+    let key_id = |secret: &str| secret_id(secret.trim().as_bytes()).to_be_bytes()[0];
+    let right = key_id(&fs::read_to_string(node.secret())?);
+    let mut secrets = (0..10).map(|number| format!("secret {number} of another cluster, and a long one"));
+    let wrong = secrets.find(|secret| key_id(secret) != right).expect("these secrets have different ids");
     let path = node.config().with_extension("secret");
     let mut file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(&path)?;
-    file.write_all(b"a secret of another cluster, and a long one")?;
+    file.write_all(wrong.as_bytes())?;
     Ok(path)
 }
 
