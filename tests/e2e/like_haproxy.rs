@@ -26,7 +26,7 @@ use crate::harness::{Outcome, Test, is_installed};
 use crate::scene::{CHINTHE, PATIENCE};
 
 pub(crate) const TESTS: &[Test] = &[
-    Test::inside("like_haproxy::answers_have_the_same_effect_after_the_same_checks", answers),
+    Test::inside("like_haproxy::answers_have_the_same_effect_after_the_same_checks", answers).alone(),
     Test::inside("like_haproxy::a_dead_backend_is_noticed_after_the_same_time", deaths),
     Test::inside("like_haproxy::agents_have_the_same_effect", agents),
 ];
@@ -173,7 +173,7 @@ impl Actor {
 }
 
 /// What one of the programs does with a backend.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 struct Course {
     /// The changes between up and down, each with the number of requests until then.
     changes: Vec<(usize, bool)>,
@@ -181,17 +181,17 @@ struct Course {
     gaps: Vec<u128>,
 }
 
-impl Course {
-    fn record(&mut self, requests: usize, is_up: Option<bool>) {
-        if let Some(is_up) = is_up.filter(|is_up| self.changes.last().is_none_or(|(_, last)| last != is_up)) {
-            self.changes.push((requests, is_up));
-        }
-    }
+/// Whether the backend was up, by the number of requests until then. The last look before the next request counts, because haproxy
+/// shows a check's result a moment before it changes the state.
+type Verdicts = BTreeMap<usize, bool>;
 
-    fn finish(&mut self, requests: &[Instant], count: usize) {
+impl Course {
+    fn new(verdicts: &Verdicts, requests: &[Instant], count: usize) -> Self {
+        let mut changes: Vec<_> = verdicts.iter().map(|(requests, is_up)| (*requests, *is_up)).collect();
+        changes.dedup_by_key(|(_, is_up)| *is_up);
         // haproxy counts in milliseconds, and may be one early.
         let intervals = |pair: &[Instant]| ((pair[1] - pair[0]).as_millis() + 10) / INTERVAL.as_millis();
-        self.gaps = requests.windows(2).take(count).map(intervals).collect();
+        Self { changes, gaps: requests.windows(2).take(count).map(intervals).collect() }
     }
 }
 
@@ -207,23 +207,24 @@ fn answers(sandbox: Sandbox) -> Outcome {
     }
     haproxy.start(ha2)?;
     ha1.start()?;
-    let mut courses: BTreeMap<&str, [Course; 2]> = BTreeMap::new();
+    let mut verdicts: BTreeMap<&str, [Verdicts; 2]> = BTreeMap::new();
     lab.wait_for("the scripts to end", PATIENCE, || {
-        let (chinthe, haproxy) = (states(ha1).unwrap_or_default(), haproxy.states().unwrap_or_default());
+        let seen = [states(ha1).unwrap_or_default(), haproxy.states().unwrap_or_default()];
         let mut is_over = true;
         for (name, script, actor) in &actors {
-            let counts = [ha1.machine(), ha2].map(|machine| actor.requests(machine).len());
-            let [ours, theirs] = courses.entry(name).or_default();
-            ours.record(counts[0], chinthe.get(*name).copied());
-            theirs.record(counts[1], haproxy.get(*name).copied());
-            is_over &= counts.iter().all(|count| *count > script.len() + 1);
+            for (program, machine) in [ha1.machine(), ha2].into_iter().enumerate() {
+                let count = actor.requests(machine).len();
+                let verdict = seen[program].get(*name).map(|is_up| (count, *is_up));
+                verdicts.entry(name).or_default()[program].extend(verdict);
+                is_over &= count > script.len() + 1;
+            }
         }
         is_over
     })?;
     for (name, script, actor) in &actors {
-        let Some([ours, theirs]) = courses.get_mut(name) else { continue };
-        ours.finish(&actor.requests(ha1.machine()), script.len());
-        theirs.finish(&actor.requests(ha2), script.len());
+        let [ours, theirs] = &verdicts[name];
+        let ours = Course::new(ours, &actor.requests(ha1.machine()), script.len());
+        let theirs = Course::new(theirs, &actor.requests(ha2), script.len());
         eprintln!("{name} {script}: {ours:?}");
         assert_eq!(ours, theirs, "{name} {script}: chinthe is left, haproxy right");
     }
