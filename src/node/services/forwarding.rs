@@ -171,6 +171,7 @@ impl Forwarding {
             }
             return;
         }
+        self.task.longest_lease = core.timing().longest_lease();
         self.task.peers = core.replication_peers(now);
         if !self.task.peers.is_subset(&self.nodes) {
             self.nodes.extend(&self.task.peers);

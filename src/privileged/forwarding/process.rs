@@ -41,8 +41,6 @@ const LONG_SLEEP: Duration = Duration::from_millis(100);
 const MAX_CHANGES: usize = 200;
 /// How often the process checks whether the kernel still forwards, and tries to install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The kernel removes the addresses of a dead node's VIPs within this time.
-const MAX_LEASE: Duration = Duration::from_secs(4);
 /// The shortest time between two reports that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -191,7 +189,7 @@ impl Forwarder {
     /// Removes the rules some time after the daemon's death. Until the VIPs have left this node, the kernel needs the rules: without
     /// them it would reset the connections. The forwarder of the next daemon replaces them.
     fn clean_up_after_lease(self) -> io::Result<()> {
-        let end = Instant::now() + MAX_LEASE;
+        let end = Instant::now() + self.task.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             if self.has_foreign_change() {
                 return Ok(());

@@ -22,6 +22,8 @@ pub struct Task {
     pub peers: BTreeSet<IpAddr>,
     /// The addresses of the VIPs that this node holds.
     pub held: BTreeSet<IpAddr>,
+    /// The kernel removes the addresses of a dead daemon's VIPs within this time.
+    pub longest_lease: Duration,
 }
 
 /// An address of a VIP with the port of a service.
