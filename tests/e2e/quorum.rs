@@ -1,12 +1,13 @@
 //! `quorum = "majority"` with three nodes: never two holders, and none without a majority.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::cluster::{SEED, file};
 use crate::harness::{Outcome, Test};
 use crate::program::Program;
+use crate::reload;
 use crate::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, has_vip, holder};
 
 pub(crate) const TESTS: &[Test] = &[
@@ -21,6 +22,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("quorum::a_witness_votes_and_holds_nothing", a_witness_votes),
     Test::inside("quorum::a_daemon_killed_with_its_guard_is_waited_for", killed_with_its_guard),
+    Test::inside("quorum::reloads_to_another_hang_timeout_move_no_vip", another_hang_timeout).alone(),
 ];
 
 /// The configuration of three nodes with a majority.
@@ -127,6 +129,26 @@ fn a_witness_votes(sandbox: Sandbox) -> Outcome {
 fn killed_with_its_guard(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "")?;
     scene.moves_to("ha2", LEASE + Duration::from_secs(1), |lab| lab.node("ha1")?.kill9_both())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// Holder and voters disagree about the length of a grant until all have reloaded.
+fn another_hang_timeout(sandbox: Sandbox) -> Outcome {
+    let line = |timeout| format!("hang_timeout = \"{timeout}\"\n");
+    let scene = start(sandbox, &line("250ms"))?;
+    let ha1 = scene.node("ha1")?;
+    let (original, term) = (reload::file(ha1)?, reload::term(ha1)?);
+    for order in [["ha1", "ha2", "ha3"], ["ha3", "ha2", "ha1"], ["ha2", "ha1", "ha3"]] {
+        for timeout in ["10s", "250ms"] {
+            for name in order {
+                let since = Instant::now();
+                reload::change(scene.node(name)?, &reload::with(&original, &line("250ms"), &line(timeout)))?;
+                reload::answers(&scene, since, 200)?;
+                assert_eq!(reload::term(ha1)?, term, "{timeout} on {name}");
+            }
+        }
+    }
     scene.assert_one_answerer();
     Ok(())
 }
