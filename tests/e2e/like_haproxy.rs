@@ -189,8 +189,9 @@ impl Course {
     fn new(verdicts: &Verdicts, requests: &[Instant], count: usize) -> Self {
         let mut changes: Vec<_> = verdicts.iter().map(|(requests, is_up)| (*requests, *is_up)).collect();
         changes.dedup_by_key(|(_, is_up)| *is_up);
-        // haproxy counts in milliseconds, and may be one early.
-        let intervals = |pair: &[Instant]| ((pair[1] - pair[0]).as_millis() + 10) / INTERVAL.as_millis();
+        // Rounded, because the backend can notice either request late.
+        let intervals =
+            |pair: &[Instant]| (pair[1] - pair[0] + INTERVAL / 2).as_millis() / INTERVAL.as_millis();
         Self { changes, gaps: requests.windows(2).take(count).map(intervals).collect() }
     }
 }

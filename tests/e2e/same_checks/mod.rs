@@ -332,7 +332,8 @@ fn haproxy(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     let stage = Stage::new(sandbox)?;
-    // Each server is checked once, unless its row has another interval.
+    // Each server is checked once, unless its row has another interval. `inter` also limits the time to connect, so no row has a
+    // short one.
     let defaults = "timeout check 1m\n default-server inter 1h agent-inter 1h";
     stage.compare(HAPROXY, Stage::verdicts_of_haproxy, |sections| stage.start_haproxy(defaults, sections))
 }
