@@ -155,6 +155,7 @@ fn the_list_of_metrics_is_complete() {
             last_seen: Some(jiff::Timestamp::now()),
             secret_ids: Vec::new(),
         }],
+        nodes_up: [("e".into(), true)].into(),
         vips: vec![Vip { holder: Some("e".into()), tracks: vec![Track::default()], ..Vip::default() }],
         services: vec![Service {
             enabled: true,

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 use chinthe_config::{Config, Endpoint, Identity};
 use chinthe_core::{Core, MemberState, Time};
 use chinthe_report::status::Peer;
@@ -13,6 +15,41 @@ pub(crate) struct ExpectedNodes {
     resolved: BTreeMap<String, Vec<IpAddr>>,
     /// The addresses of named nodes that have left in an orderly way. The core forgets them after a minute.
     pub(crate) left: BTreeSet<IpAddr>,
+    pub(crate) edits: Edits,
+}
+
+/// What operators have changed in the configuration's list of nodes. Each node has its possible addresses.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+pub(crate) struct Edits {
+    /// The latest list; `None` before the first one.
+    named: Option<BTreeMap<String, Vec<IpAddr>>>,
+    /// The nodes that were added or removed, and have not been alive since.
+    changed: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl Edits {
+    fn update(&mut self, named: BTreeMap<String, Vec<IpAddr>>, alive: &[IpAddr]) {
+        if let Some(before) = &self.named {
+            let all = before.iter().chain(&named);
+            let changed = all.filter(|(name, _)| before.contains_key(*name) != named.contains_key(*name));
+            self.changed.extend(changed.map(|(name, addresses)| (name.clone(), addresses.clone())));
+        }
+        self.changed.retain(|name, addresses| {
+            !named.get(name).unwrap_or(addresses).iter().any(|address| alive.contains(address))
+        });
+        self.named = Some(named);
+    }
+
+    /// Whether a missing node was added to the configuration, and has not been started yet.
+    pub(crate) fn is_added(&self, peer: &Peer) -> bool {
+        self.changed.contains_key(&peer.name)
+    }
+
+    /// Whether the node at this address was removed from the configuration after its end.
+    pub(crate) fn is_removed(&self, address: IpAddr) -> bool {
+        let has = |nodes: &BTreeMap<_, Vec<_>>| nodes.values().any(|addresses| addresses.contains(&address));
+        has(&self.changed) && !self.named.as_ref().is_some_and(has)
+    }
 }
 
 impl ExpectedNodes {
@@ -26,11 +63,14 @@ impl ExpectedNodes {
         self.resolved.get(seed).cloned().unwrap_or_default()
     }
 
-    /// Records which nodes have left.
+    /// Records which nodes have left, and which ones the configuration has gained or lost.
     pub(crate) fn update(&mut self, core: &Core, config: &Config, now: Time) {
         self.resolved.retain(|name, _| {
             config.cluster.seeds.iter().any(|seed| matches!(seed, Endpoint::Name(seed, _) if seed == name))
         });
+        let named = self.named(config).map(|(peer, addresses)| (peer.name, addresses)).collect();
+        let alive = core.members().alive_or_suspect(now).map(|(_, member)| member.address());
+        self.edits.update(named, &alive.collect::<Vec<_>>());
         for (_, member) in core.members().iter() {
             if member.state(now) == MemberState::Left {
                 self.left.insert(member.address());
@@ -121,6 +161,23 @@ mod tests {
         );
         expected.left.insert("192.168.56.23".parse().unwrap());
         assert_eq!(missing(cluster, &expected).len(), 2, "a node that has left is not missing");
+    }
+
+    #[test]
+    fn a_node_counts_as_removed_only_if_it_has_not_been_alive_since() {
+        let [ha2, ha3] = [22, 23].map(|host| IpAddr::from([192, 168, 56, host]));
+        let both = BTreeMap::from([("ha2".to_owned(), vec![ha2]), ("ha3".to_owned(), vec![ha3])]);
+        let mut edits = Edits::default();
+        edits.update(both.clone(), &[]);
+        let peer = Peer { name: "ha3".into(), address: None };
+        assert!(!edits.is_added(&peer), "it was named from the start");
+        edits.update(BTreeMap::new(), &[ha2]);
+        edits.update(BTreeMap::new(), &[]);
+        assert_eq!([ha2, ha3].map(|address| edits.is_removed(address)), [false, true]);
+        edits.update(both.clone(), &[]);
+        assert!(edits.is_added(&peer) && !edits.is_removed(ha3));
+        edits.update(both, &[ha3]);
+        assert!(!edits.is_added(&peer));
     }
 
     #[test]

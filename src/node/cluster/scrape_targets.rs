@@ -1,4 +1,5 @@
-//! The admin servers of all nodes, for a scraper's service discovery. Dead nodes stay listed for a day.
+//! The admin servers of all nodes, for a scraper's service discovery. Dead nodes stay listed for a day, or until an
+//! operator removes them from the configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,6 +30,8 @@ pub(crate) struct ScrapeTargets {
 #[derive(Debug)]
 struct Target {
     address: SocketAddr,
+    /// The node's address in the cluster; `None` for this node.
+    node: Option<IpAddr>,
     last_seen: Time,
 }
 
@@ -43,13 +46,14 @@ impl ScrapeTargets {
     /// Sets the address of this node's admin server.
     pub(crate) fn set_own(&mut self, name: &str, address: Option<SocketAddr>) {
         self.nodes.remove(name);
-        let target = |address| (name.to_owned(), Target { address, last_seen: Time::from_nanos(u64::MAX) });
+        let last_seen = Time::from_nanos(u64::MAX);
+        let target = |address| (name.to_owned(), Target { address, node: None, last_seen });
         self.nodes.extend(address.map(target));
     }
 
     /// Adds, changes and removes nodes. True if the list has changed.
     pub(crate) fn update(&mut self, directory: &Directory, now: Time) -> bool {
-        let before = self.addresses();
+        let before = self.addresses(|_| false);
         for (name, entry) in &directory.members {
             if entry.has_left() {
                 self.nodes.remove(name);
@@ -58,7 +62,8 @@ impl ScrapeTargets {
             let address = entry.values.get(ADMIN_ADDRESS).and_then(|value| value.parse().ok());
             let Some(address) = address.filter(|address: &SocketAddr| address.port() != 0) else { continue };
             if entry.live || !self.nodes.contains_key(name) {
-                self.nodes.insert(name.clone(), Target { address, last_seen: now });
+                self.nodes
+                    .insert(name.clone(), Target { address, node: Some(entry.address.ip()), last_seen: now });
             }
         }
         self.nodes.retain(|_, target| now.since(target.last_seen) < KEEP_DEAD);
@@ -67,12 +72,13 @@ impl ScrapeTargets {
             let Some(name) = oldest.map(|(name, _)| name.clone()) else { break };
             self.nodes.remove(&name);
         }
-        self.addresses() != before
+        self.addresses(|_| false) != before
     }
 
-    /// Each node's address as text, by name.
-    pub(crate) fn addresses(&self) -> BTreeMap<String, String> {
-        self.nodes.iter().map(|(name, target)| (name.clone(), target.address.to_string())).collect()
+    /// Each node's address as text, by name, without the removed nodes.
+    pub(crate) fn addresses(&self, is_removed: impl Fn(IpAddr) -> bool) -> BTreeMap<String, String> {
+        let listed = self.nodes.iter().filter(|(_, target)| !target.node.is_some_and(&is_removed));
+        listed.map(|(name, target)| (name.clone(), target.address.to_string())).collect()
     }
 }
 
@@ -96,7 +102,7 @@ mod tests {
     }
 
     fn names(targets: &ScrapeTargets) -> Vec<String> {
-        targets.addresses().into_iter().map(|(name, address)| format!("{name} {address}")).collect()
+        targets.addresses(|_| false).into_iter().map(|(name, address)| format!("{name} {address}")).collect()
     }
 
     const HOUR: Duration = Duration::from_secs(3600);

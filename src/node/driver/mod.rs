@@ -793,6 +793,7 @@ impl Driver {
                 .map(|(vip, (transition, _))| (*vip, transition.cause.as_str().into()))
                 .collect(),
             left: self.network.cluster.expected_nodes.left.clone(),
+            edits: self.network.cluster.expected_nodes.edits.clone(),
             ..State::of_cluster(&self.core)
         }
     }
@@ -892,6 +893,7 @@ impl Driver {
         self.core.restore(&state.core, state.inputs(now), now);
         self.report.started_at = state.started_at;
         self.network.cluster.expected_nodes.left.clone_from(&state.left);
+        self.network.cluster.expected_nodes.edits.clone_from(&state.edits);
         for (vip, cause) in &state.failed_notify {
             if let Some(transition) = health::repeated_transition(*vip, cause, &self.core, now) {
                 self.health.notify(&transition, &self.node, &mut self.report);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::expected_nodes::Edits;
 use crate::cluster::gossip_keys::{self, Clocks};
 use chinthe_core::{self as core, Core, Incarnation, Input, MemberId, Override, SavedState, Time, VipId};
 use chinthe_wire::message;
@@ -33,6 +34,7 @@ pub(super) struct State {
     pub(super) failed_notify: BTreeMap<VipId, String>,
     /// The addresses of the nodes that were stopped.
     pub(super) left: BTreeSet<IpAddr>,
+    pub(super) edits: Edits,
     pub(super) reload_again: bool,
 }
 

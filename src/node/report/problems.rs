@@ -95,7 +95,9 @@ fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
             (_, [used, others @ ..]) if member.own && !others.is_empty() => {
                 found.push(Problem::SecretChanges { used: *used, others });
             }
-            (MemberState::Dead, _) => found.push(Problem::MemberLost { member: &member.name }),
+            (MemberState::Dead, _) if !status.removed_members.contains(&member.name) => {
+                found.push(Problem::MemberLost { member: &member.name });
+            }
             // A few lost packets make a member suspect.
             (MemberState::Alive | MemberState::Suspect, _) if Some(&member.config) != own_config => {
                 found.push(Problem::ConfigurationDiffers { member: &member.name });

@@ -59,15 +59,44 @@ pub(crate) struct StatusSource<'a> {
 impl StatusSource<'_> {
     /// A snapshot without problems.
     pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
-        let (overrides, targets) =
-            (overrides(self.core, &self.node.identity, self.now), self.cluster.scrape_targets.addresses());
-        Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
+        let overrides = overrides(self.core, &self.node.identity, self.now);
+        let edits = &self.cluster.expected_nodes.edits;
+        let targets = self.cluster.scrape_targets.addresses(|address| edits.is_removed(address));
+        let mut status = self.status(&overrides);
+        status.nodes_up = self.nodes_up(&status, targets.keys());
+        Snapshot { status, overrides, targets, metrics: Arc::clone(metrics) }
+    }
+
+    /// The nodes that should run. `targets` has those that the core has forgotten since their death.
+    fn nodes_up<'a>(
+        &self,
+        status: &'a Status,
+        targets: impl Iterator<Item = &'a String>,
+    ) -> BTreeMap<String, bool> {
+        let edits = &self.cluster.expected_nodes.edits;
+        let missing = status.missing_nodes.iter().filter(|peer| !edits.is_added(peer));
+        let mut nodes: BTreeMap<_, _> = targets.map(|name| (name.clone(), false)).collect();
+        // A seed has no node's name, so it may be one of the targets.
+        let has_dead_target = nodes.keys().any(|name| status.members.iter().all(|known| known.name != *name));
+        let missing = missing
+            .filter(|peer| !has_dead_target || self.node.config.cluster.nodes.contains_key(&peer.name));
+        nodes.extend(missing.map(|peer| (peer.name.clone(), false)));
+        for member in &status.members {
+            if member.state == MemberState::Left || status.removed_members.contains(&member.name) {
+                nodes.remove(&member.name);
+            } else {
+                nodes.insert(member.name.clone(), member.state != MemberState::Dead);
+            }
+        }
+        nodes
     }
 
     /// The status without traffic.
     fn status(&self, overrides: &OverrideList) -> Status {
         let Self { core, node: Node { config, identity, .. }, now, .. } = *self;
         let cluster = &config.cluster;
+        let edits = &self.cluster.expected_nodes.edits;
+        let removed = core.members().iter().filter(|(_, member)| edits.is_removed(member.address()));
         let named_members = cluster.nodes.len().max(cluster.seeds.len());
         Status {
             cluster: cluster.name.clone(),
@@ -97,6 +126,8 @@ impl StatusSource<'_> {
             ],
             expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
+            removed_members: removed.map(|(_, member)| member.name().to_owned()).collect(),
+            nodes_up: BTreeMap::new(),
             proxy: ProxyTraffic::default(),
             daemon: DaemonCounters::default(),
         }

@@ -76,6 +76,12 @@ pub struct Status {
     /// Nodes that the configuration names, and from which nothing arrives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
+    /// The members that an operator has removed from the configuration after their end.
+    #[serde(skip)]
+    pub removed_members: Vec<String>,
+    /// The nodes that should run, by name, each with whether it is alive.
+    #[serde(skip)]
+    pub nodes_up: BTreeMap<String, bool>,
     /// The proxy as a whole.
     #[serde(skip)]
     pub proxy: ProxyTraffic,

@@ -300,9 +300,11 @@ impl Problem<'_> {
                 };
                 text(&peer.name, format!("`{node}` refuses the messages of {peer}: {reason}"), hint)
             }
-            Self::MemberLost { member } => {
-                text(member, format!("`{member}` is dead"), "start it again, or look at its network")
-            }
+            Self::MemberLost { member } => text(
+                member,
+                format!("`{member}` is dead"),
+                "start it again, or look at its network; if it is gone for good, remove it from `[cluster.nodes]` and `seeds`",
+            ),
             Self::MemberMissing { peer } => {
                 let hint = "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the \
                             way; if the node is gone for good, remove it from `[cluster.nodes]` and `seeds`";

@@ -83,6 +83,10 @@ fn add_cluster(families: &mut Families, status: &Status) {
     }
     families.add("chinthe_cluster_expected_members", &[], status.expected_members,
         "Members that the configuration expects: `expected_nodes`, else the number of named nodes.");
+    for (member, is_up) in &status.nodes_up {
+        families.add("chinthe_member_up", &[("member", member)], *is_up,
+            "Whether a node that should run is alive. No series after a clean stop, or after its removal from the configuration.");
+    }
     for member in &status.members {
         if let Some(last_seen) = member.last_seen {
             families.add("chinthe_member_last_heard_timestamp_seconds", &[("member", &member.name)], last_seen,
@@ -140,10 +144,12 @@ fn add_service(families: &mut Families, service: &Service, shared_limit: u64) {
 
     families.add("chinthe_service_up", &[name], service.up,
         "Whether this node can serve it: it listens, and a backend is usable.");
-    for state in ["unknown", "up", "down", "drain", "maint"] {
-        let backends = service.backends.iter().filter(|backend| state_of(backend) == state).count();
+    let is_served = service.backends.iter().any(|backend| backend.usable);
+    for state in ["unknown", "up", "down", "unavailable", "drain", "maint"] {
+        let backends = service.backends.iter().filter(|backend| state_of(backend, is_served) == state).count();
         families.add("chinthe_service_backends", &[name, ("state", state)], backends,
-            "The service's backends by state, as seen from this node. An operator's drain or maint has precedence.");
+            "The service's backends by state, as seen from this node. An operator's drain or maint has precedence. \
+             Unavailable ones answer health checks with HTTP status 503 while another one serves.");
     }
     families.add("chinthe_service_connections_total", &[name], service.connections_total.unwrap_or(0),
         "Connections accepted from clients.");
@@ -169,8 +175,9 @@ fn add_service(families: &mut Families, service: &Service, shared_limit: u64) {
         "Duration of connections that had a backend, counted when they end.");
 }
 
-fn state_of(backend: &Backend) -> &'static str {
+fn state_of(backend: &Backend, is_served: bool) -> &'static str {
     match backend.admin {
+        AdminState::Ready if is_served && backend.is_unavailable() => "unavailable",
         AdminState::Ready => backend.health.as_str(),
         AdminState::Drain | AdminState::Maint => backend.admin.as_str(),
     }

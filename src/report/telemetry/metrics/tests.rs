@@ -305,7 +305,7 @@ fn every_series_exists_from_the_start_at_zero() {
         ("chinthe_peer_messages_rejected_total", 4 * 16),
         ("chinthe_member_transitions_total", 4),
         ("chinthe_node_admin_state", 3),
-        ("chinthe_service_backends", 5),
+        ("chinthe_service_backends", 6),
         ("chinthe_backend_transitions_total", 2 * 3),
         ("chinthe_backend_checks_total", 2 * 13),
         ("chinthe_config_reloads_total", 2),
@@ -519,7 +519,7 @@ fn detail_limits_backend_metrics_to_the_holder_or_removes_them() {
     let none = scrape(&metrics_with("detail = 'aggregate'"), &holder);
     assert!(backend_families(&none).is_empty());
     for some in [&health_checks, &none] {
-        assert_eq!(some.of("chinthe_service_backends").len(), 5);
+        assert_eq!(some.of("chinthe_service_backends").len(), 6);
         assert_eq!(some.of("chinthe_vip_active").len(), 2);
     }
 }
