@@ -241,7 +241,7 @@ tests:
               summary: "a of c can't be scraped"
               description: "Its daemon, its host or the way there is down."
               runbook_url: "RUNBOOK.md#chinthe-node-down"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=i"
   - name: ChintheNodeDown keeps quiet for other jobs and short gaps
     interval: 15s
     input_series:
@@ -328,28 +328,28 @@ tests:
   - name: ChintheNodeIsolated fires when one of three is alone
     interval: 15s
     input_series:
-      - series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}'
+      - series: 'chinthe_cluster_members{cluster="c",node="a",instance="a:7781",state="alive"}'
         values: '2x40'
-      - series: 'chinthe_cluster_members{cluster="c",node="b",state="alive"}'
+      - series: 'chinthe_cluster_members{cluster="c",node="b",instance="b:7781",state="alive"}'
         values: '2x40'
-      - series: 'chinthe_cluster_members{cluster="c",node="d",state="alive"}'
+      - series: 'chinthe_cluster_members{cluster="c",node="d",instance="d:7781",state="alive"}'
         values: '1x40'
-      - series: 'chinthe_build_info{cluster="c",node="a",version="1"}'
+      - series: 'chinthe_build_info{cluster="c",node="a",instance="a:7781",version="1"}'
         values: '1x40'
-      - series: 'chinthe_build_info{cluster="c",node="b",version="1"}'
+      - series: 'chinthe_build_info{cluster="c",node="b",instance="b:7781",version="1"}'
         values: '1x40'
-      - series: 'chinthe_build_info{cluster="c",node="d",version="1"}'
+      - series: 'chinthe_build_info{cluster="c",node="d",instance="d:7781",version="1"}'
         values: '1x40'
     alert_rule_test:
       - eval_time: 2m
         alertname: ChintheNodeIsolated
         exp_alerts:
-          - exp_labels: { severity: "critical", cluster: "c", node: "d", state: "alive" }
+          - exp_labels: { severity: "critical", cluster: "c", node: "d", instance: "d:7781", state: "alive" }
             exp_annotations:
               summary: "d of c receives almost no other node"
               description: "It sees 1 living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
               runbook_url: "RUNBOOK.md#chinthe-node-isolated"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=d"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=d:7781"
   - name: ChintheNodeIsolated keeps quiet while a pair is together
     interval: 15s
     input_series:
@@ -368,30 +368,30 @@ tests:
   - name: ChintheNodeIsolated fires when each of a pair is alone
     interval: 15s
     input_series:
-      - series: 'chinthe_cluster_members{cluster="c",node="a",state="alive"}'
+      - series: 'chinthe_cluster_members{cluster="c",node="a",instance="a:7781",state="alive"}'
         values: '1x40'
-      - series: 'chinthe_cluster_members{cluster="c",node="b",state="alive"}'
+      - series: 'chinthe_cluster_members{cluster="c",node="b",instance="b:7781",state="alive"}'
         values: '1x40'
-      - series: 'chinthe_build_info{cluster="c",node="a",version="1"}'
+      - series: 'chinthe_build_info{cluster="c",node="a",instance="a:7781",version="1"}'
         values: '1x40'
-      - series: 'chinthe_build_info{cluster="c",node="b",version="1"}'
+      - series: 'chinthe_build_info{cluster="c",node="b",instance="b:7781",version="1"}'
         values: '1x40'
     alert_rule_test:
       - eval_time: 2m
         alertname: ChintheNodeIsolated
         exp_alerts:
-          - exp_labels: { severity: "critical", cluster: "c", node: "a", state: "alive" }
+          - exp_labels: { severity: "critical", cluster: "c", node: "a", instance: "a:7781", state: "alive" }
             exp_annotations:
               summary: "a of c receives almost no other node"
               description: "It sees 1 living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
               runbook_url: "RUNBOOK.md#chinthe-node-isolated"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
-          - exp_labels: { severity: "critical", cluster: "c", node: "b", state: "alive" }
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
+          - exp_labels: { severity: "critical", cluster: "c", node: "b", instance: "b:7781", state: "alive" }
             exp_annotations:
               summary: "b of c receives almost no other node"
               description: "It sees 1 living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
               runbook_url: "RUNBOOK.md#chinthe-node-isolated"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=b"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=b:7781"
   - name: ChintheNodeIsolated keeps quiet when one was left alone on purpose
     interval: 15s
     input_series:
@@ -406,20 +406,20 @@ tests:
   - name: ChintheNoMajority fires where one of three is alone
     interval: 15s
     input_series:
-      - series: 'chinthe_quorum_nodes{cluster="c",node="a",kind="present"}'
+      - series: 'chinthe_quorum_nodes{cluster="c",node="a",instance="a:7781",kind="present"}'
         values: '1x40'
-      - series: 'chinthe_quorum_nodes{cluster="c",node="a",kind="needed"}'
+      - series: 'chinthe_quorum_nodes{cluster="c",node="a",instance="a:7781",kind="needed"}'
         values: '2x40'
     alert_rule_test:
       - eval_time: 2m
         alertname: ChintheNoMajority
         exp_alerts:
-          - exp_labels: { severity: "critical", cluster: "c", node: "a" }
+          - exp_labels: { severity: "critical", cluster: "c", node: "a", instance: "a:7781" }
             exp_annotations:
               summary: "a of c sees no majority"
               description: "It sees 1 node(s) that count, which are fewer than it needs: it holds no VIP."
               runbook_url: "RUNBOOK.md#chinthe-no-majority"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
   - name: ChintheNoMajority keeps quiet with two of three, and where none is needed
     interval: 15s
     input_series:
@@ -438,18 +438,18 @@ tests:
   - name: ChinthePeerMessagesRejected fires while another secret knocks
     interval: 15s
     input_series:
-      - series: 'chinthe_peer_messages_rejected_total{cluster="c",node="a",channel="gossip",reason="key"}'
+      - series: 'chinthe_peer_messages_rejected_total{cluster="c",node="a",instance="a:7781",channel="gossip",reason="key"}'
         values: '0+15x60'
     alert_rule_test:
       - eval_time: 12m
         alertname: ChinthePeerMessagesRejected
         exp_alerts:
-          - exp_labels: { severity: "warning", cluster: "c", node: "a", channel: "gossip", reason: "key" }
+          - exp_labels: { severity: "warning", cluster: "c", node: "a", instance: "a:7781", channel: "gossip", reason: "key" }
             exp_annotations:
               summary: "a of c refuses messages: key"
               description: "1 message(s) a second on the channel gossip are refused."
               runbook_url: "RUNBOOK.md#chinthe-peer-messages-rejected"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
   - name: ChinthePeerMessagesRejected keeps quiet at first acquaintances
     interval: 15s
     input_series:
@@ -464,18 +464,18 @@ tests:
   - name: ChintheDriverStalls fires after stall upon stall
     interval: 15s
     input_series:
-      - series: 'chinthe_driver_stalls_total{cluster="c",node="a"}'
+      - series: 'chinthe_driver_stalls_total{cluster="c",node="a",instance="a:7781"}'
         values: '0+1x60'
     alert_rule_test:
       - eval_time: 10m
         alertname: ChintheDriverStalls
         exp_alerts:
-          - exp_labels: { severity: "warning", cluster: "c", node: "a" }
+          - exp_labels: { severity: "warning", cluster: "c", node: "a", instance: "a:7781" }
             exp_annotations:
               summary: "the control loop of a of c wakes late"
               description: "About 40 stalls within 10 minutes: the host is overloaded, or other virtual machines use its processors."
               runbook_url: "RUNBOOK.md#chinthe-driver-stalls"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
   - name: ChintheDriverStalls keeps quiet after one
     interval: 15s
     input_series:
@@ -544,18 +544,18 @@ tests:
   - name: ChintheReloadFailed fires after a file was refused
     interval: 15s
     input_series:
-      - series: 'chinthe_config_last_reload_successful{cluster="c",node="a"}'
+      - series: 'chinthe_config_last_reload_successful{cluster="c",node="a",instance="a:7781"}'
         values: '1 0x40'
     alert_rule_test:
       - eval_time: 3m
         alertname: ChintheReloadFailed
         exp_alerts:
-          - exp_labels: { severity: "warning", cluster: "c", node: "a" }
+          - exp_labels: { severity: "warning", cluster: "c", node: "a", instance: "a:7781" }
             exp_annotations:
               summary: "a of c refused its configuration file"
               description: "It continues with the previous configuration."
               runbook_url: "RUNBOOK.md#chinthe-reload-failed"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
   - name: ChintheReloadFailed keeps quiet after one was taken
     interval: 15s
     input_series:
@@ -728,7 +728,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", service: "s" }
             exp_annotations:
               summary: "s of c has 33.33% of its backends"
-              description: "More than half of the backends that aren't in maintenance are out of use."
+              description: "More than half of the backends are out of use, apart from those that an operator has taken out."
               runbook_url: "RUNBOOK.md#chinthe-service-degraded"
               dashboard_url: "/d/chinthe-service?var-cluster=c&var-service=s"
   - name: ChintheServiceDegraded keeps quiet about replicas, but not about web servers that have become unavailable
@@ -753,7 +753,7 @@ tests:
           - exp_labels: { severity: "warning", cluster: "c", service: "web" }
             exp_annotations:
               summary: "web of c has 25% of its backends"
-              description: "More than half of the backends that aren't in maintenance are out of use."
+              description: "More than half of the backends are out of use, apart from those that an operator has taken out."
               runbook_url: "RUNBOOK.md#chinthe-service-degraded"
               dashboard_url: "/d/chinthe-service?var-cluster=c&var-service=web"
   - name: ChintheServiceDegraded keeps quiet with two of three, a fourth in maintenance
@@ -901,7 +901,7 @@ tests:
               summary: "a of c uses 90% of its descriptors"
               description: "Each proxied connection needs two."
               runbook_url: "RUNBOOK.md#chinthe-descriptors-short"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=i"
   - name: ChintheDescriptorsShort keeps quiet with half of them, and for others' processes
     interval: 15s
     input_series:
@@ -922,22 +922,22 @@ tests:
   - name: ChintheConnectionsShort fires with nine of ten open
     interval: 15s
     input_series:
-      - series: 'chinthe_service_connections_active{cluster="c",node="a",service="s"}'
+      - series: 'chinthe_service_connections_active{cluster="c",node="a",instance="a:7781",service="s"}'
         values: '400x60'
-      - series: 'chinthe_service_connections_active{cluster="c",node="a",service="t"}'
+      - series: 'chinthe_service_connections_active{cluster="c",node="a",instance="a:7781",service="t"}'
         values: '500x60'
-      - series: 'chinthe_proxy_connections_limit{cluster="c",node="a"}'
+      - series: 'chinthe_proxy_connections_limit{cluster="c",node="a",instance="a:7781"}'
         values: '1000x60'
     alert_rule_test:
       - eval_time: 10m
         alertname: ChintheConnectionsShort
         exp_alerts:
-          - exp_labels: { severity: "warning", cluster: "c", node: "a" }
+          - exp_labels: { severity: "warning", cluster: "c", node: "a", instance: "a:7781" }
             exp_annotations:
               summary: "a of c has 90% of the connections it may have"
               description: "At the limit new clients wait in the kernel's queue."
               runbook_url: "RUNBOOK.md#chinthe-connections-short"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
   - name: ChintheConnectionsShort keeps quiet with half of them
     interval: 15s
     input_series:
@@ -954,18 +954,18 @@ tests:
   - name: ChintheLogLinesDropped fires when lines were given up
     interval: 15s
     input_series:
-      - series: 'chinthe_log_lines_dropped_total{cluster="c",node="a"}'
+      - series: 'chinthe_log_lines_dropped_total{cluster="c",node="a",instance="a:7781"}'
         values: '0 0 7x60'
     alert_rule_test:
       - eval_time: 5m
         alertname: ChintheLogLinesDropped
         exp_alerts:
-          - exp_labels: { severity: "info", cluster: "c", node: "a" }
+          - exp_labels: { severity: "info", cluster: "c", node: "a", instance: "a:7781" }
             exp_annotations:
               summary: "a of c drops log lines"
               description: "Its standard error is blocked."
               runbook_url: "RUNBOOK.md#chinthe-log-lines-dropped"
-              dashboard_url: "/d/chinthe-node?var-cluster=c&var-node=a"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=a:7781"
   - name: ChintheLogLinesDropped keeps quiet when that was long ago
     interval: 15s
     input_series:
@@ -1024,4 +1024,124 @@ tests:
     alert_rule_test:
       - eval_time: 4m
         alertname: ChintheProblem
+        exp_alerts: []
+  - name: ChintheVipNoHolder keeps quiet about a VIP that was removed
+    interval: 15s
+    input_series:
+      - series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}'
+        values: '1x8 stale'
+      - series: 'chinthe_build_info{cluster="c",node="a"}'
+        values: '1x240'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: ChintheVipNoHolder
+        exp_alerts: []
+      - eval_time: 50m
+        alertname: ChintheVipNoHolder
+        exp_alerts: []
+  - name: ChintheVipFlapping keeps quiet after a drain and a restart
+    interval: 15s
+    input_series:
+      - series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="active",cause="resignation"}'
+        values: '0 0 1x10 2x30'
+      - series: 'chinthe_vip_transitions_total{cluster="c",node="b",vip="v",to="active",cause="resignation"}'
+        values: '0 0 1x10 2x30'
+      - series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="initialize",cause="drain"}'
+        values: '0 0 1x40'
+      - series: 'chinthe_member_transitions_total{cluster="c",node="b",to="left"}'
+        values: '0x12 1x30'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: ChintheVipFlapping
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: ChintheVipFlapping
+        exp_alerts: []
+  - name: ChintheVipFlapping fires if one drain does not explain the takeovers
+    interval: 15s
+    input_series:
+      - series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="active",cause="resignation"}'
+        values: '0 0 1 2 3x40'
+      - series: 'chinthe_vip_transitions_total{cluster="c",node="b",vip="v",to="active",cause="resignation"}'
+        values: '0 0 1 2 3x40'
+      - series: 'chinthe_vip_transitions_total{cluster="c",node="a",vip="v",to="initialize",cause="drain"}'
+        values: '0 0 1x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ChintheVipFlapping
+        exp_alerts:
+          - exp_labels: { severity: "warning", cluster: "c", vip: "v" }
+            exp_annotations:
+              summary: "v of c moves again and again"
+              description: "The VIP was taken over about 6 times within 10 minutes."
+              runbook_url: "RUNBOOK.md#chinthe-vip-flapping"
+              dashboard_url: "/d/chinthe-failover?var-cluster=c&var-vip=v"
+  - name: ChintheVipNoSpare keeps quiet while an operator drains the spare
+    interval: 15s
+    input_series:
+      - series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}'
+        values: '1x40'
+      - series: 'chinthe_vip_eligible{cluster="c",node="b",vip="v"}'
+        values: '0x40'
+      - series: 'chinthe_node_admin_state{cluster="c",node="b",state="drain"}'
+        values: '1x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ChintheVipNoSpare
+        exp_alerts: []
+  - name: ChintheNodeDown keeps quiet about a node that was stopped or removed, and about a similar job
+    interval: 15s
+    input_series:
+      - series: 'up{cluster="c",node="a",job="chinthe",instance="a:7781"}'
+        values: '1x40'
+      - series: 'chinthe_build_info{cluster="c",node="a",job="chinthe",instance="a:7781"}'
+        values: '1x40'
+      - series: 'chinthe_member_up{cluster="c",node="a",member="a"}'
+        values: '1x40'
+      - series: 'up{cluster="c",node="b",job="chinthe",instance="b:7781"}'
+        values: '1 1 0x40'
+      - series: 'chinthe_member_up{cluster="c",node="a",member="b"}'
+        values: '1 1 stale'
+      - series: 'up{cluster="c",node="a",job="chinthe-hosts",instance="a:9100"}'
+        values: '0x40'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ChintheNodeDown
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: ChintheNodeDown
+        exp_alerts: []
+  - name: ChintheNodeDown fires for a dead node in a job of any name
+    interval: 15s
+    input_series:
+      - series: 'up{cluster="c",node="a",job="lb",instance="a:7781"}'
+        values: '1x40'
+      - series: 'chinthe_build_info{cluster="c",node="a",job="lb",instance="a:7781"}'
+        values: '1x40'
+      - series: 'chinthe_member_up{cluster="c",node="a",member="a"}'
+        values: '1x40'
+      - series: 'up{cluster="c",node="b",job="lb",instance="b:7781"}'
+        values: '1 1 0x40'
+      - series: 'chinthe_member_up{cluster="c",node="a",member="b"}'
+        values: '1 1 0x40'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ChintheNodeDown
+        exp_alerts:
+          - exp_labels: { severity: "warning", cluster: "c", node: "b", job: "lb", instance: "b:7781" }
+            exp_annotations:
+              summary: "b of c can't be scraped"
+              description: "Its daemon, its host or the way there is down."
+              runbook_url: "RUNBOOK.md#chinthe-node-down"
+              dashboard_url: "/d/chinthe-node?var-cluster=c&var-instance=b:7781"
+  - name: ChintheServiceDegraded keeps quiet while an operator drains two backends of three
+    interval: 15s
+    input_series:
+      - series: 'chinthe_service_backends{cluster="c",node="a",service="s",state="up"}'
+        values: '1x40'
+      - series: 'chinthe_service_backends{cluster="c",node="a",service="s",state="drain"}'
+        values: '2x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ChintheServiceDegraded
         exp_alerts: []

@@ -12,13 +12,25 @@ groups:
         expr: sum by (cluster, vip) (chinthe_vip_eligible)
       - record: cluster:chinthe_build_info:count
         expr: count by (cluster) (chinthe_build_info)
+      - record: cluster_node:chinthe_member_up:max
+        expr: max by (cluster, node) (label_replace(chinthe_member_up, "node", "$1", "member", "(.+)"))
+      - record: cluster_vip:chinthe_takeovers:increase10m
+        expr: sum by (cluster, vip) (increase(chinthe_vip_transitions_total{to="active"}[10m]))
+      - record: cluster:chinthe_planned_changes:increase10m
+        # Drains and moves, stops, and reloads.
+        expr: |
+          sum by (cluster) (
+            max by (cluster, node, cause) (increase(chinthe_vip_transitions_total{to!="active",cause=~"drain|moved"}[10m]))
+              or max by (cluster, to) (increase(chinthe_member_transitions_total{to="left"}[10m]))
+              or max by (cluster, result) (increase(chinthe_config_reloads_total{result="success"}[10m]))
+          )
       - record: cluster_service:chinthe_service_connections:rate5m
         expr: sum by (cluster, service) (rate(chinthe_service_connections_total[5m]))
       - record: cluster_service:chinthe_backends_up:ratio
         expr: |
           max by (cluster, service) (
             chinthe_service_backends{state="up"}
-              / ignoring (state) (sum without (state) (chinthe_service_backends{state!="maint"}) > 0)
+              / ignoring (state) (sum without (state) (chinthe_service_backends{state!~"drain|maint"}) > 0)
           )
       - record: cluster_service:chinthe_connect_failures:ratio_rate5m
         expr: |
@@ -44,11 +56,16 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-vip-two-holders
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipNoHolder
-        # If the only node with this VIP is gone, its series ends, so the sum doesn't become 0.
+        # If the only node with this VIP is gone, its series ends, so the sum doesn't become 0. If the series ends while nodes
+        # are scraped, an operator has removed the VIP.
         expr: |
           cluster_vip:chinthe_vip_active:sum == 0
             or
-          (max_over_time(cluster_vip:chinthe_vip_active:sum[1h]) unless cluster_vip:chinthe_vip_active:sum)
+          (
+            max_over_time(cluster_vip:chinthe_vip_active:sum[1h])
+              unless cluster_vip:chinthe_vip_active:sum
+              unless on (cluster) chinthe_build_info
+          )
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -65,7 +82,12 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-vip-conflict
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipFlapping
-        expr: sum by (cluster, vip) (increase(chinthe_vip_transitions_total{to="active"}[10m])) > 2.5
+        # Each planned change can move a VIP away and back.
+        expr: |
+          cluster_vip:chinthe_takeovers:increase10m > 2.5
+            unless
+          cluster_vip:chinthe_takeovers:increase10m <= on (cluster) group_left () 2.5 + 2 * cluster:chinthe_planned_changes:increase10m
+        for: 30s
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.vip }} of {{ $labels.cluster }} moves again and again"
@@ -91,7 +113,7 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-failover-slow
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipNoSpare
-        expr: cluster_vip:chinthe_vip_eligible:sum < 2
+        expr: cluster_vip:chinthe_vip_eligible:sum < 2 unless on (cluster) chinthe_node_admin_state{state=~"drain|maint"} == 1
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -103,15 +125,22 @@ groups:
   - name: chinthe-members
     rules:
       - alert: ChintheNodeDown
-        # Only targets from chinthe's service discovery have `cluster` and `node`.
-        expr: up{cluster!="",node!="",job=~".*chinthe.*"} == 0
+        # A job is chinthe's if it has that name or its metrics. Prometheus keeps the last list of targets that it got from a
+        # removed node, so the other nodes decide which ones should run. That needs the nodes' names in the label `node`.
+        expr: |
+          (up{job="chinthe"} == 0 or (up == 0 and on (job, cluster) max_over_time(chinthe_build_info[1d])))
+            unless (
+              up
+                and on (cluster) (cluster_node:chinthe_member_up:max and on (cluster, node) chinthe_build_info)
+                unless on (cluster, node) cluster_node:chinthe_member_up:max
+            )
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} can't be scraped"
           description: "Its daemon, its host or the way there is down."
           runbook_url: RUNBOOK.md#chinthe-node-down
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChintheMemberMissing
         expr: chinthe_cluster_members{state="alive"} < ignoring (state) chinthe_cluster_expected_members
         for: 5m
@@ -144,7 +173,7 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} receives almost no other node"
           description: "It sees {{ $value }} living member(s), itself included, while Prometheus reaches more. It may hold VIPs that others hold as well."
           runbook_url: RUNBOOK.md#chinthe-node-isolated
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChintheNoMajority
         # Both are 0 with `quorum = "none"`.
         expr: chinthe_quorum_nodes{kind="present"} < ignoring (kind) chinthe_quorum_nodes{kind="needed"}
@@ -154,18 +183,18 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} sees no majority"
           description: "It sees {{ $value }} node(s) that count, which are fewer than it needs: it holds no VIP."
           runbook_url: RUNBOOK.md#chinthe-no-majority
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChinthePeerMessagesRejected
         # `unproven` is normal: every first contact begins with it.
         expr: |
-          sum by (cluster, node, channel, reason) (rate(chinthe_peer_messages_rejected_total{reason!="unproven"}[5m])) > 0.1
+          sum by (cluster, node, instance, channel, reason) (rate(chinthe_peer_messages_rejected_total{reason!="unproven"}[5m])) > 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refuses messages: {{ $labels.reason }}"
           description: "{{ $value | humanize }} message(s) a second on the channel {{ $labels.channel }} are refused."
           runbook_url: RUNBOOK.md#chinthe-peer-messages-rejected
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChintheDriverStalls
         expr: increase(chinthe_driver_stalls_total[10m]) > 5
         labels: { severity: warning }
@@ -173,7 +202,7 @@ groups:
           summary: "the control loop of {{ $labels.node }} of {{ $labels.cluster }} wakes late"
           description: "About {{ $value | humanize }} stalls within 10 minutes: the host is overloaded, or other virtual machines use its processors."
           runbook_url: RUNBOOK.md#chinthe-driver-stalls
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
 
   - name: chinthe-problems
     rules:
@@ -181,7 +210,7 @@ groups:
         # Kinds with an alert of their own are left out, and notes.
         expr: |
           max by (cluster, kind) (
-            chinthe_problems{kind!~"node_starting|vip_without_holder|vip_conflict|service_without_backend|no_majority|member_lost|member_missing|backend_down|reload_refused|configuration_differs|hand_back_delayed|address_differs|subnet_unknown|backend_unavailable|secret_changes"}
+            chinthe_problems{kind!~"node_starting|vip_without_holder|vip_conflict|service_without_backend|no_majority|member_lost|member_missing|backend_down|reload_refused|configuration_differs|address_differs|backend_unavailable|subnet_unknown|node_late|secret_changes|hand_back_delayed"}
           ) > 0
         for: 1m
         labels: { severity: warning }
@@ -219,7 +248,7 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} refused its configuration file"
           description: "It continues with the previous configuration."
           runbook_url: RUNBOOK.md#chinthe-reload-failed
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChintheMetricsAbsent
         expr: absent(chinthe_build_info)
         for: 2m
@@ -276,7 +305,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.service }} of {{ $labels.cluster }} has {{ $value | humanizePercentage }} of its backends"
-          description: "More than half of the backends that aren't in maintenance are out of use."
+          description: "More than half of the backends are out of use, apart from those that an operator has taken out."
           runbook_url: RUNBOOK.md#chinthe-service-degraded
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheViewsDisagree
@@ -327,7 +356,7 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its descriptors"
           description: "Each proxied connection needs two."
           runbook_url: RUNBOOK.md#chinthe-descriptors-short
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChintheConnectionsShort
         expr: sum without (service) (chinthe_service_connections_active) / chinthe_proxy_connections_limit > 0.8
         for: 5m
@@ -336,7 +365,7 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} has {{ $value | humanizePercentage }} of the connections it may have"
           description: "At the limit new clients wait in the kernel's queue."
           runbook_url: RUNBOOK.md#chinthe-connections-short
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}
       - alert: ChintheLogLinesDropped
         expr: increase(chinthe_log_lines_dropped_total[15m]) > 0
         labels: { severity: info }
@@ -344,4 +373,4 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} drops log lines"
           description: "Its standard error is blocked."
           runbook_url: RUNBOOK.md#chinthe-log-lines-dropped
-          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-node={{ $labels.node }}
+          dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}&var-instance={{ $labels.instance }}

@@ -197,3 +197,82 @@ fn every_alert_has_a_test_for_firing_and_not_firing() {
         assert!(tests.iter().any(quiet) && !tests.iter().all(quiet), "{alert}");
     }
 }
+
+#[test]
+fn no_tile_is_green_without_data() {
+    for (file, board) in boards() {
+        for panel in panels(&board).filter(|panel| panel["type"] == "stat") {
+            let (title, defaults) =
+                (format!("{file}: {}", panel["title"]), &panel["fieldConfig"]["defaults"]);
+            // Grafana gives a tile without data the colour of the first step.
+            assert_eq!(defaults["thresholds"]["steps"][0]["color"], "gray", "{title}");
+            assert_eq!(defaults["noValue"], "no data", "{title}");
+            for target in list(&panel["targets"]) {
+                assert_eq!(target["instant"], true, "{title}: it would show the last value of a dead node");
+                assert!(!text(&target["expr"]).contains("vector("), "{title}: it has a value without data");
+            }
+        }
+    }
+}
+
+#[test]
+fn metrics_that_other_programs_have_too_are_limited_to_the_targets_of_chinthe() {
+    for (file, board) in boards() {
+        let targets = panels(&board).flat_map(|panel| list(&panel["targets"]));
+        for query in targets.chain(list(&board["annotations"]["list"])).map(|target| text(&target["expr"])) {
+            let shared = ["process_", "(up{", " up{"].map(|start| query.matches(start).count());
+            assert_eq!(
+                shared.iter().sum::<usize>(),
+                query.matches(" and on (job, ").count(),
+                "{file}: {query}"
+            );
+        }
+    }
+}
+
+#[test]
+fn graphs_hide_series_that_are_always_zero() {
+    for (file, board) in boards() {
+        for panel in panels(&board).filter(|panel| panel["type"] == "timeseries") {
+            let is_filtered = list(&panel["targets"]).all(|target| text(&target["expr"]).ends_with(" > 0"));
+            let mut overrides = list(&panel["fieldConfig"]["overrides"]);
+            let is_hidden = overrides.any(|entry| entry["matcher"]["options"]["reducer"] == "allIsZero");
+            assert!(is_filtered || is_hidden, "{file}: {}", panel["title"]);
+        }
+    }
+}
+
+#[test]
+fn links_pass_only_variables_that_their_dashboard_has() {
+    let boards = boards();
+    for document in boards.values().map(Value::to_string).chain([RULES.to_owned()]) {
+        for link in document.split("/d/chinthe-").skip(1).filter_map(|rest| rest.split(['"', '\n']).next()) {
+            let (board, parameters) = link.split_once('?').unwrap_or((link, ""));
+            for parameter in parameters.split('&') {
+                let set = parameter.strip_prefix("var-").and_then(|rest| rest.split('=').next());
+                let Some(name) = set.or_else(|| parameter.strip_prefix("${")?.strip_suffix(":queryparam}"))
+                else {
+                    continue;
+                };
+                assert!(
+                    list(&boards[board]["templating"]["list"]).any(|known| known["name"] == name),
+                    "{link}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn notes_fire_no_alert_and_colour_no_tile() {
+    let notes = include_str!("../dashboards/README.md").lines().filter(|line| line.contains("` | note | "));
+    let notes: Vec<&str> = notes.filter_map(|line| line.split('`').nth(1)).collect();
+    assert!(notes.len() > 5);
+    let boards = boards();
+    let tile = panels(&boards["cluster"]).find(|panel| panel["title"] == "Problems").expect("it is there");
+    for query in [alerts()["ChintheProblem"], text(&tile["targets"][0]["expr"])] {
+        for note in &notes {
+            assert!(query.split(['|', '"']).any(|kind| kind == *note), "{note}: {query}");
+        }
+    }
+}

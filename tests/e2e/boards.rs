@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use std::env;
 use std::error::Error;
 use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
@@ -17,10 +20,14 @@ use crate::harness::{Outcome, Test, is_installed};
 use crate::program::Program;
 use crate::prometheus::{ADMIN, Prometheus, QUICK};
 use crate::public_boards;
+use crate::reload::{change, with};
 use crate::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("boards::every_query_has_a_result", every_query_answers).within(LONG),
+    Test::inside("boards::routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green", routine)
+        .within(LONG)
+        .long(),
     Test::inside("boards::every_member_lists_the_same_targets_also_dead_ones", same_targets),
 ];
 
@@ -35,12 +42,12 @@ const SEEDS: [&str; 2] = ["192.168.56.22", "192.168.56.29"];
 /// Also exports the metrics for dashboards of other programs.
 const COMPAT: &str = "\n[metrics]\nhaproxy_compat = true\nkeepalived_compat = true\n";
 
-/// The values of the dashboards' variables.
+/// The values of the dashboards' variables. Job, cluster and instance are "All".
 const VARIABLES: [(&str, &str); 9] = [
     ("$__rate_interval", "10s"),
     ("$__range", "3m"),
-    ("$job", "chinthe"),
-    ("$cluster", "myweb"),
+    ("$job", ".+"),
+    ("$cluster", ".*"),
     ("$instance", ".+"),
     ("$service", "myweb"),
     ("$vip", "vi_1"),
@@ -149,6 +156,171 @@ fn every_query_answers(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
+/// Targets of other programs: a dead one, and Prometheus itself, which has `process_*` metrics too.
+const FOREIGN: &str =
+    "  - job_name: other\n    static_configs:\n      - targets: ['127.0.0.1:1', '127.0.0.1:9090']\n";
+
+/// A service with one usable backend. The check of the other one gets HTTP status 503, as from a replica.
+const DATABASE: &str = r#"
+[[service]]
+name = "db"
+listen = ["0.0.0.0:5432"]
+backend = [
+  { name = "primary", address = "192.168.56.11:80" },
+  { name = "replica", address = "192.168.56.12:80", check = { type = "http", address = "127.0.0.1:8008", interval = "200ms" } },
+]
+"#;
+
+const SECOND_VIP: &str = "\n[[vip]]\nname = \"vi_2\"\naddress = \"192.168.56.70/24\"\ninterface = \"eth1\"\n";
+
+/// These depend on the load of the machine that runs the test.
+const STALLS: [&str; 2] = ["node: Stalls", "ChintheDriverStalls"];
+
+fn routine(sandbox: Sandbox) -> Outcome {
+    if !is_installed("prometheus", "prometheus") {
+        return Ok(());
+    }
+    let addresses = ["192.168.56.21", "192.168.56.22", "192.168.56.23"];
+    let [two, three] = [2, 3].map(|nodes| file(&addresses[..nodes], "200ms", ADMIN) + DATABASE);
+    let lab = Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(three.clone()));
+    let lab = lab.without_daemons().start()?;
+    // Prometheus keeps the last list of a node that no longer answers. So ha3 stays a target after its end.
+    let scrape = scrape_configuration(lab.node("ha3")?)?
+        .replace("targets\n", "targets\n        refresh_interval: 1s\n");
+    let rules = root().join("dashboards/rules.yml");
+    let configuration = format!("{QUICK}rule_files: ['{}']\n{scrape}{FOREIGN}", rules.display());
+    let _prometheus = Prometheus::start(&lab.logs().with_file_name("prometheus"), &configuration)?;
+    for node in lab.nodes() {
+        let replica = node.machine().namespace().within(|| TcpListener::bind("127.0.0.1:8008"))?;
+        thread::spawn(move || replica.incoming().flatten().for_each(answer_as_replica));
+    }
+    for node in &lab.nodes()[..2] {
+        fs::write(node.config(), &two)?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let (lab, [ha1, ha2, ha3]) = (&scene.lab, scene.lab.nodes()) else { return Err("three nodes".into()) };
+    // Also waits for a later scrape of each node, so that Prometheus records every state of the routine.
+    let sees = |query: &str, wanted: f64| {
+        let is_seen = || Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1);
+        lab.wait_for(&format!("{query} to be {wanted}"), 2 * PATIENCE, is_seen)?;
+        let since: f64 = seconds_ago(Instant::now()).parse().unwrap_or_default();
+        let scraped = || Prometheus::number("min(timestamp(up{job='chinthe'}))");
+        lab.wait_for("the next scrapes", PATIENCE, || scraped().is_some_and(|at| at > since))
+    };
+    let reload = |text: &str| [ha1, ha2].into_iter().try_for_each(|node| change(node, text).map(drop));
+    let operate = |node: &Node, words: &[&str]| node.command().args(words).succeed().map(drop);
+    let await_tiles = |wanted: &[(&str, &str)]| {
+        let mut last = Vec::new();
+        let result = lab.wait_for(&format!("the tiles {wanted:?}"), PATIENCE, || {
+            last = tiles(None).unwrap_or_default();
+            wanted.iter().all(|(title, colour)| last.iter().any(|tile| tile.0 == *title && tile.1 == *colour))
+        });
+        result.inspect_err(|_| eprintln!("{last:?}"))
+    };
+    let well = ["VIPs in trouble", "Services down", "Nodes down", "Backends down", "Problems"];
+    let well = well.map(|title| format!("cluster: {title}"));
+    let mut well: Vec<_> = well.iter().map(|title| (title.as_str(), "green")).collect();
+    well.push(("service: Backends usable", "green"));
+    sees("sum(chinthe_ready)", 2.0)?;
+    sees("count(up{job='other'})", 2.0)?;
+    sees("max(chinthe_service_backends{service='db', state='unavailable'})", 1.0)?;
+    await_tiles(&well)?;
+    let began = Instant::now();
+
+    reload(&with(&two, "name = \"web1\"", "name = \"web1\"\nweight = 2"))?;
+    sees("max(chinthe_backend_weight)", 2.0)?;
+    for node in [ha1, ha2] {
+        operate(node, &["upgrade"])?;
+    }
+    for (words, query, wanted) in [
+        (&["drain", "myweb/web1"][..], "max(chinthe_service_backends{state='drain'})", 1.0),
+        (&["ready", "myweb/web1"], "max(chinthe_service_backends{state='drain'})", 0.0),
+        (&["drain", "--node", "ha1"], "chinthe_vip_active{node='ha2'}", 1.0),
+        (&["ready", "--node", "ha1"], "chinthe_vip_active{node='ha1'}", 1.0),
+        (&["move", "vi_1", "ha2"], "chinthe_vip_active{node='ha2'}", 1.0),
+        (&["move", "vi_1", "ha1"], "chinthe_vip_active{node='ha1'}", 1.0),
+    ] {
+        operate(ha1, words)?;
+        sees(query, wanted)?;
+    }
+    reload(&format!("{two}{SECOND_VIP}"))?;
+    sees("sum(chinthe_vip_active)", 2.0)?;
+    reload(&three)?;
+    sees("min(chinthe_cluster_expected_members)", 3.0)?;
+    ha3.start()?;
+    sees("sum(chinthe_ready)", 3.0)?;
+    ha3.terminate()?;
+    sees("up{node='ha3'}", 0.0)?;
+    ha3.wait_exit(PATIENCE)?;
+    reload(&two)?;
+    await_tiles(&well)?;
+    // An alert that is pending now would fire later.
+    let alerts = |selector: &str, instant| {
+        series(&format!("ALERTS{{alertname!='{}'{selector}}}", STALLS[1]), instant, began)
+    };
+    let quiet = lab.wait_for("no alert to be pending", PATIENCE, || alerts("", true) == Ok(Vec::new()));
+    quiet.inspect_err(|_| eprintln!("{:?}", alerts("", true)))?;
+    assert_eq!(alerts(", alertstate='firing'", false)?, [Value::Null; 0]);
+    let mut red = tiles(Some(began))?;
+    red.retain(|(title, colour)| colour == "red" && title != STALLS[0]);
+    assert_eq!(red, []);
+
+    // A dead node is down until the operator removes it.
+    reload(&three)?;
+    ha3.start()?;
+    sees("sum(chinthe_member_up{member='ha3'})", 3.0)?;
+    ha3.kill9_both()?;
+    await_tiles(&[("cluster: Nodes down", "red")])?;
+    sees("count(ALERTS{alertname='ChintheNodeDown'})", 1.0)?;
+    reload(&two)?;
+    await_tiles(&well)?;
+    sees("absent(ALERTS{alertname='ChintheNodeDown'})", 1.0)?;
+    assert_eq!(targets(ha1)?.len(), 2);
+
+    [ha1, ha2].into_iter().try_for_each(Node::kill9_both)?;
+    sees("sum(up{job='chinthe'})", 0.0)?;
+    let mut tiles = tiles(None)?;
+    tiles.retain(|(_, colour)| colour != "gray");
+    assert_eq!(tiles, [("cluster: Nodes down".to_owned(), "red".to_owned())]);
+    Ok(())
+}
+
+fn answer_as_replica(mut check: TcpStream) {
+    // The next check follows one that has failed.
+    let _ = check.read(&mut [0; 1024]).and_then(|_| check.write_all(b"HTTP/1.0 503 Replica\r\n\r\n"));
+}
+
+/// The colours that the tiles of all dashboards have now, or have had `since` then. Each has its dashboard and title.
+fn tiles(since: Option<Instant>) -> Result<Vec<(String, String)>, Box<dyn Error>> {
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let mut tiles = BTreeSet::new();
+    for (name, board) in boards()? {
+        for panel in list(&board["panels"]).iter().filter(|panel| panel["type"] == "stat") {
+            let query = panel["targets"][0]["expr"].as_str().unwrap_or_default();
+            // All scrapes can fail together if the machine that runs the test stalls.
+            let scraped = since.map_or("", |_| " and on () up{job='chinthe'} == 1");
+            let all =
+                series(&format!("({query}){scraped}"), since.is_none(), since.unwrap_or_else(Instant::now))?;
+            let points =
+                all.iter().flat_map(|one| list(&one["values"]).into_iter().chain([one["value"].clone()]));
+            let mut values: Vec<f64> = points.filter_map(|point| point[1].as_str()?.parse().ok()).collect();
+            values.extend(values.is_empty().then_some(f64::NAN));
+            let steps = list(&panel["fieldConfig"]["defaults"]["thresholds"]["steps"]);
+            for value in values {
+                // As in Grafana, a tile without a value has the colour of the first step.
+                let step = steps.iter().rfind(|step| step["value"].as_f64().is_none_or(|from| value >= from));
+                let colour = step.and_then(|step| step["color"].as_str()).ok_or("no threshold")?;
+                tiles.insert((
+                    format!("{name}: {}", panel["title"].as_str().unwrap_or_default()),
+                    colour.to_owned(),
+                ));
+            }
+        }
+    }
+    Ok(tiles.into_iter().collect())
+}
+
 /// The trace id of an exemplar of a histogram.
 fn exemplar(histogram: &str, began: Instant) -> Result<String, Box<dyn Error>> {
     let (start, end) = (seconds_ago(began), seconds_ago(Instant::now()));
@@ -219,6 +391,9 @@ fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
         for target in panel["targets"].as_array().into_iter().flatten() {
             let query = target["expr"].as_str().unwrap_or_default();
             queries += 1;
+            // A panel that hides zeros is empty while nothing happens.
+            let may_be_empty = panel["fieldConfig"]["defaults"]["noValue"] == "nothing in this range";
+            let query = query.strip_suffix(" > 0").filter(|_| may_be_empty).unwrap_or(query);
             match series(query, target["instant"] == true, began) {
                 Err(error) => wrong.push(format!("{name}: {title}: {error}")),
                 Ok(all) if !all.iter().any(has_number) => {
