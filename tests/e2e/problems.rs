@@ -27,6 +27,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("problems::a_machine_outside_the_cluster_that_has_the_vip_is_named", a_foreign_machine),
     Test::inside("problems::messages_that_arrive_in_one_direction_only_are_reported", one_direction),
     Test::inside("problems::a_service_with_all_its_connections_in_use_is_full", a_full_service),
+    Test::inside("problems::a_backend_with_all_its_connections_in_use_is_full", a_full_backend),
     Test::inside("problems::a_node_without_file_descriptors_reports_itself_and_no_backend", no_descriptors),
     Test::inside("problems::a_reload_that_one_node_refuses_is_reported_on_all", a_refused_reload),
 ];
@@ -284,4 +285,19 @@ fn a_refused_reload(sandbox: Sandbox) -> Outcome {
     fs::write(ha2.config(), POST)?;
     ha2.reload()?;
     await_none(&scene.lab, &["ha1", "ha2"])
+}
+
+fn a_full_backend(sandbox: Sandbox) -> Outcome {
+    let service = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\ntimeout = { queue = '100ms' }\n\
+                   backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let (ha1, mut clients) = (scene.node("ha1")?, Vec::new());
+    let is_full = |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
+    Ok(scene.lab.wait_for("the status to name the limit", PATIENCE, || {
+        // The first client that is served keeps its connection.
+        if clients.len() < 200 {
+            clients.extend(ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:81")));
+        }
+        problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
+    })?)
 }

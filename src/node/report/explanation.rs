@@ -129,6 +129,7 @@ impl Explainer<'_> {
     /// Adds the parts of a node's priority to its [`reason`](Self::reason).
     fn explain(&self, vip: &config::Vip, view: &CandidateView<'_>, reason: Option<String>) -> Explanation {
         let takes_over = reason.is_none();
+        let is_address_answered = view.is_eligible() && view.advertised.address_answered;
         let mut reason = reason.unwrap_or_else(|| "it takes over in a moment".to_owned());
         if !view.is_comparable {
             let reason = format!("{reason}; its configuration differs from that of `{}`", self.identity.name);
@@ -137,6 +138,7 @@ impl Explainer<'_> {
                 contributions: Vec::new(),
                 reason,
                 takes_over,
+                is_address_answered,
             };
         }
         let base_priority = if self.is_witness(view.name) { 1 } else { vip.priority.value_on(view.name) };
@@ -149,7 +151,13 @@ impl Explainer<'_> {
             let Contribution::Points(points @ (..=-1 | 1..)) = contribution else { return None };
             Some(status::Contribution { name: track.name.clone(), points })
         });
-        Explanation { base_priority, contributions: contributions.collect(), reason, takes_over }
+        Explanation {
+            base_priority,
+            contributions: contributions.collect(),
+            reason,
+            takes_over,
+            is_address_answered,
+        }
     }
 
     /// Why a node holds the VIP or doesn't. `None` if the holder is about to hand the VIP to it.

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use chinthe_config::Config;
 use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
 use chinthe_health::{CommandFailure, HealthCheckFailure};
-use chinthe_proxy::Source;
+use chinthe_proxy::{Counters, Source};
 use chinthe_report::status::{Mismatch, Peer, Problem};
 use chinthe_wire::seal::Reject;
 
@@ -38,6 +39,8 @@ pub(crate) struct Incidents {
     main_sources: BTreeMap<ServiceId, Option<Source>>,
     /// When a client of each service was last closed because no backend served it.
     turned_away: BTreeMap<ServiceId, Time>,
+    /// When each backend last had as many connections as it may have.
+    full_backends: BTreeMap<BackendId, Time>,
     /// The last machine outside the cluster that has answered for each VIP.
     foreign_hosts: BTreeMap<VipId, (Mac, Time)>,
     /// When this node last asked for other machines with each VIP that it holds.
@@ -148,6 +151,22 @@ impl Incidents {
 
     pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
         self.turned_away.get(&service).is_some_and(|at| now.since(*at) < RECENT)
+    }
+
+    /// Records which backends have as many connections as they may have.
+    pub(crate) fn record_full_backends(&mut self, config: &Config, counters: &Counters, now: Time) {
+        self.full_backends.retain(|_, at| now.since(*at) < 2 * RECENT);
+        for backend in config.services.iter().flat_map(|service| &service.backends) {
+            let active = counters.backends.get(&backend.id).map_or(0, |counted| counted.active);
+            if backend.max_connections.is_some_and(|limit| active >= limit as u64) {
+                self.full_backends.insert(backend.id, now);
+            }
+        }
+    }
+
+    /// Whether a backend may have been full when [a client was turned away](Self::turns_clients_away).
+    pub(crate) fn was_full(&self, backend: BackendId) -> bool {
+        self.full_backends.contains_key(&backend)
     }
 
     /// Records that a service has reached a limit of connections. Returns whether the source is another one than before.

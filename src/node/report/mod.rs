@@ -93,6 +93,7 @@ impl Reporter {
     ) -> Vec<(String, String)> {
         let (counters, now) = (services.proxy.counters(), clock::now());
         self.incidents.count_shortages(counters.shortages, now);
+        self.incidents.record_full_backends(&node.config, &counters, now);
         let (failovers, incidents, started_at) = (&self.failovers, &self.incidents, self.started_at);
         let source =
             StatusSource { core, node, guard, cluster, services, failovers, incidents, started_at, now };

@@ -43,7 +43,7 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
                     && core.members().get(*member).is_some_and(|member| member.is_present(now))
             });
         if !passes_elsewhere && !is_harmless(config, index, core.check_result(check_id(&check.name))) {
-            found.push(Problem::CheckFails { check });
+            found.push(Problem::CheckFails { check, kind: &config.checks[index].kind });
         }
     }
     for (_, member) in core.members().alive_or_suspect(now) {
@@ -252,14 +252,19 @@ fn of_service<'a>(
     let is_unserved =
         (!is_served && health.is_healthy().is_some()) || source.incidents.turns_clients_away(id, source.now);
     let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
-    let is_full = is_at_limit(counters.proxied, counters.connections_limit)
+    let is_node_full = is_at_limit(counters.proxied, counters.connections_limit);
+    let is_full = is_node_full
         || counters.services.get(&id).is_some_and(|counted| {
             counted.full_workers > 0 || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
         });
     let main_source = source.incidents.main_source(id).map(|source| source.to_string());
+    let backends = service.backends.iter().zip(health.backends());
+    let full = backends.filter(|(_, backend)| source.incidents.was_full(backend.id()));
+    let full = full.map(|(shown, _)| shown.name.as_str()).collect();
+    let is_own_limit = service.connections_limit.is_some() && !is_node_full;
     let found = [
-        is_unserved.then_some(Problem::ServiceWithoutBackend { service }),
-        is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source }),
+        is_unserved.then_some(Problem::ServiceWithoutBackend { service, full }),
+        is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source, is_own_limit }),
     ];
     found.into_iter().flatten()
 }
@@ -423,23 +428,27 @@ mod tests {
         })
         .into();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service })],
+            [message(Problem::ServiceWithoutBackend { service, full: Vec::new() })],
             [
                 "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance, `web3` has the weight 0"
             ]
         );
         service.backends.clear();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service })],
+            [message(Problem::ServiceWithoutBackend { service, full: Vec::new() })],
             ["no backend of `myweb` is usable: it has none"]
         );
     }
 
     #[test]
     fn a_check_that_fails_is_a_problem_unless_it_is_tracked_in_reverse() {
+        let kind = &config::CheckKind::Command(vec!["false".into()]);
         let check =
             &Check { name: "disk".into(), health: Verdict::Down, reason: Some("exit status 1".into()) };
-        assert_eq!(message(Problem::CheckFails { check }), "check `disk` fails on `ha1`: exit status 1");
+        assert_eq!(
+            message(Problem::CheckFails { check, kind }),
+            "check `disk` fails on `ha1`: exit status 1"
+        );
         let (mut config, ..) = example::node();
         let failed = CheckResult { verdict: Verdict::Down, number: None };
         config.vips[0].track.truncate(1);

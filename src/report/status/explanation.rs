@@ -60,6 +60,7 @@ mod tests {
                 contributions,
                 reason: reason.to_owned(),
                 takes_over: false,
+                is_address_answered: false,
             })
         };
         let vip = &mut status.vips[0];

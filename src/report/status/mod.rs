@@ -276,6 +276,9 @@ pub struct Explanation {
     /// The holder is about to hand the VIP to the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_over: bool,
+    /// The node waits, because another machine answers for the address.
+    #[serde(skip)]
+    pub is_address_answered: bool,
 }
 
 /// What a tracked service or check adds to a node's priority.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_config::interface_setting;
+use chinthe_config::{CheckKind, interface_setting};
 
 use super::{AdminState, Backend, Check, Majority, Peer, Service, Verdict, Vip};
 
@@ -146,7 +146,7 @@ problems! {
         "A node does not reach the network of a VIP, but another node does.";
     VipAddressAdded(vip: &'a str, address: &'a str) "vip_address_added" Degraded Node after 0 s:
         "Another program adds the address of a VIP to a node.";
-    ServiceWithoutBackend(service: &'a Service) "service_without_backend" Degraded Node after 0 s:
+    ServiceWithoutBackend(service: &'a Service, full: Vec<&'a str>) "service_without_backend" Degraded Node after 0 s:
         "No backend of a service is usable.";
     NoMajority(cluster: &'a str, majority: &'a Majority) "no_majority" Degraded Cluster after 0 s:
         "Too few nodes are present to hold a VIP.";
@@ -176,11 +176,11 @@ problems! {
         "The kernel of a node refuses one of the `routes` of a VIP, or the rules for `share_port`.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
         "A node has no file descriptor or memory left.";
-    ConnectionLimit(service: &'a str, main_source: Option<String>) "connection_limit" Degraded Node after 1 s:
+    ConnectionLimit(service: &'a str, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
         "A service or a node has as many connections as it may have.";
     NotifyFailed(vip: &'a str, reason: &'a str) "notify_failed" Degraded Node after 0 s:
         "A command of `notify` has failed at the latest transition of its VIP.";
-    CheckFails(check: &'a Check) "check_fails" Degraded Node after 0 s:
+    CheckFails(check: &'a Check, kind: &'a CheckKind) "check_fails" Degraded Node after 0 s:
         "A `[[check]]` fails.";
     BackendDown(service: &'a str, backend: &'a Backend, has_command: bool) "backend_down" Degraded Node after 0 s:
         "A backend is down.";
@@ -234,11 +234,15 @@ impl Problem<'_> {
                     Some(format!("`{}`: {}", candidate.node, candidate.explanation.as_ref()?.reason))
                 });
                 let message = format!("no node holds `{}`{}", vip.name, list("; ", reasons, "; "));
-                text(
-                    &vip.name,
-                    message,
-                    "remove the cause on one of the nodes; the other problems may show it",
-                )
+                let mut explanations =
+                    vip.candidates.iter().filter_map(|candidate| candidate.explanation.as_ref());
+                let hint = if explanations.any(|explanation| explanation.is_address_answered) {
+                    "find the machine that answers for the address, and stop it or remove the address there; it may be a holder \
+                     whose messages do not arrive, or a copy of its virtual machine"
+                } else {
+                    "remove the cause on one of the nodes; the other problems may show it"
+                };
+                text(&vip.name, message, hint)
             }
             Self::VipConflict { vip, holders } => {
                 let holders = list(": ", holders.iter().map(|holder| format!("`{holder}`")), ", ");
@@ -265,12 +269,23 @@ impl Problem<'_> {
                     hint,
                 )
             }
-            Self::ServiceWithoutBackend { service: Service { name, backends, .. } } => {
-                let (reasons, hint) = match list("", backends.iter().map(reason_against_use), ", ") {
-                    empty if empty.is_empty() => ("it has none".to_owned(), "add a `[[service.backend]]`"),
-                    reasons => (reasons, "`chinthe ready SERVICE/BACKEND` ends a drain or maint"),
-                };
-                text(name, format!("no backend of `{name}` is usable: {reasons}"), hint)
+            Self::ServiceWithoutBackend { service: Service { name, backends, .. }, full } => {
+                let (mut reasons, mut hints) = (Vec::new(), Vec::new());
+                for backend in backends {
+                    let (reason, hint) = reason_against_use(backend, full.contains(&backend.name.as_str()));
+                    reasons.push(format!("`{}` {reason}", backend.name));
+                    hints.extend((!hints.contains(&hint)).then_some(hint));
+                }
+                if backends.is_empty() {
+                    (reasons, hints) = (vec!["it has none".to_owned()], vec!["add a `[[service.backend]]`"]);
+                }
+                // One usable backend is enough, and gossip has little room.
+                hints.truncate(2);
+                text(
+                    name,
+                    format!("no backend of `{name}` is usable{}", list(": ", reasons, ", ")),
+                    &hints.join("; "),
+                )
             }
             Self::NoMajority { cluster, majority: Majority { present, expected_nodes, needed } } => {
                 let numbers = format!("{present} of {expected_nodes} nodes are present, {needed} are needed");
@@ -288,7 +303,7 @@ impl Problem<'_> {
                 let (reason, hint) = match mismatch {
                     Mismatch::Secret => (
                         "it has another secret",
-                        "copy the secret file of this cluster to it, and restart it",
+                        "copy the cluster's secret file to the node that has another one, and restart that node",
                     ),
                     Mismatch::Cluster => (
                         "its `cluster.name` differs",
@@ -365,21 +380,36 @@ impl Problem<'_> {
                     hint,
                 )
             }
-            Self::ConnectionLimit { service, main_source } => {
+            Self::ConnectionLimit { service, main_source, is_own_limit } => {
                 let source = list(", most of them from ", main_source, "");
                 let message =
                     format!("`{service}` has as many connections on `{node}` as it may have{source}");
-                let hint = "further clients wait; raise `max_connections`, or limit single clients with `max_connections_per_source`";
-                text(service, message, hint)
+                let limit = if is_own_limit {
+                    "the service's `max_connections`"
+                } else {
+                    "`proxy.max_connections` and `LimitNOFILE` in the unit"
+                };
+                let hint = format!(
+                    "further clients wait; raise {limit}, or limit single clients with `max_connections_per_source`"
+                );
+                text(service, message, &hint)
             }
             Self::NotifyFailed { vip, reason } => {
                 let hint = format!("`chinthe reload` there runs it again; {RESTRICTIONS}");
                 text(vip, format!("`notify` of `{vip}` has failed on `{node}`: {reason}"), &hint)
             }
-            Self::CheckFails { check: Check { name, reason, .. } } => {
-                let hint = format!(
-                    "try its command, server, process, file or interface on that node; {RESTRICTIONS}"
-                );
+            Self::CheckFails { check: Check { name, reason, .. }, kind } => {
+                let hint = match kind {
+                    CheckKind::Command(_) => format!("try its command on that node; {RESTRICTIONS}"),
+                    CheckKind::Server(_) => {
+                        "look at the server that it checks, and try it from that node".to_owned()
+                    }
+                    CheckKind::Process(process) => format!("start `{process}` on that node"),
+                    CheckKind::Interface(interface) => describe_interface(interface, InterfaceFault::Down).1,
+                    CheckKind::File(_) => {
+                        "it succeeds while its file has the number 0; look at what writes the file".to_owned()
+                    }
+                };
                 text(name, format!("check `{name}` fails on `{node}`{}", list(": ", reason, "")), &hint)
             }
             Self::BackendDown { service, backend, has_command }
@@ -388,7 +418,7 @@ impl Problem<'_> {
                 // The others' views show whether only this node has the problem.
                 let is_reached = backend.views.values().any(|view| *view == Verdict::Up);
                 let location = if is_reached { format!(" for `{node}`") } else { String::new() };
-                let (reason, hint) = describe_backend(backend, has_command);
+                let (reason, hint) = describe_backend(backend, has_command, is_reached);
                 let reason = list(": ", reason, "");
                 text(&subject, format!("`{subject}` ({}) is down{location}{reason}", backend.address), &hint)
             }
@@ -439,32 +469,68 @@ impl Problem<'_> {
     }
 }
 
-/// Why a backend is down, and what to do.
-fn describe_backend(backend: &Backend, has_command: bool) -> (Option<&str>, String) {
+/// Why a backend is down, and what to do. `is_reached`: the backend is up for another node.
+fn describe_backend(backend: &Backend, has_command: bool, is_reached: bool) -> (Option<&str>, String) {
     let command_hint = format!("look at the backend, and try the command of its check; {RESTRICTIONS}");
+    let connect_hint = |hint| {
+        if is_reached {
+            "other nodes reach it: look at this node's routes, and at the firewalls on the way"
+        } else {
+            hint
+        }
+    };
     let (reason, hint) = match backend.reason.as_deref() {
         Some("resolve") => ("its name has no address", "look at the name and the name server"),
         Some(reason) if has_command => (reason, command_hint.as_str()),
-        Some("refused") => ("it refuses connections", "start the program that should listen there"),
-        Some("timeout") => ("it does not answer", "look at the host, its load, and firewalls"),
-        Some("unreachable") => ("there is no way to it", "look at the host, the routes, and firewalls"),
+        Some("refused") => {
+            ("it refuses connections", connect_hint("start the program that should listen there"))
+        }
+        Some("timeout") => ("it does not answer", connect_hint("look at the host, its load, and firewalls")),
+        Some("unreachable") => {
+            ("there is no way to it", connect_hint("look at the host, the routes, and firewalls"))
+        }
+        Some(reason @ "HTTP status 503") => {
+            (reason, "that is normal for a replica; otherwise look at the backend and its log")
+        }
+        Some(reason) if reason.starts_with("HTTP status") || reason.starts_with("unexpected answer") => {
+            (reason, "look at the backend's log; if the answer is right, correct the `check`")
+        }
+        Some(reason) if reason.starts_with("no TLS") => {
+            (reason, "look at the backend's TLS settings, and at `port` and `server_name` of the `check`")
+        }
         other => return (other, "look at the backend and its log".to_owned()),
     };
     (Some(reason), hint.to_owned())
 }
 
-/// Why a backend gets no new connections.
-fn reason_against_use(backend: &Backend) -> String {
-    let reason = match (backend.admin, backend.health) {
-        (AdminState::Drain, _) => "is drained",
-        (AdminState::Maint, _) => "is in maintenance",
-        (AdminState::Ready, Verdict::Down) => "is down",
-        (AdminState::Ready, Verdict::Unknown) => "has not been checked yet",
-        (AdminState::Ready, Verdict::Up) if backend.weight == 0 => "has the weight 0",
-        (AdminState::Ready, Verdict::Up) if backend.reason.is_some() => "is drained by its agent",
-        (AdminState::Ready, Verdict::Up) => "does not accept connections",
+/// Why a backend gets no new connections, and what to do.
+fn reason_against_use(backend: &Backend, is_full: bool) -> (String, &'static str) {
+    const END_OVERRIDE: &str = "`chinthe ready SERVICE/BACKEND` ends a drain or maint";
+    let (reason, hint) = match (backend.admin, backend.health, &backend.reason) {
+        (AdminState::Drain, ..) => ("is drained", END_OVERRIDE),
+        (AdminState::Maint, ..) => ("is in maintenance", END_OVERRIDE),
+        (AdminState::Ready, Verdict::Down, _) => {
+            ("is down", "repair a backend that is down; its own problem has the reason")
+        }
+        (AdminState::Ready, Verdict::Unknown, _) => {
+            ("has not been checked yet", "wait for the first health check")
+        }
+        (AdminState::Ready, Verdict::Up, _) if backend.weight == 0 => {
+            ("has the weight 0", "raise the weight in the configuration, or with `chinthe weight`")
+        }
+        (AdminState::Ready, Verdict::Up, Some(drained)) => {
+            return (format!("is {drained}"), "the backend asks for this drain; end it there");
+        }
+        (AdminState::Ready, Verdict::Up, None) if is_full => (
+            "has as many connections as its `max_connections` allows",
+            "raise the backend's `max_connections`, or add a backend",
+        ),
+        (AdminState::Ready, Verdict::Up, None) => (
+            "does not accept connections",
+            "its health check succeeds: look at the port that the clients get",
+        ),
     };
-    format!("`{}` {reason}", backend.name)
+    (reason.to_owned(), hint)
 }
 
 /// What is wrong with an interface, and what to do.
@@ -532,13 +598,42 @@ mod tests {
 
     #[test]
     fn a_full_service_names_the_address_that_has_most_connections() {
-        let message =
-            |main_source| Problem::ConnectionLimit { service: "myweb", main_source }.describe("ha1").message;
+        let message = |main_source| {
+            Problem::ConnectionLimit { service: "myweb", main_source, is_own_limit: true }
+                .describe("ha1")
+                .message
+        };
         assert_eq!(message(None), "`myweb` has as many connections on `ha1` as it may have");
         assert_eq!(
             message(Some("192.0.2.7".into())),
             "`myweb` has as many connections on `ha1` as it may have, most of them from 192.0.2.7"
         );
+    }
+
+    #[test]
+    fn the_hint_fits_the_cause() {
+        let hint = |problem: Problem<'_>| problem.describe("ha1").hint;
+        let mut status = pair();
+        let service = &mut status.services[0];
+        assert!(
+            hint(Problem::ServiceWithoutBackend { service, full: vec!["web1"] })
+                .contains("`max_connections`")
+        );
+        (service.backends[0].health, service.backends[0].reason) = (Verdict::Down, Some("refused".into()));
+        assert!(hint(Problem::ServiceWithoutBackend { service, full: Vec::new() }).starts_with("repair"));
+        let backend = &mut service.backends[0];
+        assert!(
+            hint(Problem::BackendDown { service: "myweb", backend, has_command: false }).contains("routes")
+        );
+        backend.views.clear();
+        assert!(
+            hint(Problem::BackendDown { service: "myweb", backend, has_command: false }).starts_with("start")
+        );
+        let check = &Check { name: "proxy".into(), health: Verdict::Down, reason: None };
+        let kind = &CheckKind::Process("nginx".into());
+        assert_eq!(hint(Problem::CheckFails { check, kind }), "start `nginx` on that node");
+        let limit = Problem::ConnectionLimit { service: "myweb", main_source: None, is_own_limit: false };
+        assert!(hint(limit).contains("`proxy.max_connections`"));
     }
 
     #[test]
