@@ -28,6 +28,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("problems::messages_that_arrive_in_one_direction_only_are_reported", one_direction),
     Test::inside("problems::a_service_with_all_its_connections_in_use_is_full", a_full_service),
     Test::inside("problems::a_backend_with_all_its_connections_in_use_is_full", a_full_backend),
+    Test::inside("problems::a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason", early_vacancy),
     Test::inside("problems::a_node_without_file_descriptors_reports_itself_and_no_backend", no_descriptors),
     Test::inside("problems::a_reload_that_one_node_refuses_is_reported_on_all", a_refused_reload),
 ];
@@ -300,4 +301,19 @@ fn a_full_backend(sandbox: Sandbox) -> Outcome {
         }
         problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
     })?)
+}
+
+fn early_vacancy(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha2 = scene.node("ha2")?;
+    await_none(&scene.lab, &["ha2"])?;
+    operate(ha2, &["drain", "--node", "ha2"])?;
+    scene.node("ha1")?.kill9_daemon()?;
+    let mut kinds = Vec::new();
+    scene.lab.wait_for("the VIP to be reported", PATIENCE, || {
+        kinds.extend(problems(ha2).unwrap_or_default().into_iter().map(|(kind, _)| kind));
+        kinds.iter().any(|kind| kind == "vip_without_holder")
+    })?;
+    assert!(kinds.iter().all(|kind| kind != "node_starting"), "{kinds:?}");
+    Ok(())
 }

@@ -46,6 +46,8 @@ pub(crate) struct Reporter {
     pub(crate) status: StatusPublisher,
     pub(crate) systemd: Systemd,
     pub(crate) started_at: Time,
+    /// The node has not yet been able to tell whether all is well.
+    is_starting: bool,
 }
 
 impl Reporter {
@@ -60,6 +62,7 @@ impl Reporter {
             systemd: Systemd::start(status.subscribe())?,
             status,
             started_at: clock::now(),
+            is_starting: true,
         })
     }
 
@@ -94,11 +97,11 @@ impl Reporter {
         let (counters, now) = (services.proxy.counters(), clock::now());
         self.incidents.count_shortages(counters.shortages, now);
         self.incidents.record_full_backends(&node.config, &counters, now);
-        let (failovers, incidents, started_at) = (&self.failovers, &self.incidents, self.started_at);
-        let source =
-            StatusSource { core, node, guard, cluster, services, failovers, incidents, started_at, now };
+        let (failovers, incidents) = (&self.failovers, &self.incidents);
+        let source = StatusSource { core, node, guard, cluster, services, failovers, incidents, now };
         let snapshot = source.snapshot(&self.metrics);
-        let found = problems::find(&source, &snapshot.status, &counters);
+        self.is_starting &= !problems::knows_cluster(&snapshot.status, now.since(self.started_at));
+        let found = problems::find(&source, &snapshot.status, &counters, self.is_starting);
         let problems = self.status.publish(snapshot, found, cluster.problems(core, now), core);
         if !is_stopping {
             self.status.report_problems(&problems);

@@ -22,8 +22,18 @@ const DEAF_INTERVALS: u32 = 10;
 /// Clocks that differ by less than this are no problem: messages take some time, and time servers need some to adjust them.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
+/// Whether a node that has run for this time can tell whether all is well.
+pub(crate) fn knows_cluster(status: &Status, since_start: Duration) -> bool {
+    status.ready && status.vips.iter().all(|vip| vip.holder.is_some()) || since_start >= START_TIME
+}
+
 /// All problems that this node sees, the most urgent first. `status` is the one of `source`.
-pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counters) -> Vec<ProblemText> {
+pub(crate) fn find(
+    source: &StatusSource<'_>,
+    status: &Status,
+    counters: &Counters,
+    is_starting: bool,
+) -> Vec<ProblemText> {
     let StatusSource { core, node: Node { config, .. }, now, .. } = *source;
     let mut found =
         source.incidents.problems(|address| source.cluster.expected_nodes.peer(address, config), now);
@@ -31,10 +41,7 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
     found.extend(source.guard.problems());
     found.extend(missing_nodes(status, &found));
     found.extend(in_status(status, config));
-    let knows_cluster = status.ready && status.vips.iter().all(|vip| vip.holder.is_some());
-    if !knows_cluster && now.since(source.started_at) < START_TIME {
-        found.push(Problem::NodeStarting {});
-    }
+    found.extend(is_starting.then_some(Problem::NodeStarting {}));
     for (index, check) in status.checks.iter().enumerate().filter(|(_, check)| check.health == Verdict::Down)
     {
         let passes_elsewhere = config.checks[index].passes_on_one

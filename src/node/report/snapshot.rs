@@ -52,7 +52,6 @@ pub(crate) struct StatusSource<'a> {
     pub(crate) services: &'a Services,
     pub(crate) failovers: &'a FailoverReport,
     pub(crate) incidents: &'a Incidents,
-    pub(crate) started_at: Time,
     pub(crate) now: Time,
 }
 
