@@ -210,7 +210,7 @@ groups:
         # Kinds with an alert of their own are left out, and notes.
         expr: |
           max by (cluster, kind) (
-            chinthe_problems{kind!~"node_starting|vip_without_holder|vip_conflict|service_without_backend|no_majority|member_lost|member_missing|backend_down|reload_refused|configuration_differs|address_differs|backend_unavailable|subnet_unknown|node_late|secret_changes|hand_back_delayed"}
+            chinthe_problems{kind!~"node_starting|vip_without_holder|vip_conflict|service_without_backend|no_majority|member_lost|member_missing|backend_down|reload_refused|configuration_differs|address_differs|node_unknown|backend_unavailable|subnet_unknown|node_late|secret_changes|hand_back_delayed"}
           ) > 0
         for: 1m
         labels: { severity: warning }

@@ -1,6 +1,6 @@
 //! The problems of this moment: those that the parts of the node return, and those that follow from the core and the status.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::snapshot::{StatusSource, mac_text};
@@ -87,7 +87,7 @@ fn missing_nodes<'a>(status: &'a Status, found: &[Problem<'_>]) -> Vec<Problem<'
 }
 
 /// The problems that follow from the status and the configuration alone.
-fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
+fn in_status<'a>(status: &'a Status, config: &'a Config) -> Vec<Problem<'a>> {
     let mut found = Vec::new();
     if !status.ready {
         let unmet = status.conditions.iter().filter(|(_, met)| !met).map(|(name, _)| name.as_str());
@@ -112,6 +112,7 @@ fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
             _ => {}
         }
     }
+    found.extend(unknown_nodes(status, config));
     for vip in &status.vips {
         found.extend(vip.holder.is_none().then_some(Problem::VipWithoutHolder { vip }));
         let delayed = vip.damped.keys().filter(|member| would_move_to(vip, member));
@@ -122,6 +123,36 @@ fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
         found.extend(backends.filter_map(|(backend, configured)| of_backend(service, backend, configured)));
     }
     found
+}
+
+/// The names in options that no node has, each with the first such option. Such a name is probably meant for a member that the
+/// option doesn't name, unless a node is missing.
+fn unknown_nodes<'a>(status: &Status, config: &'a Config) -> Vec<Problem<'a>> {
+    let mut options =
+        vec![("`cluster.witness`".to_owned(), config.cluster.witness.iter().collect::<Vec<_>>())];
+    for vip in &config.vips {
+        let tables: [(_, Vec<_>); 4] = [
+            ("priority", vip.priority.nodes.keys().collect()),
+            ("interface", vip.interface.nodes.keys().collect()),
+            ("preempt", vip.preempt.nodes.keys().collect()),
+            ("preempt_delay", vip.preempt_delay.nodes.keys().collect()),
+        ];
+        options.extend(tables.map(|(option, names)| (format!("`{option}` of `{}`", vip.name), names)));
+    }
+    let is_known = |name: &String| {
+        config.cluster.nodes.contains_key(name) || status.members.iter().any(|member| member.name == *name)
+    };
+    let mut unknown = BTreeMap::new();
+    for (option, names) in options {
+        if status.missing_nodes.is_empty()
+            && status.members.iter().any(|member| !names.contains(&&member.name))
+        {
+            for name in names.into_iter().filter(|name| !is_known(name)) {
+                unknown.entry(name).or_insert_with(|| option.clone());
+            }
+        }
+    }
+    unknown.into_iter().map(|(name, option)| Problem::NodeUnknown { name, option }).collect()
 }
 
 /// Whether a member would get the VIP back if it had not lost it repeatedly.
@@ -391,6 +422,20 @@ mod tests {
         assert!(!problems(&status)[0].kind.degrades());
         status.vips[0].candidates[1].effective_priority = 90;
         assert_eq!(problems(&status), []);
+    }
+
+    #[test]
+    fn a_priority_for_a_name_that_no_node_has_is_a_note_if_a_member_has_none() {
+        let (mut config, ..) = example::node();
+        let mut unknown = |names: &[&str]| -> Vec<String> {
+            config.vips[0].priority.nodes = names.iter().map(|name| ((*name).to_owned(), 101)).collect();
+            unknown_nodes(&pair(), &config).into_iter().map(message).collect()
+        };
+        assert_eq!(
+            unknown(&["ha1", "backup"]),
+            ["no node is called `backup`, so its entry in `priority` of `vi_1` has no effect"]
+        );
+        assert_eq!(unknown(&["ha1", "ha2", "ha9"]), [""; 0], "that node may come later");
     }
 
     #[test]

@@ -192,6 +192,8 @@ problems! {
         "The clocks of two nodes differ.";
     AddressDiffers(member: &'a str, address: IpAddr, configured: IpAddr) "address_differs" Note Cluster after 3 s:
         "A node has another address than `[cluster.nodes]` says.";
+    NodeUnknown(name: &'a str, option: String) "node_unknown" Note Cluster after 5 s:
+        "An option has a value for a name that no node has, and a node has no value of its own.";
     BackendUnavailable(service: &'a str, backend: &'a Backend, has_command: bool) "backend_unavailable" Note Node after 0 s:
         "A backend answers health checks with HTTP status 503, and another one serves.";
     SubnetUnknown(vip: &'a str, interface: &'a str) "subnet_unknown" Note Node after 3 s:
@@ -450,6 +452,11 @@ impl Problem<'_> {
                     "correct the configuration on all nodes, or give the node its address back",
                 )
             }
+            Self::NodeUnknown { name, option } => text(
+                name,
+                format!("no node is called `{name}`, so its entry in {option} has no effect"),
+                "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
+            ),
             Self::SubnetUnknown { vip, interface } => {
                 let cause = format!("`{interface}` of `{node}` has no address in the subnet of `{vip}`");
                 let hint = "write the VIP with its prefix length, such as 192.168.56.69/24";
