@@ -155,6 +155,8 @@ fn another_secret(sandbox: Sandbox) -> Outcome {
             .arg(ha2.config());
     })?;
     await_problem(&lab, "ha1", "peer_refused", &["192.168.56.22", "another secret"])?;
+    let events = lab.node("ha1")?.command().arg("events").succeed()?;
+    assert!(events.lines().any(|line| line.contains("peer.refused") && line.contains("from=")), "{events}");
     await_problem(&lab, "ha2", "peer_refused", &["192.168.56.21", "another secret"])
 }
 

@@ -84,7 +84,7 @@ impl Network {
                     if channel != Channel::Beacon {
                         report.incidents.record_rejected(from, reason, clock::now());
                     }
-                    report.report_rejected(channel, reason);
+                    report.report_rejected(channel, reason, Some(from));
                 }
             }
         }
@@ -165,7 +165,7 @@ impl Network {
                 report.metrics.counters.gossip_bytes.with(["in"]).inc_by(bytes_received);
                 report.metrics.counters.gossip_bytes.with(["out"]).inc_by(bytes_sent);
             }
-            gossip::Report::Rejected(reason) => report.report_rejected(Channel::Gossip, reason),
+            gossip::Report::Rejected(reason) => report.report_rejected(Channel::Gossip, reason, None),
             gossip::Report::Dropped { why, count } => {
                 let labels = ["gossip", why.as_str()];
                 report.metrics.counters.peer_messages_rejected.with(labels).inc_by(count);

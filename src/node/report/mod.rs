@@ -142,7 +142,12 @@ impl Reporter {
         self.metrics.counters.peer_messages.with([metric_label(channel), direction]).inc_by(count);
     }
 
-    pub(crate) fn report_rejected(&mut self, channel: seal::Channel, reason: seal::Reject) {
+    pub(crate) fn report_rejected(
+        &mut self,
+        channel: seal::Channel,
+        reason: seal::Reject,
+        from: Option<SocketAddr>,
+    ) {
         let labels = [metric_label(channel), reason.as_str()];
         self.metrics.counters.peer_messages_rejected.with(labels).inc();
         // The first datagram of each new peer is rejected with this reason.
@@ -151,7 +156,8 @@ impl Reporter {
         }
         let (channel, reason) = (channel.as_str(), reason.as_str());
         if let Some(more) = self.throttle.admit((channel, reason), clock::now()) {
-            Event::PeerRefused { channel, reason, more }.emit();
+            let from = from.map(|from| from.ip().to_string());
+            Event::PeerRefused { channel, reason, from: from.as_deref(), more }.emit();
         }
     }
 

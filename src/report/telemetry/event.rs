@@ -161,7 +161,7 @@ events! {
         "A worker of the proxy hangs. This node can't serve.";
     INFO "worker.turns" WorkerTurns()
         "The worker runs again.";
-    WARN "peer.refused" PeerRefused(channel: &'a str, reason: &'a str, more: u64)
+    WARN "peer.refused" PeerRefused(channel: &'a str, reason: &'a str, from: Option<&'a str>, more: u64)
         "A datagram was dropped: it is forged, replayed or from another cluster.";
     ERROR "peer.name_taken" PeerNameTaken(node: &'a str, address: &'a str, younger: bool)
         "Another node has the same name as this one. The node that started later stops.";
