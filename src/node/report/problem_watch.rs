@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use chinthe_core::Time;
-use chinthe_report::status::{ProblemKind, ProblemText};
+use chinthe_report::status::{ProblemKind, ProblemText, list};
 
 /// The problems that this node sees, each with the time since when.
 #[derive(Debug, Default)]
@@ -26,27 +26,49 @@ impl ProblemWatch {
     }
 }
 
-/// Adds the problems that only other nodes see, each with the name of such a node.
-pub(crate) fn merge(mut own: Vec<ProblemText>, others: Vec<(String, ProblemText)>) -> Vec<ProblemText> {
+/// Adds the problems that other nodes see to those of `node`. A problem that several nodes have appears once, with their names.
+pub(crate) fn merge(
+    node: &str,
+    own: Vec<ProblemText>,
+    others: Vec<(String, ProblemText)>,
+) -> Vec<ProblemText> {
     if own.iter().any(|problem| problem.kind == ProblemKind::NodeStarting) {
         return own;
     }
-    let mut messages: Vec<(ProblemKind, String)> =
-        own.iter().map(|problem| (problem.kind, problem.message.clone())).collect();
-    for (node, mut problem) in others {
-        let message = (problem.kind, problem.message.clone());
-        if messages.contains(&message) {
-            continue;
+    let mut groups: Vec<(ProblemText, Vec<String>)> = Vec::new();
+    let mut positions = BTreeMap::new();
+    for (seen_by, problem) in own.into_iter().map(|problem| (node.to_owned(), problem)).chain(others) {
+        // The message of another node differs only in that node's name.
+        let key = (problem.kind, problem.message.replace(&format!("`{seen_by}`"), "``"));
+        let position = *positions.entry(key).or_insert(groups.len());
+        match groups.get_mut(position) {
+            Some((shown, nodes)) => {
+                // All nodes show the message of the first one by name.
+                if nodes.iter().all(|known| seen_by < *known) {
+                    *shown = problem;
+                }
+                nodes.push(seen_by);
+            }
+            None => groups.push((problem, vec![seen_by])),
         }
-        messages.push(message);
-        let name = format!("`{node}`");
-        if !problem.message.contains(&name) {
-            problem.message = format!("{} (seen from {name})", problem.message);
-        }
-        own.push(problem);
     }
-    own.sort_by_key(|problem| problem.kind);
-    own
+    let with_nodes = |(mut problem, mut nodes): (ProblemText, Vec<String>)| {
+        nodes.sort();
+        nodes.dedup();
+        let names: Vec<String> = nodes.iter().map(|node| format!("`{node}`")).collect();
+        let addition = match names.split_first() {
+            Some((first, others)) if problem.message.contains(first) => list("the same on ", others, ", "),
+            _ if nodes.iter().any(|seen_by| seen_by == node) => String::new(),
+            _ => list("seen from ", &names, ", "),
+        };
+        if !addition.is_empty() {
+            problem.message = format!("{} ({addition})", problem.message);
+        }
+        problem
+    };
+    let mut problems: Vec<ProblemText> = groups.into_iter().map(with_nodes).collect();
+    problems.sort_by_key(|problem| problem.kind);
+    problems
 }
 
 #[cfg(test)]
@@ -82,13 +104,34 @@ mod tests {
     }
 
     #[test]
+    fn equal_problems_of_several_nodes_are_one() {
+        let fails = |node: &str, status: u8| {
+            problem(ProblemKind::CheckFails, &format!("check `disk` fails on `{node}`: exit status {status}"))
+        };
+        let lost = problem(ProblemKind::MemberLost, "`ha9` is dead");
+        let others = [("ha1", fails("ha1", 1)), ("ha2", fails("ha2", 1)), ("ha4", fails("ha4", 2))];
+        let others = others.into_iter().chain([("ha2", lost.clone()), ("ha4", lost)]);
+        let others = others.map(|(node, problem)| (node.to_owned(), problem)).collect();
+        let messages: Vec<String> =
+            merge("ha3", vec![fails("ha3", 1)], others).into_iter().map(|problem| problem.message).collect();
+        assert_eq!(
+            messages,
+            [
+                "`ha9` is dead (seen from `ha2`, `ha4`)",
+                "check `disk` fails on `ha1`: exit status 1 (the same on `ha2`, `ha3`)",
+                "check `disk` fails on `ha4`: exit status 2",
+            ]
+        );
+    }
+
+    #[test]
     fn the_problems_of_other_nodes_are_added_with_their_names() {
         let down = problem(ProblemKind::BackendDown, "`myweb/web1` is down");
         let fails = problem(ProblemKind::CheckFails, "check `disk` fails on `ha2`");
         let lost = problem(ProblemKind::MemberLost, "`ha3` is dead");
         let others = [&down, &fails, &lost].map(|problem| ("ha2".to_owned(), problem.clone()));
         let messages: Vec<String> =
-            merge(vec![down], others.into()).into_iter().map(|problem| problem.message).collect();
+            merge("ha1", vec![down], others.into()).into_iter().map(|problem| problem.message).collect();
         assert_eq!(
             messages,
             ["`ha3` is dead (seen from `ha2`)", "check `disk` fails on `ha2`", "`myweb/web1` is down"]

@@ -76,7 +76,7 @@ impl StatusPublisher {
         (self.published_at, self.revision, self.has_changed) =
             (snapshot.status.taken_at, core.revision(), false);
         let problems = self.problems.update(found, self.published_at);
-        snapshot.status.problems = merge(problems.clone(), others);
+        snapshot.status.problems = merge(&snapshot.status.node, problems.clone(), others);
         self.snapshots.send_replace(Arc::new(snapshot));
         problems
     }

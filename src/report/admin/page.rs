@@ -112,8 +112,8 @@ fn document(page: &Page<'_>) -> Markup {
                     p #stale role="alert" hidden {}
                 }
                 main data-last-event=(page.last_event) {
-                    (problems(status))
                     (tables::vips(status, page.overrides, page.now))
+                    (problems(status))
                     (tables::nodes(status))
                     @for service in &status.services { (tables::service(service, status)) }
                     div.pair {

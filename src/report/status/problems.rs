@@ -579,7 +579,7 @@ fn rounded(duration: Duration) -> String {
 }
 
 /// `prefix` and the first entries, with `separator` between them. Empty if there are no entries.
-fn list(prefix: &str, entries: impl IntoIterator<Item = impl Into<String>>, separator: &str) -> String {
+pub fn list(prefix: &str, entries: impl IntoIterator<Item = impl Into<String>>, separator: &str) -> String {
     const MOST: usize = 5;
     let entries: Vec<String> = entries.into_iter().map(Into::into).collect();
     match entries.len() {

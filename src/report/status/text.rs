@@ -13,7 +13,7 @@ pub fn render(status: &Status, width: usize) -> String {
         clean(&status.node),
         clean(&status.quorum),
     );
-    for table in [members(status), vips(status), services(status), checks(status), overrides(status)] {
+    for table in [vips(status), members(status), services(status), checks(status), overrides(status)] {
         if table.rows.len() > 1 {
             text.push('\n');
             table.write(&mut text, width);
@@ -290,12 +290,12 @@ mod tests {
             "\
 cluster myweb, seen from ha1 (ready), quorum none
 
+VIP   ADDRESS           INTERFACE  HOLDER  HERE    PRIORITY        TERM  SINCE                 CANDIDATES
+vi_1  192.168.56.69/24  eth1       ha1     active  103 (base 101)  4     2026-11-22T10:00:00Z  ha1 103
+
 MEMBER      ADDRESS        STATE  VERSION  CONFIG
 ha1 (self)  192.168.56.21  alive  0.1.0    5f2c
 ha2         192.168.56.22  alive  0.1.0    5f2c
-
-VIP   ADDRESS           INTERFACE  HOLDER  HERE    PRIORITY        TERM  SINCE                 CANDIDATES
-vi_1  192.168.56.69/24  eth1       ha1     active  103 (base 101)  4     2026-11-22T10:00:00Z  ha1 103
 
 SERVICE  ADDRESS           HEALTH  AGREED  ADMIN  WEIGHT  ACTIVE  VIEWS
 myweb                                                     3

@@ -37,6 +37,7 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
     report(&mut status, [Problem::VipWithoutHolder { vip }]);
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
+    assert!(page.find("holds it") < page.find("class=\"degraded\""), "{page}");
     assert!(page.contains("<title>! vi_1 on no node · myweb</title>"), "{page}");
 }
 
