@@ -29,6 +29,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("problems::a_service_with_all_its_connections_in_use_is_full", a_full_service),
     Test::inside("problems::a_backend_with_all_its_connections_in_use_is_full", a_full_backend),
     Test::inside("problems::a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason", early_vacancy),
+    Test::inside("problems::status_and_page_of_a_backup_show_the_connections_of_the_holder", all_connections),
     Test::inside("problems::a_node_without_file_descriptors_reports_itself_and_no_backend", no_descriptors),
     Test::inside("problems::a_reload_that_one_node_refuses_is_reported_on_all", a_refused_reload),
 ];
@@ -318,4 +319,24 @@ fn early_vacancy(sandbox: Sandbox) -> Outcome {
     })?;
     assert!(kinds.iter().all(|kind| kind != "node_starting"), "{kinds:?}");
     Ok(())
+}
+
+fn all_connections(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let shows = |open: usize| {
+        let text = ha2.command().arg("status").output().map(|output| output.stdout).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let of_backends = rows.clone().filter(|row| row.len() > 6 && row[0].starts_with("web"));
+        of_backends.filter_map(|row| row[6].parse::<usize>().ok()).sum::<usize>() == open
+            && rows.into_iter().any(|row| row == ["myweb", &open.to_string()])
+            && ha2.get("/").is_ok_and(|page| page.contains(&format!("all nodes: <b>{open}</b> open")))
+    };
+    let connect = |_| ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:80"));
+    let clients = (0..3).map(connect).collect::<Result<Vec<_>, _>>()?;
+    lab.wait_for("ha2 to show three connections", PATIENCE, || shows(3))?;
+    drop(clients);
+    Ok(lab.wait_for("ha2 to show none", PATIENCE, || shows(0))?)
 }

@@ -13,6 +13,7 @@
 //! | `pb/N` | a problem that only this node may see, as JSON; empty if there is none any more |
 //! | `rl` | this node's request in a reload of all nodes, as JSON; empty if there is none any more |
 //! | `rl/ID` | its answer to the request of another node, in the same way |
+//! | `work/N` | the connections of services and backends: `ID:OPEN:TOTAL;` for each one that has some |
 //! | `adm/SLOT` | an operator override: `TARGET;KIND;VALUE;EXPIRES;STAMP;WRITER` |
 //!
 //! `ID` is the hash of a name, 16 digits, so that keys stay short. Keys and values that this version does not know are

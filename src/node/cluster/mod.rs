@@ -1,6 +1,7 @@
 //! What this node exchanges with other nodes beside the election: gossip, and the VRRP of a migration.
 
 pub(crate) mod adoption;
+pub(crate) mod connections;
 pub(crate) mod expected_nodes;
 pub(crate) mod gossip_keys;
 pub(crate) mod reload_messages;

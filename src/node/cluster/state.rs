@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use crate::cluster::connections::{self, Connections};
 use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::gossip_keys::{self, Clocks, Failover};
 use crate::cluster::reload_messages::{Member, Requests, View};
@@ -192,6 +193,20 @@ impl ClusterState {
         values.retain(|key, value| !value.is_empty() || self.published.contains_key(key));
         let before = std::mem::replace(&mut self.published, values.clone());
         values.into_iter().filter(|(key, value)| before.get(key) != Some(value)).collect()
+    }
+
+    /// The sum of the connections of the other members that are present.
+    pub(crate) fn connections(&self, core: &Core, now: Time) -> Connections {
+        let mut sums = Connections::new();
+        for (_, member) in core.members().alive_or_suspect(now) {
+            let published =
+                self.directory.members.get(member.name()).map(|entry| connections::parse(&entry.values));
+            for (id, (open, total)) in published.unwrap_or_default() {
+                let sum = sums.entry(id).or_default();
+                *sum = (sum.0.saturating_add(open), sum.1.saturating_add(total));
+            }
+        }
+        sums
     }
 
     /// The problems that the present members see, each with the member's name.

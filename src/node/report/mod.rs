@@ -21,6 +21,7 @@ use self::publisher::StatusPublisher;
 use self::snapshot::{StatusSource, mac_text};
 use self::systemd::Systemd;
 use self::throttle::Throttle;
+use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys::{self, wall_clock};
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
@@ -45,6 +46,7 @@ pub(crate) struct Reporter {
     pub(crate) failovers: FailoverReport,
     pub(crate) status: StatusPublisher,
     pub(crate) systemd: Systemd,
+    connections: OwnConnections,
     pub(crate) started_at: Time,
     /// The node has not yet been able to tell whether all is well.
     is_starting: bool,
@@ -61,6 +63,7 @@ impl Reporter {
             failovers: FailoverReport::new(&node.config, &node.identity, tracing),
             systemd: Systemd::start(status.subscribe())?,
             status,
+            connections: OwnConnections::default(),
             started_at: clock::now(),
             is_starting: true,
         })
@@ -109,6 +112,7 @@ impl Reporter {
         let takeovers = failovers.own_takeovers().map(|(vip, failover)| gossip_keys::failover(vip, failover));
         takeovers
             .chain(gossip_keys::problem_values(&problems))
+            .chain(self.connections.values(&counters, now))
             .chain([gossip_keys::secret_value(&guard.keyring.ids())])
             .collect()
     }

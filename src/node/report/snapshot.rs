@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use strum::VariantArray;
 
+use crate::cluster::connections::Connections;
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::explanation::Explainer;
@@ -276,7 +277,8 @@ impl StatusSource<'_> {
     }
 
     fn services(&self) -> Vec<status::Service> {
-        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service));
+        let others = self.cluster.connections(self.core, self.now);
+        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service, &others));
         let disabled = self.node.config.disabled_services.iter().map(|name| status::Service {
             name: name.clone(),
             enabled: false,
@@ -285,7 +287,8 @@ impl StatusSource<'_> {
         enabled.chain(disabled).collect()
     }
 
-    fn service(&self, index: usize) -> status::Service {
+    fn service(&self, index: usize, others: &Connections) -> status::Service {
+        let elsewhere = |id: u64| others.get(&id).copied().unwrap_or_default();
         let (service, health) = (&self.node.config.services[index], &self.core.services()[index]);
         let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
             // Ignore the views of members that are gone.
@@ -309,6 +312,7 @@ impl StatusSource<'_> {
                 views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
                 weight: health.weight().unwrap_or(configured.weight),
                 usable: health.is_usable(),
+                connections_elsewhere: elsewhere(configured.id.0).0,
                 ..status::Backend::default()
             }
         });
@@ -316,6 +320,8 @@ impl StatusSource<'_> {
             name: service.name.clone(),
             enabled: true,
             backends: backends.collect(),
+            connections_elsewhere: elsewhere(service.id.0).0,
+            total_elsewhere: elsewhere(service.id.0).1,
             up: health.is_healthy() == Some(true),
             connections_limit: service.max_connections.map(|limit| limit as u64),
             ..status::Service::default()

@@ -52,8 +52,8 @@ pub const MAX_VALUE_LENGTH: usize = 512;
 pub(super) const MAX_GENERATION: u64 = 253_402_300_799_999;
 
 /// The keys that nodes publish (`node::gossip_keys`). A key with a slash is a prefix.
-const KEYS: [&str; 12] =
-    [STATE, "addr", "cfg", "chk", "num", "sec", "rl", "rl/", "vip/", "h/", "adm/", "pb/"];
+const KEYS: [&str; 13] =
+    [STATE, "addr", "cfg", "chk", "num", "sec", "rl", "rl/", "vip/", "h/", "adm/", "pb/", "work/"];
 
 pub(super) fn is_valid_key(key: &str) -> bool {
     let is_known = KEYS.iter().any(|known| {

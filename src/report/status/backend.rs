@@ -38,6 +38,9 @@ pub struct Backend {
     /// Connections from this node to it since this node's start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
+    /// Connections from the other nodes to it that are open. This number is about two seconds old.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub connections_elsewhere: u64,
     /// Whether the backend gets new connections.
     #[serde(skip)]
     pub usable: bool,
@@ -61,6 +64,11 @@ pub struct Endpoint {
 }
 
 impl Backend {
+    /// Connections from all nodes to it that are open.
+    pub fn cluster_connections(&self) -> u64 {
+        self.connections_active.saturating_add(self.connections_elsewhere)
+    }
+
     /// The backend's address, with a note if its name can't be looked up.
     pub(crate) fn address_text(&self) -> String {
         let note = if self.lookup_failure.is_some() { " (lookup fails)" } else { "" };

@@ -314,6 +314,12 @@ pub struct Service {
     /// Clients' connections that this node has accepted since its start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
+    /// Clients' connections that are open on the other nodes. This number is about two seconds old.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub connections_elsewhere: u64,
+    /// Clients' connections that the other nodes have accepted.
+    #[serde(skip)]
+    pub total_elsewhere: u64,
     /// The service's backends, in the configuration's order.
     pub backends: Vec<Backend>,
     /// Whether this node can serve it: it listens, and a backend is usable.
@@ -325,6 +331,18 @@ pub struct Service {
     /// The service's traffic through this node.
     #[serde(skip)]
     pub traffic: ServiceTraffic,
+}
+
+impl Service {
+    /// Clients' connections that are open on all nodes.
+    pub fn cluster_connections(&self) -> u64 {
+        self.connections_active.saturating_add(self.connections_elsewhere)
+    }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 fn enabled() -> bool {

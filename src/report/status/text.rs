@@ -155,7 +155,7 @@ fn services(status: &Status) -> Table {
             table.row(cells);
             continue;
         }
-        cells[6] = service.connections_active.to_string();
+        cells[6] = service.cluster_connections().to_string();
         table.row(cells);
         for backend in &service.backends {
             let views: Vec<String> =
@@ -167,7 +167,7 @@ fn services(status: &Status) -> Table {
                 backend.agreed.as_str().to_owned(),
                 backend.admin.as_str().to_owned(),
                 backend.weight.to_string(),
-                backend.connections_active.to_string(),
+                backend.cluster_connections().to_string(),
                 or_dash(&views.join(", ")),
             ]);
             for endpoint in &backend.endpoints {

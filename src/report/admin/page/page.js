@@ -4,6 +4,7 @@
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 4000;
 const PLOT_SECONDS = 120;
+const RATE_SAMPLES = 5; // the other nodes' numbers arrive in steps of about a second
 const RESULT_MS = 8000; // a success message disappears after this time; an error stays
 const root = document.documentElement;
 const byId = (id) => document.getElementById(id);
@@ -79,15 +80,15 @@ function drawPlots() {
   for (const svg of document.querySelectorAll('svg[data-total]')) {
     const points = samples.get(svg.dataset.plot) ?? [];
     const total = Number(svg.dataset.total);
-    if (points.length && points.at(-1).total > total) points.length = 0; // the node has restarted
+    if (points.length && points.at(-1).total > total) points.length = 0; // a node has ended or restarted
     if (!points.length || now - points.at(-1).time > 0.9) points.push({ time: now, total });
     while (points.length && now - points[0].time > PLOT_SECONDS) points.shift();
     samples.set(svg.dataset.plot, points);
     if (points.length < 2) continue;
-    const rates = points.slice(1).map((point, index) => ({
-      time: point.time,
-      rate: (point.total - points[index].total) / (point.time - points[index].time),
-    }));
+    const rates = points.slice(1).map((point, index) => {
+      const before = points[Math.max(0, index + 1 - RATE_SAMPLES)];
+      return { time: point.time, rate: (point.total - before.total) / (point.time - before.time) };
+    });
     const max = Math.max(1, ...rates.map(({ rate }) => rate));
     const line = rates.map(({ time, rate }) =>
       `${(PLOT_SECONDS - (now - time)).toFixed(1)},${(23 - (22 * rate) / max).toFixed(1)}`).join(' ');

@@ -120,6 +120,7 @@ pub(super) fn service(service: &Service, status: &Status) -> Markup {
     let nodes: Vec<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
     let has_view_columns = nodes.len() <= MAX_VIEW_COLUMNS;
     let title = format!("service-{}", service.name);
+    let total = service.connections_total.map(|total| total.saturating_add(service.total_elsewhere));
     if !service.enabled {
         return html! {
             section.service aria-labelledby=(title) {
@@ -132,13 +133,13 @@ pub(super) fn service(service: &Service, status: &Status) -> Markup {
             div.title {
                 h2 id=(title) { (service.name) }
                 p.load {
-                    "connections on " (status.node) ": " b { (service.connections_active) } " open"
-                    @if let Some(total) = service.connections_total {
+                    "connections on all nodes: " b { (service.cluster_connections()) } " open"
+                    @if let Some(total) = total {
                         // The script replaces the total by the rate.
                         ", " b data-rate=(service.name) data-live="" { (total) } span data-live="" { " in total" }
                     }
                 }
-                svg.plot data-plot=(service.name) data-total=[service.connections_total] data-live=""
+                svg.plot data-plot=(service.name) data-total=[total] data-live=""
                     viewBox="0 0 120 24" preserveAspectRatio="none" role="img"
                     aria-label="New connections per second in the last two minutes" {}
             }
@@ -179,7 +180,7 @@ pub(super) fn service(service: &Service, status: &Status) -> Markup {
                                 }
                                 td { (admin_state(backend.admin)) }
                                 td { (backend.weight) }
-                                td { (backend.connections_active) }
+                                td { (backend.cluster_connections()) }
                                 td {
                                     (backend.address_text())
                                     @for endpoint in &backend.endpoints {
