@@ -21,6 +21,7 @@ use super::events::Event;
 use super::http::{Reply, reply};
 use super::overrides::OverrideList;
 use crate::status::{MemberState, ProblemText, Status};
+use crate::telemetry::VOCABULARY;
 
 pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
@@ -234,11 +235,16 @@ fn event(event: &Event) -> Markup {
     let time = timestamp.get(11..19).unwrap_or(timestamp);
     let other =
         event.fields.iter().filter(|(key, _)| !["timestamp", "level", "event"].contains(&key.as_str()));
+    let description = VOCABULARY.iter().find(|known| known.name == name);
+    let sentence = description.map_or_else(|| name.to_owned(), |known| known.sentence(&event.fields));
     html! {
         li.info[level == "INFO"].warn[level == "WARN"].error[level == "ERROR"] {
-            time datetime=(timestamp) title=(timestamp) { (time) } " " b { (name) }
-            @for (key, value) in other {
-                " " span.field { i { (key) "=" } (value.as_str().map_or_else(|| value.to_string(), str::to_owned)) }
+            details id=(format!("event-{}", event.id)) {
+                summary { time datetime=(timestamp) title=(timestamp) { (time) } " " (with_names(&sentence)) }
+                code { (name) }
+                @for (key, value) in other {
+                    " " span.field { i { (key) "=" } (value.as_str().map_or_else(|| value.to_string(), str::to_owned)) }
+                }
             }
         }
     }

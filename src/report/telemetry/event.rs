@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use serde_json::{Map, Value};
 use tracing::Level;
 
 use chinthe_core::{Phases, Transition, VipState};
@@ -23,16 +24,35 @@ pub struct EventDescription {
     pub fields: &'static [&'static str],
     /// What has happened.
     pub meaning: &'static str,
+    /// The event on the status page. `{field}` is a field's value; a part in `[…]` is left out if its field has none.
+    sentence: &'static str,
+}
+
+impl EventDescription {
+    /// The sentence for an event with these fields. Names are in backquotes.
+    pub fn sentence(&self, fields: &Map<String, Value>) -> String {
+        let fill = |part: &str| -> Option<String> {
+            let piece = |(index, piece): (usize, &str)| match fields.get(piece) {
+                _ if index % 2 == 0 => Some(piece.to_owned()),
+                Some(Value::String(cause)) if piece == "cause" => Some(cause.replace('_', " ")),
+                Some(Value::String(text)) => Some(text.clone()),
+                other => other.map(Value::to_string),
+            };
+            part.split(['{', '}']).enumerate().map(piece).collect()
+        };
+        self.sentence.split(['[', ']']).filter_map(fill).collect()
+    }
 }
 
 macro_rules! events {
-    ($($level:ident $name:literal $variant:ident($($field:ident: $type:ty),*) $meaning:literal;)*) => {
+    ($($level:ident $name:literal $variant:ident($($field:ident: $type:ty),*) $meaning:literal => $sentence:literal;)*) => {
         /// The descriptions of all events.
         pub static VOCABULARY: &[EventDescription] = &[$(EventDescription {
             name: $name,
             level: Level::$level,
             fields: &[$(stringify!($field)),*],
             meaning: $meaning,
+            sentence: $sentence,
         }),*];
 
         /// An event with its fields.
@@ -57,116 +77,168 @@ macro_rules! events {
 
 events! {
     INFO "node.started" NodeStarted(node: &'a str, version: &'a str, cluster: &'a str, address: &'a str, config: &'a str)
-        "The daemon has started.";
+        "The daemon has started."
+        => "`{node}` has started with version {version}.";
     INFO "node.ready" NodeReady(node: &'a str)
-        "The node can serve: it listens, has checked all backends and has received its peers' state.";
+        "The node can serve: it listens, has checked all backends and has received its peers' state."
+        => "`{node}` can serve.";
     WARN "node.not_ready" NodeNotReady(node: &'a str)
-        "The node can't serve any more.";
+        "The node can't serve any more."
+        => "`{node}` can't serve any more.";
     WARN "node.moved" NodeMoved(node: &'a str, from: &'a str, to: &'a str)
-        "The machine has lost the node's address, or has it again: the node uses another one.";
+        "The machine has lost the node's address, or has it again: the node uses another one."
+        => "`{node}` uses the address {to} instead of {from}.";
     WARN "node.late" NodeLate(late_ms: f64, more: u64)
-        "The control loop woke up late: the host did not let the daemon run in time.";
+        "The control loop woke up late: the host did not let the daemon run in time."
+        => "The control loop woke up {late_ms} ms late.";
     INFO "node.upgraded" NodeUpgraded(node: &'a str, from: &'a str, to: &'a str)
-        "A new daemon has replaced the old one, which finishes its open connections.";
+        "A new daemon has replaced the old one, which finishes its open connections."
+        => "A new daemon of `{node}` has taken over, with version {to}.";
     INFO "node.stopping" NodeStopping(node: &'a str)
-        "The node was asked to stop and hands over its VIPs.";
+        "The node was asked to stop and hands over its VIPs."
+        => "`{node}` stops and hands over its VIPs.";
     INFO "node.stopped" NodeStopped(node: &'a str)
-        "The node has stopped and has removed its addresses and rules.";
+        "The node has stopped and has removed its addresses and rules."
+        => "`{node}` has stopped.";
 
     INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a str, by: &'a str)
-        "The daemon has read its configuration again and uses it.";
+        "The daemon has read its configuration again and uses it."
+        => "The configuration was reloaded. Changed: {changed}.";
     ERROR "config.reload_failed" ConfigReloadFailed(error: &'a str, by: &'a str)
-        "The new configuration has errors, or a new daemon has failed. The old one stays in use.";
+        "The new configuration has errors, or a new daemon has failed. The old one stays in use."
+        => "A reload has failed: {error}.";
 
     INFO "vip.candidate" VipCandidate(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32)
-        "This node can hold the VIP now.";
+        "This node can hold the VIP now."
+        => "This node can hold `{vip}`.";
     INFO "vip.withdrawn" VipWithdrawn(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32)
-        "This node can't hold the VIP any more.";
+        "This node can't hold the VIP any more."
+        => "This node can't hold `{vip}` any more (cause: {cause}).";
     INFO "vip.acquired" VipAcquired(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32, detect_ms: Option<f64>, elect_ms: Option<f64>, assign_ms: Option<f64>)
-        "This node holds the VIP: the kernel has the address.";
+        "This node holds the VIP: the kernel has the address."
+        => "This node holds `{vip}` (cause: {cause}).";
     INFO "failover.complete" FailoverComplete(vip: &'a str, cause: &'a str, term: u32, detect_ms: f64, elect_ms: f64, assign_ms: f64, announce_ms: f64, total_ms: f64, trace_id: &'a str)
-        "This node has announced a VIP that it took over. The total begins with the old holder's last message.";
+        "This node has announced a VIP that it took over. The total begins with the old holder's last message."
+        => "The takeover of `{vip}` took {total_ms} ms.";
     INFO "vip.released" VipReleased(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32)
-        "This node has released the VIP: the address is removed.";
+        "This node has released the VIP: the address is removed."
+        => "This node has released `{vip}` (cause: {cause}).";
     INFO "vip.moved" VipMoved(vip: &'a str, from: Option<&'a str>, to: &'a str, term: u32, trace_id: &'a str)
-        "The VIP has another holder than before. Every node logs this.";
+        "The VIP has another holder than before. Every node logs this."
+        => "`{vip}` has moved[ from `{from}`] to `{to}`.";
     WARN "vip.conflict" VipConflict(vip: &'a str, source: &'a str, by: &'a str, more: u64)
-        "Another node or host uses a VIP that this node holds, detected by ARP or by an advertisement.";
+        "Another node or host uses a VIP that this node holds, detected by ARP or by an advertisement."
+        => "`{by}` also uses `{vip}`.";
     WARN "vip.address_removed" VipAddressRemoved(vip: &'a str)
-        "Another program removed an address of the VIP from the interface. This node adds it again unless that happens repeatedly.";
+        "Another program removed an address of the VIP from the interface. This node adds it again unless that happens repeatedly."
+        => "Another program has removed an address of `{vip}`.";
     WARN "vip.foreign_address" VipForeignAddress(vip: &'a str, address: &'a str, interface: &'a str, removed: bool)
-        "Another program, for example keepalived or netplan, has added a VIP's address to this machine or left it there; `removed` is true if this node has removed it.";
+        "Another program, for example keepalived or netplan, has added a VIP's address to this machine or left it there; `removed` is true if this node has removed it."
+        => "Another program has put {address} of `{vip}` on `{interface}`.";
 
     INFO "member.joined" MemberJoined(member: &'a str, address: &'a str, state: &'a str)
-        "This node has received the first message from a new member.";
+        "This node has received the first message from a new member."
+        => "`{member}` ({address}) has joined.";
     INFO "member.returned" MemberReturned(member: &'a str, from: &'a str)
-        "A member that was dead or had left sends messages again.";
+        "A member that was dead or had left sends messages again."
+        => "`{member}` has returned.";
     WARN "member.dead" MemberDead(member: &'a str)
-        "A member has been silent for too long, or its guard has reported its end.";
+        "A member has been silent for too long, or its guard has reported its end."
+        => "`{member}` is dead.";
     INFO "member.left" MemberLeft(member: &'a str)
-        "A member has stopped in an orderly way.";
+        "A member has stopped in an orderly way."
+        => "`{member}` has left.";
 
     INFO "backend.up" BackendUp(service: &'a str, backend: &'a str, from: &'a str)
-        "This node's health checks of the backend succeed.";
+        "This node's health checks of the backend succeed."
+        => "`{service}/{backend}` is up.";
     WARN "backend.down" BackendDown(service: &'a str, backend: &'a str, from: &'a str, reason: Option<&'a str>)
-        "This node's health checks of the backend fail.";
+        "This node's health checks of the backend fail."
+        => "`{service}/{backend}` is down[: {reason}].";
     INFO "backend.unknown" BackendUnknown(service: &'a str, backend: &'a str, from: &'a str)
-        "An operator has stopped the health checks of the backend.";
+        "An operator has stopped the health checks of the backend."
+        => "`{service}/{backend}` is not checked any more.";
     INFO "backend.resolved" BackendResolved(service: &'a str, backend: &'a str, name: &'a str, addresses: &'a str)
-        "The lookup of the backend's name has found these addresses: for the first time, other ones than before, or again after it had failed.";
+        "The lookup of the backend's name has found these addresses: for the first time, other ones than before, or again after it had failed."
+        => "The name of `{service}/{backend}` leads to {addresses}.";
     WARN "backend.lookup_failed" BackendLookupFailed(service: &'a str, backend: &'a str, name: &'a str, reason: &'a str)
-        "The lookup of the backend's name fails. The last known addresses stay in use.";
+        "The lookup of the backend's name fails. The last known addresses stay in use."
+        => "The lookup of {name} for `{service}/{backend}` fails: {reason}.";
     WARN "backend.passed_over" BackendPassedOver(service: &'a str, backend: &'a str, reason: &'a str, more: u64)
-        "A connection to the backend failed. The backend gets no others until a health check succeeds.";
+        "A connection to the backend failed. The backend gets no others until a health check succeeds."
+        => "A connection to `{service}/{backend}` has failed: {reason}.";
     WARN "backend.no_local_port" BackendNoLocalPort(service: &'a str, backend: &'a str, more: u64)
-        "All local ports for connections to the backend are in use, so the client gets the next backend. See `net.ipv4.ip_local_port_range`.";
+        "All local ports for connections to the backend are in use, so the client gets the next backend. See `net.ipv4.ip_local_port_range`."
+        => "No local port is free for connections to `{service}/{backend}`.";
     WARN "service.no_backend" ServiceNoBackend(service: &'a str, more: u64)
-        "A client's connection was closed because no backend is usable.";
+        "A client's connection was closed because no backend is usable."
+        => "A client of `{service}` was closed, because no backend is usable.";
     WARN "service.full" ServiceFull(service: &'a str, source: Option<&'a str>)
-        "The service or the node has as many connections as it may have: further clients wait. `source` is the address that has most of them, if there is one.";
+        "The service or the node has as many connections as it may have: further clients wait. `source` is the address that has most of them, if there is one."
+        => "`{service}` has as many connections as it may have[, most of them from {source}].";
     WARN "service.source_limit" ServiceSourceLimit(service: &'a str, source: &'a str)
-        "A client was refused because its address has reached `max_connections_per_source` or `max_rate_per_source`.";
+        "A client was refused because its address has reached `max_connections_per_source` or `max_rate_per_source`."
+        => "A client of `{service}` was refused, because {source} has reached its limit.";
 
     INFO "check.up" CheckUp(check: &'a str, from: &'a str)
-        "A `[[check]]` succeeds.";
+        "A `[[check]]` succeeds."
+        => "The check `{check}` succeeds.";
     WARN "check.down" CheckDown(check: &'a str, from: &'a str, reason: &'a str)
-        "A `[[check]]` fails.";
+        "A `[[check]]` fails."
+        => "The check `{check}` fails: {reason}.";
     WARN "notify.failed" NotifyFailed(vip: &'a str, state: &'a str, reason: &'a str)
-        "A command of `notify` has failed, was refused, or was killed.";
+        "A command of `notify` has failed, was refused, or was killed."
+        => "`notify` of `{vip}` has failed for {state}: {reason}.";
 
     INFO "operator.said" OperatorSaid(of: &'a str, says: &'a str, lasting: &'a str, by: &'a str)
-        "An operator has set an override on this node.";
+        "An operator has set an override on this node."
+        => "An operator has set `{of}` to {says}.";
     INFO "operator.adopt" OperatorAdopt(vip: &'a str, undo: bool, by: &'a str)
-        "An operator has asked this node to take a VIP from keepalived, or to give it back.";
+        "An operator has asked this node to take a VIP from keepalived, or to give it back."
+        => "An operator has asked to move `{vip}` between keepalived and this node.";
 
     ERROR "guard.lost" GuardLost(error: &'a str)
-        "The guard has died or hangs. The daemon starts another one.";
+        "The guard has died or hangs. The daemon starts another one."
+        => "The guard has died or hangs: {error}.";
     WARN "guard.started" GuardStarted()
-        "Another guard has started.";
+        "Another guard has started."
+        => "Another guard has started.";
     WARN "guard.trouble" GuardTrouble(error: &'a str)
-        "The guard could not carry out an order, or there is no guard.";
+        "The guard could not carry out an order, or there is no guard."
+        => "The guard could not carry out an order: {error}.";
     INFO "fence.up" FenceUp()
-        "The fence is on: the kernel blocks the VIPs if the daemon hangs.";
+        "The fence is on: the kernel blocks the VIPs if the daemon hangs."
+        => "The fence is on.";
     WARN "fence.missing" FenceMissing(reason: &'a str)
-        "The fence is off. If daemon and guard hang together, a VIP ends only with its lease, after a few seconds.";
+        "The fence is off. If daemon and guard hang together, a VIP ends only with its lease, after a few seconds."
+        => "The fence is off: {reason}.";
     INFO "forwarding.up" ForwardingUp()
-        "The kernel forwards the connections of services with `forward = \"kernel\"`.";
+        "The kernel forwards the connections of services with `forward = \"kernel\"`."
+        => "The kernel forwards connections.";
     WARN "forwarding.missing" ForwardingMissing(reason: &'a str)
-        "The kernel does not forward them. This node can't serve.";
+        "The kernel does not forward them. This node can't serve."
+        => "The kernel does not forward connections: {reason}.";
     WARN "forwarding.filtered" ForwardingFiltered(chain: &'a str)
-        "A chain of the host's firewall drops forwarded packets unless a rule accepts them. `chinthe doctor` shows such a rule.";
+        "A chain of the host's firewall drops forwarded packets unless a rule accepts them. `chinthe doctor` shows such a rule."
+        => "The firewall drops forwarded packets in {chain}, unless a rule accepts them.";
     WARN "forwarder.lost" ForwarderLost(error: &'a str)
-        "The forwarder has died. The kernel continues to forward, and the daemon starts another forwarder.";
+        "The forwarder has died. The kernel continues to forward, and the daemon starts another forwarder."
+        => "The forwarder has died: {error}.";
     ERROR "worker.stuck" WorkerStuck()
-        "A worker of the proxy hangs. This node can't serve.";
+        "A worker of the proxy hangs. This node can't serve."
+        => "A worker of the proxy hangs.";
     INFO "worker.turns" WorkerTurns()
-        "The worker runs again.";
+        "The worker runs again."
+        => "The worker of the proxy runs again.";
     WARN "peer.refused" PeerRefused(channel: &'a str, reason: &'a str, from: Option<&'a str>, more: u64)
-        "A datagram was dropped: it is forged, replayed or from another cluster.";
+        "A datagram was dropped: it is forged, replayed or from another cluster."
+        => "A message[ from {from}] was refused (reason: {reason}).";
     ERROR "peer.name_taken" PeerNameTaken(node: &'a str, address: &'a str, younger: bool)
-        "Another node has the same name as this one. The node that started later stops.";
+        "Another node has the same name as this one. The node that started later stops."
+        => "The node at {address} is also called `{node}`.";
     WARN "gossip.died" GossipDied(restarts: u64)
-        "Gossip has failed and is started again. Failovers work without it.";
+        "Gossip has failed and is started again. Failovers work without it."
+        => "Gossip has failed and starts again.";
 }
 
 impl<'a> Event<'a> {
@@ -218,4 +290,17 @@ impl<'a> Event<'a> {
 /// A duration in milliseconds, to the microsecond.
 pub fn milliseconds(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_sentence_uses_only_the_fields_of_its_event() {
+        for event in VOCABULARY {
+            let mut used = event.sentence.split(['{', '}']).skip(1).step_by(2);
+            assert!(used.all(|field| event.fields.contains(&field)), "{}", event.name);
+        }
+    }
 }

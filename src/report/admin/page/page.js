@@ -43,6 +43,7 @@ async function refresh() {
     const answer = await fetch('/', { cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!answer.ok) throw new Error(answer.statusText);
     const fresh = new DOMParser().parseFromString(await answer.text(), 'text/html');
+    for (const { id } of document.querySelectorAll('details[open]')) fresh.getElementById(id)?.setAttribute('open', '');
     update(document.querySelector('main'), fresh.querySelector('main'));
     if (document.title !== fresh.title) document.title = fresh.title;
     lastAnswer = new Date();

@@ -93,6 +93,20 @@ fn names_and_values_from_other_nodes_are_escaped() {
 }
 
 #[test]
+fn an_event_is_a_sentence_and_has_its_fields_on_request() {
+    let mut fields = Map::from_iter(
+        [("event", "vip.moved"), ("vip", "vi_1"), ("to", "ha2")]
+            .map(|(key, value)| (key.to_owned(), value.into())),
+    );
+    let html = |fields: &Map<_, _>| event(&Event { id: 7, fields: fields.clone() }).into_string();
+    let first = html(&fields);
+    let sentence = "<strong>vi_1</strong> has moved to <strong>ha2</strong>.</summary><code>vip.moved</code>";
+    assert!(first.contains(sentence) && first.contains("<i>to=</i>ha2"), "{first}");
+    fields.insert("from".into(), "ha1".into());
+    assert!(html(&fields).contains("has moved from <strong>ha1</strong> to"));
+}
+
+#[test]
 fn a_vip_can_be_moved_to_other_eligible_nodes_and_back() {
     let mut status = status();
     let page = render(&status);
