@@ -3,6 +3,7 @@
 use std::env;
 use std::error::Error;
 use std::fs;
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::handover::tell;
 use crate::harness::{Outcome, Test};
+use crate::problems::await_none;
 use crate::program::Program;
 use crate::reload::{answers, change, digest, file, ready, term, with};
 use crate::reload_vips::with_second_vip;
@@ -39,6 +41,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("upgrade::a_cluster_gets_new_daemons_on_all_nodes_or_on_none", whole_cluster),
     Test::inside("upgrade::a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash", refused_files)
         .within(Duration::from_secs(120)),
+    Test::inside("upgrade::events_and_counters_continue_through_two_upgrades", events_and_counters),
     Test::inside("upgrade::a_long_interval_keeps_vip_and_connections", long_interval),
     Test::inside("upgrade::the_previous_release_works_beside_this_one_and_upgrades_to_it", previous_release),
 ];
@@ -378,4 +381,38 @@ fn previous_release(sandbox: Sandbox) -> Outcome {
     scene.moves_to("ha2", FAILOVER, |_| ha1.power_off())?;
     scene.assert_one_answerer();
     Ok(())
+}
+
+fn events_and_counters(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    let ha1 = lab.node("ha1")?;
+    let connect = || ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:80"));
+    let ask = |mut client: TcpStream| {
+        client.write_all(b"GET / HTTP/1.0\r\n\r\n").and_then(|()| client.read_to_end(&mut Vec::new()))
+    };
+    let counts = || {
+        ["connections_total", "connection_duration_seconds_count", "bytes_total"]
+            .map(|name| scene::sum(ha1, &format!("chinthe_service_{name}"), &[]).unwrap_or_default() as usize)
+    };
+    let bytes = ask(connect()?)? + "GET / HTTP/1.0\r\n\r\n".len();
+    let open = connect()?;
+    lab.wait_for("two connections to be counted", PATIENCE, || counts() == [2, 1, bytes])?;
+    let (events, transitions) = (run(ha1, &["events"])?, scene::transitions(ha1)?);
+    assert!(events.contains("vip.acquired"), "{events}");
+    for _ in 0..2 {
+        upgrade(ha1)?;
+        assert_eq!(counts(), [2, 1, bytes]);
+    }
+    assert_eq!(ha1.status()?["services"][0]["connections_total"], 2);
+    assert!((scene::transitions(ha1)? - transitions).abs() < 0.1);
+    let mut later = String::new();
+    lab.wait_for("the events of both upgrades", PATIENCE, || {
+        later = run(ha1, &["events"]).unwrap_or_default();
+        later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
+    })?;
+    assert!(later.starts_with(&events) && later.matches("member.joined").count() == 1, "{later}");
+    // The first daemon relays this.
+    let bytes = bytes + ask(open)? + "GET / HTTP/1.0\r\n\r\n".len();
+    Ok(lab.wait_for("the old connection to be counted", PATIENCE, || counts() == [2, 2, bytes])?)
 }

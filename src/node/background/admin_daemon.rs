@@ -16,7 +16,7 @@ use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, ForecastResult, Operator, OverrideList, OverrideRequest,
     OverrideResult, ReloadResult, RequestCounts,
 };
-use chinthe_report::status::{DaemonCounters, Status};
+use chinthe_report::status::{DaemonCounters, Service, Status};
 use chinthe_report::telemetry::{Event, MetricsFormat, Tracing, log};
 
 pub(crate) struct AdminDaemon {
@@ -49,7 +49,18 @@ impl AdminDaemon {
 
 impl Daemon for AdminDaemon {
     fn status(&self) -> Status {
-        self.current_status(&self.snapshot())
+        let snapshot = self.snapshot();
+        let mut status = self.current_status(&snapshot);
+        for Service { name, connections_total, backends, .. } in &mut status.services {
+            let with_inherited = |total: Option<u64>, backend: Option<&str>| {
+                total.map(|total| total + snapshot.metrics.inherited_connections(name, backend))
+            };
+            *connections_total = with_inherited(*connections_total, None);
+            for backend in backends {
+                backend.connections_total = with_inherited(backend.connections_total, Some(&backend.name));
+            }
+        }
+        status
     }
 
     fn metrics(&self, format: MetricsFormat, admin_requests: RequestCounts) -> String {

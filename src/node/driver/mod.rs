@@ -32,6 +32,7 @@ use crate::background::reload::{Checked, Method};
 use crate::cluster::adoption::Adoption;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::forecast::ForecastInput;
+use crate::report::snapshot::Snapshot;
 use crate::report::{Reporter, snapshot};
 use crate::services::Services;
 use crate::services::pools::pools;
@@ -100,7 +101,7 @@ pub(super) enum End {
     /// The node has stopped; with the reason if no operator has stopped it.
     Stopped(Option<Failure>, OldDaemons),
     /// A new daemon continues.
-    Replaced(Box<Replaced>),
+    Replaced(Box<Replaced>, Arc<Snapshot>),
     /// This is a new daemon, and the old one continues.
     Unused,
 }
@@ -123,6 +124,8 @@ impl Driver {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
             return End::Unused;
         }
+        // A daemon without an old one begins with its own events.
+        self.report.events.inherit(String::new());
         self.services.update_pools(&self.core, &self.node);
         self.carry_out_outputs();
         // Reports that arrived while the node started do not wake the loop.
@@ -152,7 +155,8 @@ impl Driver {
             self.publish_status_if_idle();
             self.report.systemd.tick(self.stop.is_some(), woke_at);
             if let Some((new, reason)) = self.continue_upgrade() {
-                return End::Replaced(Box::new(self.retire(new, reason)));
+                let snapshot = self.report.status.latest();
+                return End::Replaced(Box::new(self.retire(new, reason)), snapshot);
             }
         }
         self.guard.stop();
@@ -550,6 +554,9 @@ impl Driver {
     /// Reports what has changed, and publishes it to the admin server and to the other nodes.
     fn publish_status(&mut self) {
         let (is_stopping, now) = (self.stop.is_some(), clock::now());
+        for totals in self.services.old_daemons.take_counted() {
+            self.report.metrics.inherit(totals);
+        }
         if self.report.report_changes(&self.core, &self.node, &self.services, is_stopping) {
             self.look_for_foreign_hosts(now);
             let Self { core, node, guard, network, services, report, .. } = self;
@@ -747,6 +754,10 @@ impl Driver {
     fn hand_over(&mut self, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
         let Attempt { deadline, reload_again, .. } = *attempt;
         let (is_trial, now) = (matches!(attempt.reason, Reason::Trial(_)), clock::now());
+        let request = match &attempt.reason {
+            Reason::Replace { changed, requester } => Some((changed.clone(), requester.by.clone())),
+            Reason::Trial(_) => None,
+        };
         let Some(new) = attempt.ready_daemon(now)? else { return Ok(false) };
         self.check_can_change()?;
         let obstacle = if self.health.is_notifying() {
@@ -756,7 +767,12 @@ impl Driver {
         } else if is_trial {
             return Ok(true);
         } else {
-            let state = State { reload_again, ..self.save(now) };
+            new.totals = self.report.status.latest().totals(&self.services.proxy.counters());
+            let (totals, events) = (new.totals.clone(), self.report.events.save());
+            let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
+            // The time of the offer begins after this work.
+            let now = clock::now();
+            let state = State { totals, events, reloaded, reload_again, ..self.save(now) };
             // The holds and the fence that `save` has renewed outlast the offer.
             return Ok(new
                 .offer(&state, now, self.core.timing().hold() / 2)
@@ -799,22 +815,20 @@ impl Driver {
     }
 
     /// Ends everything except the open connections, after the new daemon has accepted the state.
-    fn retire(mut self, new: NewDaemon, reason: Reason) -> Replaced {
-        let NewDaemon { mut link, version, config, .. } = new;
+    fn retire(mut self, mut new: NewDaemon, reason: Reason) -> Replaced {
         self.admin.pause.send_replace(true);
+        self.report.metrics.set_down([]);
         drop(self.network.gossip);
-        let running = link.receive(clock::now() + PREPARE_TIMEOUT);
+        let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
         self.services.proxy.pass_listeners_on();
         self.services.proxy.set_forwarded(Forwarded::default());
         if let Ok((Message::Running { has_forwarder: false }, _)) = running {
             self.services.forwarding.stop();
         }
-        if let Reason::Replace { changed, requester: Requester { by, answer } } = reason {
-            let changed = changed.unwrap_or_else(|| vec![format!("version {VERSION} to {version}")]);
+        if let Reason::Replace { changed, requester: Requester { answer, .. } } = reason {
             let outcome = match running {
                 Ok(_) => {
-                    Event::ConfigReloaded { config: &config, changed: &changed.join(", "), by: &by }.emit();
-                    Ok(Reloaded { config, changed, ..Reloaded::default() })
+                    Ok(Reloaded { changed: new.changes(changed), config: new.config, ..Reloaded::default() })
                 }
                 Err(error) => Err(Failure::new(
                     format!("the new daemon has failed after it took over: {error}"),
@@ -826,7 +840,8 @@ impl Driver {
             let _ = answer.map(|answer| answer.send(outcome));
         }
         Replaced {
-            link,
+            link: new.link,
+            passed_on: new.totals,
             pools: pools(&self.core, &self.node.config),
             services: self.node.config.services,
             guard: self.guard.into_guard(),
@@ -871,6 +886,10 @@ impl Driver {
         self.launcher.upgrade()?;
         self.launcher.keep_files(files);
         Event::NodeUpgraded { node: &self.node.identity.name, from: &state.version, to: VERSION }.emit();
+        if let Some((changed, by)) = &state.reloaded {
+            self.report.metrics.reloaded(true);
+            Event::ConfigReloaded { config: &self.node.digest, changed, by }.emit();
+        }
         self.publish_status();
         self.admin.pause.send_replace(false);
         // Fails if the old daemon was killed.
@@ -892,6 +911,13 @@ impl Driver {
         self.network.peers.restore(&state.envelopes, state.senders().collect(), now);
         self.core.restore(&state.core, state.inputs(now), now);
         self.report.started_at = state.started_at;
+        self.report.metrics.inherit(state.totals.clone());
+        self.report.events.inherit(state.events.clone());
+        self.report.metrics.set_down(self.core.services().iter().flat_map(|service| {
+            let down = service.backends().iter().filter(|backend| backend.verdict() == core::Verdict::Down);
+            down.map(|backend| [service.name().to_owned(), backend.name().to_owned()])
+        }));
+        self.report.status.restore_members(&self.core, now);
         self.network.cluster.expected_nodes.left.clone_from(&state.left);
         self.network.cluster.expected_nodes.edits.clone_from(&state.edits);
         for (vip, cause) in &state.failed_notify {

@@ -1,5 +1,6 @@
 //! What the node reports: status, problems, explanations, takeovers.
 
+pub(crate) mod event_history;
 mod explanation;
 pub(crate) mod failovers;
 pub(crate) mod forecast;
@@ -15,6 +16,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use self::event_history::EventHistory;
 use self::failovers::FailoverReport;
 use self::incidents::Incidents;
 use self::publisher::StatusPublisher;
@@ -41,6 +43,7 @@ use chinthe_wire::{member_id, seal};
 /// Turns what happens in the control loop into log lines, metrics, traces and the status.
 pub(crate) struct Reporter {
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) events: EventHistory,
     pub(crate) throttle: Throttle,
     pub(crate) incidents: Incidents,
     pub(crate) failovers: FailoverReport,
@@ -53,11 +56,17 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    pub(crate) fn start(node: &Node, metrics: Metrics, tracing: Option<Tracing>) -> io::Result<Self> {
+    pub(crate) fn start(
+        node: &Node,
+        metrics: Metrics,
+        events: EventHistory,
+        tracing: Option<Tracing>,
+    ) -> io::Result<Self> {
         let metrics = Arc::new(metrics);
         let status = StatusPublisher::new(Arc::clone(&metrics));
         Ok(Self {
             metrics,
+            events,
             throttle: Throttle::default(),
             incidents: Incidents::default(),
             failovers: FailoverReport::new(&node.config, &node.identity, tracing),

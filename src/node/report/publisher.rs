@@ -51,6 +51,16 @@ impl StatusPublisher {
         self.snapshots.subscribe()
     }
 
+    pub(crate) fn latest(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.snapshots.borrow())
+    }
+
+    /// Records the members that an old daemon has reported already.
+    pub(crate) fn restore_members(&mut self, core: &Core, now: Time) {
+        let members = core.members().iter();
+        self.members.extend(members.map(|(_, member)| (member.name().to_owned(), member.state(now))));
+    }
+
     /// Has the next call of [`is_due`](Self::is_due) return true.
     pub(crate) fn mark_changed(&mut self) {
         self.has_changed = true;

@@ -28,7 +28,7 @@ use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target
 use chinthe_report::status::{
     self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
 };
-use chinthe_report::telemetry::{self, Metrics};
+use chinthe_report::telemetry::{self, Metrics, Totals};
 use chinthe_wire::{backend_id, member_id, service_id};
 
 /// What the driver publishes. Readers on other threads get it without waiting for the driver.
@@ -354,6 +354,11 @@ impl StatusSource<'_> {
 }
 
 impl Snapshot {
+    /// What the node has counted until now.
+    pub(crate) fn totals(&self, counters: &Counters) -> Totals {
+        self.metrics.totals(&self.status_with_traffic(counters))
+    }
+
     /// The status with the proxy's counters of this moment.
     pub(crate) fn status_with_traffic(&self, counters: &Counters) -> Status {
         let mut status = self.status.clone();

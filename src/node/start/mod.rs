@@ -21,6 +21,7 @@ use crate::driver::health::Health;
 use crate::driver::network::Network;
 use crate::driver::{Driver, End, Inheritance};
 use crate::report::Reporter;
+use crate::report::event_history::EventHistory;
 use crate::services::forwarding::Forwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
@@ -146,12 +147,14 @@ fn run_daemon(
             drop(background);
             error.map_or(Ok(()), Err)
         }
-        End::Replaced(replaced) => replaced.finish_connections(&proxy, background).map_err(|_| {
-            Failure::new(
-                "an old daemon cuts its connections, because the new one has ended",
-                "the log shows why",
-            )
-        }),
+        End::Replaced(replaced, snapshot) => replaced
+            .finish_connections(&proxy, |counters| snapshot.totals(counters), background)
+            .map_err(|_| {
+                Failure::new(
+                    "an old daemon cuts its connections, because the new one has ended",
+                    "the log shows why",
+                )
+            }),
         End::Unused => Ok(()),
     };
     drop(proxy);
@@ -215,7 +218,11 @@ fn assemble(
     let report = Arc::new(move |report| sender.send(Notification::Health(report)));
     let health = Health::new(HealthChecks::start(report)?, config);
 
-    let report = Reporter::start(&node, Metrics::new(config, &config::hex(&digest)), tracing.clone())?;
+    let (history, events) = EventHistory::new(stream::unfold(log.take_events(), |mut events| async {
+        Some((events.as_mut()?.recv().await?, events))
+    }));
+    let report =
+        Reporter::start(&node, Metrics::new(config, &config::hex(&digest)), history, tracing.clone())?;
     let reload_requests = background::reload_requests();
     let daemon = AdminDaemon {
         launcher: Arc::clone(&launcher),
@@ -228,10 +235,6 @@ fn assemble(
         tracing,
         dropped: log.dropped(),
     };
-    let events = stream::unfold(log.take_events(), |mut events| async {
-        let record = events.as_mut()?.recv().await?;
-        Some((admin::NewEvent { time: record.at, fields: record.document() }, events))
-    });
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);
     let background = Background::start(Tasks {

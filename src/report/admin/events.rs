@@ -19,7 +19,8 @@ use serde_json::{Map, Value};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-const MAX_EVENTS: usize = 1000;
+/// A node stores this many events.
+pub const MAX_EVENTS: usize = 1000;
 /// The limit for each listener.
 const MAX_SUBSCRIBERS: usize = 32;
 /// After this time a browser connects again, in milliseconds.

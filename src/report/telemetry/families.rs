@@ -106,6 +106,36 @@ impl Families {
         series.map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value()).sum()
     }
 
+    /// Replaces each number of the counters and histograms, except those of the process. `change` gets a key that is the same
+    /// in all versions, and the number.
+    pub(super) fn change_counts(&mut self, mut change: impl FnMut(String, f64) -> f64) {
+        for (name, family) in self.0.iter_mut().filter(|(name, _)| !name.starts_with("process_")) {
+            let kind = family.get_field_type();
+            for metric in family.mut_metric() {
+                let key = || series_key(name, metric.get_label().iter().map(LabelPair::value));
+                if kind == MetricType::COUNTER {
+                    let mut counter = Counter::default();
+                    counter.set_value(change(key(), metric.get_counter().get_value()));
+                    metric.set_counter(counter);
+                } else if kind == MetricType::HISTOGRAM {
+                    let (key, mut histogram) = (key(), metric.get_histogram().clone());
+                    let mut buckets = histogram.get_bucket().to_vec();
+                    for bucket in &mut buckets {
+                        let count = change(
+                            format!("{key} {}", bucket.upper_bound()),
+                            bucket.cumulative_count() as f64,
+                        );
+                        bucket.set_cumulative_count(count as u64);
+                    }
+                    histogram.set_bucket(buckets);
+                    histogram.set_sample_sum(change(format!("{key} sum"), histogram.get_sample_sum()));
+                    histogram.set_sample_count(change(key, histogram.get_sample_count() as f64) as u64);
+                    metric.set_histogram(histogram);
+                }
+            }
+        }
+    }
+
     /// Removes the families for whose names `keep` is false.
     pub(super) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         self.0.retain(|name, _| keep(name));
@@ -115,6 +145,11 @@ impl Families {
     pub(super) fn into_vec(self) -> Vec<MetricFamily> {
         self.0.into_values().collect()
     }
+}
+
+/// The name of a series and the values of its labels.
+pub(super) fn series_key<'a>(name: &'a str, values: impl IntoIterator<Item = &'a str>) -> String {
+    std::iter::once(name).chain(values).collect::<Vec<_>>().join(" ")
 }
 
 /// Something that a metric can show.

@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::counters::{Counters, Names};
 use super::exposition::{Exemplars, MetricsFormat, encode};
-use super::families::{Families, Value as _};
+use super::families::{Families, Value as _, series_key};
 use super::trace_id::FailoverTrace;
 use super::{haproxy, keepalived, status_metrics};
 use crate::status::Status;
@@ -30,6 +30,9 @@ pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
 const HEALTH_CHECKS: [&str; 3] =
     ["chinthe_backend_up", "chinthe_backend_check_up", "chinthe_backend_disagreement"];
 
+/// The numbers of counters and histograms that are not zero, by series. An old daemon passes them to a new one.
+pub type Totals = BTreeMap<String, f64>;
+
 /// The metrics of this node. Clones share their counters.
 #[derive(Debug, Clone)]
 pub struct Metrics {
@@ -41,6 +44,8 @@ pub struct Metrics {
     exemplars: Arc<Exemplars>,
     /// Backends that are down, each with the time up to which its downtime has been counted.
     down: Arc<Mutex<BTreeMap<[String; 2], Instant>>>,
+    /// What earlier daemons have counted. The lock is held only to replace or to copy the pointer.
+    inherited: Arc<Mutex<Arc<Totals>>>,
     names: Names,
     options: config::Metrics,
     config_digest: String,
@@ -59,6 +64,7 @@ impl Metrics {
             registry,
             exemplars: Arc::default(),
             down: Arc::default(),
+            inherited: Arc::default(),
             names: Names::default(),
             options: config::Metrics::default(),
             config_digest: String::new(),
@@ -138,6 +144,12 @@ impl Metrics {
         }
     }
 
+    /// Sets the backends whose downtime this daemon counts from now on, each with its service's name and its own.
+    pub fn set_down(&self, backends: impl IntoIterator<Item = [String; 2]>) {
+        let down = backends.into_iter().map(|backend| (backend, Instant::now())).collect();
+        *self.down.lock().unwrap_or_else(PoisonError::into_inner) = down;
+    }
+
     /// Counts a health check: how long the answer took, or why it failed.
     pub fn backend_checked(&self, service: &str, backend: &str, outcome: Result<Duration, &'static str>) {
         let result = outcome.map_or_else(|reason| reason, |_| "success");
@@ -147,8 +159,54 @@ impl Metrics {
         }
     }
 
+    /// Adds what an earlier daemon has counted.
+    pub fn inherit(&self, totals: Totals) {
+        let mut sums = Totals::clone(&self.inherited());
+        for (key, count) in totals {
+            *sums.entry(key).or_default() += count;
+        }
+        *self.inherited.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(sums);
+    }
+
+    fn inherited(&self) -> Arc<Totals> {
+        Arc::clone(&self.inherited.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The connections to a service, or to one of its backends, that earlier daemons have counted.
+    pub fn inherited_connections(&self, service: &str, backend: Option<&str>) -> u64 {
+        let key = match backend {
+            Some(backend) => series_key("chinthe_backend_connections_total", [service, backend]),
+            None => series_key("chinthe_service_connections_total", [service]),
+        };
+        self.inherited().get(&key).map_or(0, |count| *count as u64)
+    }
+
+    /// What this daemon and the earlier ones have counted.
+    pub fn totals(&self, status: &Status) -> Totals {
+        let mut totals = Totals::new();
+        self.families(status).change_counts(|key, count| {
+            totals.extend((count > 0.0).then_some((key, count)));
+            count
+        });
+        totals
+    }
+
     /// All metrics as text, by name.
     pub fn render(&self, format: MetricsFormat, status: &Status) -> String {
+        let mut families = self.families(status);
+        let holds_vip = status.vips.is_empty() || status.vips.iter().any(|vip| vip.state == VipState::Active);
+        families.retain(|name| {
+            !name.starts_with("chinthe_backend_")
+                || match self.options.detail {
+                    Detail::Full => true,
+                    Detail::Holder => holds_vip || HEALTH_CHECKS.contains(&name),
+                    Detail::Aggregate => false,
+                }
+        });
+        encode(&families.into_vec(), format, &self.exemplars)
+    }
+
+    fn families(&self, status: &Status) -> Families {
         self.count_downtime();
         let mut families = Families::new(self.registry.gather());
         // The collector counts whole seconds only.
@@ -168,16 +226,11 @@ impl Metrics {
         if self.options.keepalived_compat {
             keepalived::add(&mut families, status, self);
         }
-        let holds_vip = status.vips.is_empty() || status.vips.iter().any(|vip| vip.state == VipState::Active);
-        families.retain(|name| {
-            !name.starts_with("chinthe_backend_")
-                || match self.options.detail {
-                    Detail::Full => true,
-                    Detail::Holder => holds_vip || HEALTH_CHECKS.contains(&name),
-                    Detail::Aggregate => false,
-                }
-        });
-        encode(&families.into_vec(), format, &self.exemplars)
+        let inherited = self.inherited();
+        if !inherited.is_empty() {
+            families.change_counts(|key, count| count + inherited.get(&key).unwrap_or(&0.0));
+        }
+        families
     }
 
     /// Adds the time since the last call to the downtime of the backends that are down.

@@ -35,7 +35,7 @@ pub mod trace_id;
 
 pub use event::{Event, VOCABULARY, milliseconds};
 pub use exposition::MetricsFormat;
-pub use metrics::{Metrics, VERSION};
+pub use metrics::{Metrics, Totals, VERSION};
 pub use record::Record;
 pub use spans::{Takeover, Tracing};
 pub use trace_id::FailoverTrace;
