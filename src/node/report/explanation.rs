@@ -255,7 +255,8 @@ impl Explainer<'_> {
                 "its kernel refuses the address, for example because IPv6 is switched off".to_owned()
             }
             Cause::ClientsUnreachable => {
-                format!("it reaches no other machine on its interface `{interface}`, but another node does")
+                let is_alone = self.core.members().alive_or_suspect(self.now).next().is_none();
+                status::describe_silent_network(interface, is_alone)
             }
             Cause::Isolated => "it reaches neither other nodes nor backends".to_owned(),
             Cause::AddressRemoved => {

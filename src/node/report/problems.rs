@@ -251,6 +251,7 @@ fn of_vip<'a>(
     holders.extend((shown.state == VipState::Active).then_some(identity.name.as_str()));
     let foreign_host = incidents.foreign_host(id, now).filter(|mac| !core.members().is_member_mac(id, *mac));
     let obstacle = core.obstacle_to(id, now);
+    let is_alone = core.members().alive_or_suspect(now).next().is_none();
     let found = [
         (shown.holder.is_some() && holders.len() > 1).then_some(Problem::VipConflict { vip, holders }),
         foreign_host.map(|mac| Problem::VipUsedElsewhere { vip, mac: mac_text(mac) }),
@@ -260,8 +261,11 @@ fn of_vip<'a>(
         guard.foreign_address(id).map(|address| Problem::VipAddressAdded { vip, address }),
         (!guard.knows_subnet(id)).then_some(Problem::SubnetUnknown { vip, interface }),
         incidents.notify_failures.get(&id).map(|(_, reason)| Problem::NotifyFailed { vip, reason }),
-        (obstacle == Some(Cause::ClientsUnreachable))
-            .then_some(Problem::ClientsUnreachable { vip, interface }),
+        (obstacle == Some(Cause::ClientsUnreachable)).then_some(Problem::ClientsUnreachable {
+            vip,
+            interface,
+            is_alone,
+        }),
     ];
     found.into_iter().flatten()
 }

@@ -29,7 +29,9 @@ pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
 pub use self::backend::{Backend, Endpoint};
 pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
-pub use self::problems::{InterfaceFault, Mismatch, Problem, ProblemKind, ProblemText, list};
+pub use self::problems::{
+    InterfaceFault, Mismatch, Problem, ProblemKind, ProblemText, describe_silent_network, list,
+};
 
 /// A node's view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -142,8 +142,8 @@ problems! {
         "Several nodes hold a VIP.";
     VipUsedElsewhere(vip: &'a str, mac: String) "vip_used_elsewhere" Degraded Node after 0 s:
         "A machine outside the cluster uses the address of a VIP.";
-    ClientsUnreachable(vip: &'a str, interface: &'a str) "clients_unreachable" Degraded Node after 1 s:
-        "A node does not reach the network of a VIP, but another node does.";
+    ClientsUnreachable(vip: &'a str, interface: &'a str, is_alone: bool) "clients_unreachable" Degraded Node after 1 s:
+        "A node does not reach the network of a VIP. Another node does, or the node has lost all others at the same time.";
     VipAddressAdded(vip: &'a str, address: &'a str) "vip_address_added" Degraded Node after 0 s:
         "Another program adds the address of a VIP to a node.";
     ServiceWithoutBackend(service: &'a Service, full: Vec<&'a str>) "service_without_backend" Degraded Node after 0 s:
@@ -256,10 +256,8 @@ impl Problem<'_> {
                             or a node whose messages do not arrive";
                 text(vip, format!("a machine outside the cluster uses the address of `{vip}`: {mac}"), hint)
             }
-            Self::ClientsUnreachable { vip, interface } => {
-                let reason = format!(
-                    "it reaches no other machine on its interface `{interface}`, but another node does"
-                );
+            Self::ClientsUnreachable { vip, interface, is_alone } => {
+                let reason = describe_silent_network(interface, is_alone);
                 let hint = "look at the switch port, the VLAN and the cable of this interface";
                 text(vip, format!("`{node}` can't hold `{vip}`: {reason}"), hint)
             }
@@ -538,6 +536,17 @@ fn reason_against_use(backend: &Backend, is_full: bool) -> (String, &'static str
         ),
     };
     (reason.to_owned(), hint)
+}
+
+/// Why a node counts as cut off from the clients. `is_alone`: it receives no other node.
+pub fn describe_silent_network(interface: &str, is_alone: bool) -> String {
+    if is_alone {
+        format!(
+            "it has lost the other nodes, and no machine answers its ARP or ND requests on `{interface}` any more"
+        )
+    } else {
+        format!("it reaches no other machine on its interface `{interface}`, but another node does")
+    }
 }
 
 /// What is wrong with an interface, and what to do.
