@@ -43,6 +43,8 @@ pub(crate) struct Incidents {
     full_backends: BTreeMap<BackendId, Time>,
     /// The last machine outside the cluster that has answered for each VIP.
     foreign_hosts: BTreeMap<VipId, (Mac, Time)>,
+    /// When a member last advertised each link-layer address.
+    member_macs: BTreeMap<Mac, Time>,
     /// When this node last asked for other machines with each VIP that it holds.
     probed: BTreeMap<VipId, Time>,
     /// When file descriptors or memory were last missing, and how often the proxy had noticed it until then.
@@ -205,6 +207,17 @@ impl Incidents {
         recent.map(|(address, refused)| (*address, refused.mismatch))
     }
 
+    /// Records the link-layer addresses that the members advertise now.
+    pub(crate) fn record_member_macs(&mut self, macs: impl Iterator<Item = Mac>, now: Time) {
+        self.member_macs.retain(|_, at| now.since(*at) < RECENT);
+        self.member_macs.extend(macs.map(|mac| (mac, now)));
+    }
+
+    /// Whether a member has advertised this link-layer address lately, for any VIP.
+    pub(crate) fn was_member_mac(&self, mac: Mac) -> bool {
+        self.member_macs.contains_key(&mac)
+    }
+
     /// Records that a machine outside the cluster has answered for a VIP.
     pub(crate) fn record_foreign_host(&mut self, vip: VipId, mac: Mac, now: Time) {
         self.foreign_hosts.insert(vip, (mac, now));
@@ -290,6 +303,17 @@ mod tests {
         incidents.next_probe(&vips, at(31));
         incidents.next_probe(&vips, at(32));
         assert_eq!(incidents.foreign_host(VipId(1), at(32)), None, "it has not answered the last question");
+    }
+
+    #[test]
+    fn a_link_layer_address_stays_a_members_for_ten_seconds() {
+        let (mac, mut incidents) = (Mac([2; 6]), Incidents::default());
+        incidents.record_member_macs([mac].into_iter(), at(1));
+        let is_known = [10, 11].map(|second| {
+            incidents.record_member_macs([].into_iter(), at(second));
+            incidents.was_member_mac(mac)
+        });
+        assert_eq!(is_known, [true, false]);
     }
 
     #[test]

@@ -32,7 +32,7 @@ use crate::setup::Node;
 use chinthe_config::Vip;
 use chinthe_core::{
     AdminState, Backend, BackendId, Claimant, Core, Input, Override, Service, Time, Verdict, VerdictChange,
-    VipId, VipInstance,
+    VipId, VipState,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
@@ -109,6 +109,9 @@ impl Reporter {
         let (counters, now) = (services.proxy.counters(), clock::now());
         self.incidents.count_shortages(counters.shortages, now);
         self.incidents.record_full_backends(&node.config, &counters, now);
+        let advertised =
+            core.members().alive_or_suspect(now).flat_map(|(_, member)| &member.advertisement().vips);
+        self.incidents.record_member_macs(advertised.map(|vip| vip.mac), now);
         let (failovers, incidents) = (&self.failovers, &self.incidents);
         let source = StatusSource { core, node, guard, cluster, services, failovers, incidents, now };
         let snapshot = source.snapshot(&self.metrics);
@@ -199,8 +202,12 @@ impl Reporter {
     }
 
     pub(crate) fn report_conflict(&mut self, id: VipId, by: Claimant, core: &Core) {
-        let Some(vip) = core.vip(id).map(VipInstance::name) else { return };
+        let Some((vip, state)) = core.vip(id).map(|vip| (vip.name(), vip.state())) else { return };
         let (source, by) = match by {
+            // A reload has removed the VIP from that member's configuration, and its guard is about to remove the address.
+            Claimant::Address(mac) if state != VipState::Active && self.incidents.was_member_mac(mac) => {
+                return;
+            }
             Claimant::Address(mac) => {
                 if !core.members().is_member_mac(id, mac) {
                     self.incidents.record_foreign_host(id, mac, clock::now());
