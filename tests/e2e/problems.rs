@@ -27,6 +27,9 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("problems::a_machine_outside_the_cluster_that_has_the_vip_is_named", a_foreign_machine),
     Test::inside("problems::messages_that_arrive_in_one_direction_only_are_reported", one_direction),
     Test::inside("problems::a_service_with_all_its_connections_in_use_is_full", a_full_service),
+    Test::inside("problems::a_backend_with_all_its_connections_in_use_is_full", a_full_backend),
+    Test::inside("problems::a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason", early_vacancy),
+    Test::inside("problems::status_and_page_of_a_backup_show_the_connections_of_the_holder", all_connections),
     Test::inside("problems::a_node_without_file_descriptors_reports_itself_and_no_backend", no_descriptors),
     Test::inside("problems::a_reload_that_one_node_refuses_is_reported_on_all", a_refused_reload),
 ];
@@ -153,6 +156,8 @@ fn another_secret(sandbox: Sandbox) -> Outcome {
             .arg(ha2.config());
     })?;
     await_problem(&lab, "ha1", "peer_refused", &["192.168.56.22", "another secret"])?;
+    let events = lab.node("ha1")?.command().arg("events").succeed()?;
+    assert!(events.lines().any(|line| line.contains("peer.refused") && line.contains("from=")), "{events}");
     await_problem(&lab, "ha2", "peer_refused", &["192.168.56.21", "another secret"])
 }
 
@@ -284,4 +289,54 @@ fn a_refused_reload(sandbox: Sandbox) -> Outcome {
     fs::write(ha2.config(), POST)?;
     ha2.reload()?;
     await_none(&scene.lab, &["ha1", "ha2"])
+}
+
+fn a_full_backend(sandbox: Sandbox) -> Outcome {
+    let service = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\ntimeout = { queue = '100ms' }\n\
+                   backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let (ha1, mut clients) = (scene.node("ha1")?, Vec::new());
+    let is_full = |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
+    Ok(scene.lab.wait_for("the status to name the limit", PATIENCE, || {
+        // The first client that is served keeps its connection.
+        if clients.len() < 200 {
+            clients.extend(ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:81")));
+        }
+        problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
+    })?)
+}
+
+fn early_vacancy(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha2 = scene.node("ha2")?;
+    await_none(&scene.lab, &["ha2"])?;
+    operate(ha2, &["drain", "--node", "ha2"])?;
+    scene.node("ha1")?.kill9_daemon()?;
+    let mut kinds = Vec::new();
+    scene.lab.wait_for("the VIP to be reported", PATIENCE, || {
+        kinds.extend(problems(ha2).unwrap_or_default().into_iter().map(|(kind, _)| kind));
+        kinds.iter().any(|kind| kind == "vip_without_holder")
+    })?;
+    assert!(kinds.iter().all(|kind| kind != "node_starting"), "{kinds:?}");
+    Ok(())
+}
+
+fn all_connections(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let shows = |open: usize| {
+        let text = ha2.command().arg("status").output().map(|output| output.stdout).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let rows = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let of_backends = rows.clone().filter(|row| row.len() > 6 && row[0].starts_with("web"));
+        of_backends.filter_map(|row| row[6].parse::<usize>().ok()).sum::<usize>() == open
+            && rows.into_iter().any(|row| row == ["myweb", &open.to_string()])
+            && ha2.get("/").is_ok_and(|page| page.contains(&format!("all nodes: <b>{open}</b> open")))
+    };
+    let connect = |_| ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:80"));
+    let clients = (0..3).map(connect).collect::<Result<Vec<_>, _>>()?;
+    lab.wait_for("ha2 to show three connections", PATIENCE, || shows(3))?;
+    drop(clients);
+    Ok(lab.wait_for("ha2 to show none", PATIENCE, || shows(0))?)
 }

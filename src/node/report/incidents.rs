@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use chinthe_config::Config;
 use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
 use chinthe_health::{CommandFailure, HealthCheckFailure};
-use chinthe_proxy::Source;
+use chinthe_proxy::{Counters, Source};
 use chinthe_report::status::{Mismatch, Peer, Problem};
 use chinthe_wire::seal::Reject;
 
@@ -38,8 +39,12 @@ pub(crate) struct Incidents {
     main_sources: BTreeMap<ServiceId, Option<Source>>,
     /// When a client of each service was last closed because no backend served it.
     turned_away: BTreeMap<ServiceId, Time>,
+    /// When each backend last had as many connections as it may have.
+    full_backends: BTreeMap<BackendId, Time>,
     /// The last machine outside the cluster that has answered for each VIP.
     foreign_hosts: BTreeMap<VipId, (Mac, Time)>,
+    /// When a member last advertised each link-layer address.
+    member_macs: BTreeMap<Mac, Time>,
     /// When this node last asked for other machines with each VIP that it holds.
     probed: BTreeMap<VipId, Time>,
     /// When file descriptors or memory were last missing, and how often the proxy had noticed it until then.
@@ -150,6 +155,22 @@ impl Incidents {
         self.turned_away.get(&service).is_some_and(|at| now.since(*at) < RECENT)
     }
 
+    /// Records which backends have as many connections as they may have.
+    pub(crate) fn record_full_backends(&mut self, config: &Config, counters: &Counters, now: Time) {
+        self.full_backends.retain(|_, at| now.since(*at) < 2 * RECENT);
+        for backend in config.services.iter().flat_map(|service| &service.backends) {
+            let active = counters.backends.get(&backend.id).map_or(0, |counted| counted.active);
+            if backend.max_connections.is_some_and(|limit| active >= limit as u64) {
+                self.full_backends.insert(backend.id, now);
+            }
+        }
+    }
+
+    /// Whether a backend may have been full when [a client was turned away](Self::turns_clients_away).
+    pub(crate) fn was_full(&self, backend: BackendId) -> bool {
+        self.full_backends.contains_key(&backend)
+    }
+
     /// Records that a service has reached a limit of connections. Returns whether the source is another one than before.
     pub(crate) fn record_main_source(&mut self, service: ServiceId, source: Option<Source>) -> bool {
         self.main_sources.insert(service, source) != Some(source)
@@ -184,6 +205,17 @@ impl Incidents {
             now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
         });
         recent.map(|(address, refused)| (*address, refused.mismatch))
+    }
+
+    /// Records the link-layer addresses that the members advertise now.
+    pub(crate) fn record_member_macs(&mut self, macs: impl Iterator<Item = Mac>, now: Time) {
+        self.member_macs.retain(|_, at| now.since(*at) < RECENT);
+        self.member_macs.extend(macs.map(|mac| (mac, now)));
+    }
+
+    /// Whether a member has advertised this link-layer address lately, for any VIP.
+    pub(crate) fn was_member_mac(&self, mac: Mac) -> bool {
+        self.member_macs.contains_key(&mac)
     }
 
     /// Records that a machine outside the cluster has answered for a VIP.
@@ -271,6 +303,17 @@ mod tests {
         incidents.next_probe(&vips, at(31));
         incidents.next_probe(&vips, at(32));
         assert_eq!(incidents.foreign_host(VipId(1), at(32)), None, "it has not answered the last question");
+    }
+
+    #[test]
+    fn a_link_layer_address_stays_a_members_for_ten_seconds() {
+        let (mac, mut incidents) = (Mac([2; 6]), Incidents::default());
+        incidents.record_member_macs([mac].into_iter(), at(1));
+        let is_known = [10, 11].map(|second| {
+            incidents.record_member_macs([].into_iter(), at(second));
+            incidents.was_member_mac(mac)
+        });
+        assert_eq!(is_known, [true, false]);
     }
 
     #[test]

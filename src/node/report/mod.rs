@@ -1,5 +1,6 @@
 //! What the node reports: status, problems, explanations, takeovers.
 
+pub(crate) mod event_history;
 mod explanation;
 pub(crate) mod failovers;
 pub(crate) mod forecast;
@@ -15,12 +16,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use self::event_history::EventHistory;
 use self::failovers::FailoverReport;
 use self::incidents::Incidents;
 use self::publisher::StatusPublisher;
 use self::snapshot::{StatusSource, mac_text};
 use self::systemd::Systemd;
 use self::throttle::Throttle;
+use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys::{self, wall_clock};
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
@@ -29,7 +32,7 @@ use crate::setup::Node;
 use chinthe_config::Vip;
 use chinthe_core::{
     AdminState, Backend, BackendId, Claimant, Core, Input, Override, Service, Time, Verdict, VerdictChange,
-    VipId, VipInstance,
+    VipId, VipState,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
@@ -40,26 +43,38 @@ use chinthe_wire::{member_id, seal};
 /// Turns what happens in the control loop into log lines, metrics, traces and the status.
 pub(crate) struct Reporter {
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) events: EventHistory,
     pub(crate) throttle: Throttle,
     pub(crate) incidents: Incidents,
     pub(crate) failovers: FailoverReport,
     pub(crate) status: StatusPublisher,
     pub(crate) systemd: Systemd,
+    connections: OwnConnections,
     pub(crate) started_at: Time,
+    /// The node has not yet been able to tell whether all is well.
+    is_starting: bool,
 }
 
 impl Reporter {
-    pub(crate) fn start(node: &Node, metrics: Metrics, tracing: Option<Tracing>) -> io::Result<Self> {
+    pub(crate) fn start(
+        node: &Node,
+        metrics: Metrics,
+        events: EventHistory,
+        tracing: Option<Tracing>,
+    ) -> io::Result<Self> {
         let metrics = Arc::new(metrics);
         let status = StatusPublisher::new(Arc::clone(&metrics));
         Ok(Self {
             metrics,
+            events,
             throttle: Throttle::default(),
             incidents: Incidents::default(),
             failovers: FailoverReport::new(&node.config, &node.identity, tracing),
             systemd: Systemd::start(status.subscribe())?,
             status,
+            connections: OwnConnections::default(),
             started_at: clock::now(),
+            is_starting: true,
         })
     }
 
@@ -93,11 +108,15 @@ impl Reporter {
     ) -> Vec<(String, String)> {
         let (counters, now) = (services.proxy.counters(), clock::now());
         self.incidents.count_shortages(counters.shortages, now);
-        let (failovers, incidents, started_at) = (&self.failovers, &self.incidents, self.started_at);
-        let source =
-            StatusSource { core, node, guard, cluster, services, failovers, incidents, started_at, now };
+        self.incidents.record_full_backends(&node.config, &counters, now);
+        let advertised =
+            core.members().alive_or_suspect(now).flat_map(|(_, member)| &member.advertisement().vips);
+        self.incidents.record_member_macs(advertised.map(|vip| vip.mac), now);
+        let (failovers, incidents) = (&self.failovers, &self.incidents);
+        let source = StatusSource { core, node, guard, cluster, services, failovers, incidents, now };
         let snapshot = source.snapshot(&self.metrics);
-        let found = problems::find(&source, &snapshot.status, &counters);
+        self.is_starting &= !problems::knows_cluster(&snapshot.status, now.since(self.started_at));
+        let found = problems::find(&source, &snapshot.status, &counters, self.is_starting);
         let problems = self.status.publish(snapshot, found, cluster.problems(core, now), core);
         if !is_stopping {
             self.status.report_problems(&problems);
@@ -105,6 +124,7 @@ impl Reporter {
         let takeovers = failovers.own_takeovers().map(|(vip, failover)| gossip_keys::failover(vip, failover));
         takeovers
             .chain(gossip_keys::problem_values(&problems))
+            .chain(self.connections.values(&counters, now))
             .chain([gossip_keys::secret_value(&guard.keyring.ids())])
             .collect()
     }
@@ -138,7 +158,12 @@ impl Reporter {
         self.metrics.counters.peer_messages.with([metric_label(channel), direction]).inc_by(count);
     }
 
-    pub(crate) fn report_rejected(&mut self, channel: seal::Channel, reason: seal::Reject) {
+    pub(crate) fn report_rejected(
+        &mut self,
+        channel: seal::Channel,
+        reason: seal::Reject,
+        from: Option<SocketAddr>,
+    ) {
         let labels = [metric_label(channel), reason.as_str()];
         self.metrics.counters.peer_messages_rejected.with(labels).inc();
         // The first datagram of each new peer is rejected with this reason.
@@ -147,7 +172,8 @@ impl Reporter {
         }
         let (channel, reason) = (channel.as_str(), reason.as_str());
         if let Some(more) = self.throttle.admit((channel, reason), clock::now()) {
-            Event::PeerRefused { channel, reason, more }.emit();
+            let from = from.map(|from| from.ip().to_string());
+            Event::PeerRefused { channel, reason, from: from.as_deref(), more }.emit();
         }
     }
 
@@ -176,8 +202,12 @@ impl Reporter {
     }
 
     pub(crate) fn report_conflict(&mut self, id: VipId, by: Claimant, core: &Core) {
-        let Some(vip) = core.vip(id).map(VipInstance::name) else { return };
+        let Some((vip, state)) = core.vip(id).map(|vip| (vip.name(), vip.state())) else { return };
         let (source, by) = match by {
+            // A reload has removed the VIP from that member's configuration, and its guard is about to remove the address.
+            Claimant::Address(mac) if state != VipState::Active && self.incidents.was_member_mac(mac) => {
+                return;
+            }
             Claimant::Address(mac) => {
                 if !core.members().is_member_mac(id, mac) {
                     self.incidents.record_foreign_host(id, mac, clock::now());

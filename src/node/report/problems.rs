@@ -1,6 +1,6 @@
 //! The problems of this moment: those that the parts of the node return, and those that follow from the core and the status.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::snapshot::{StatusSource, mac_text};
@@ -22,8 +22,18 @@ const DEAF_INTERVALS: u32 = 10;
 /// Clocks that differ by less than this are no problem: messages take some time, and time servers need some to adjust them.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 
+/// Whether a node that has run for this time can tell whether all is well.
+pub(crate) fn knows_cluster(status: &Status, since_start: Duration) -> bool {
+    status.ready && status.vips.iter().all(|vip| vip.holder.is_some()) || since_start >= START_TIME
+}
+
 /// All problems that this node sees, the most urgent first. `status` is the one of `source`.
-pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counters) -> Vec<ProblemText> {
+pub(crate) fn find(
+    source: &StatusSource<'_>,
+    status: &Status,
+    counters: &Counters,
+    is_starting: bool,
+) -> Vec<ProblemText> {
     let StatusSource { core, node: Node { config, .. }, now, .. } = *source;
     let mut found =
         source.incidents.problems(|address| source.cluster.expected_nodes.peer(address, config), now);
@@ -31,10 +41,7 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
     found.extend(source.guard.problems());
     found.extend(missing_nodes(status, &found));
     found.extend(in_status(status, config));
-    let knows_cluster = status.ready && status.vips.iter().all(|vip| vip.holder.is_some());
-    if !knows_cluster && now.since(source.started_at) < START_TIME {
-        found.push(Problem::NodeStarting {});
-    }
+    found.extend(is_starting.then_some(Problem::NodeStarting {}));
     for (index, check) in status.checks.iter().enumerate().filter(|(_, check)| check.health == Verdict::Down)
     {
         let passes_elsewhere = config.checks[index].passes_on_one
@@ -43,7 +50,7 @@ pub(crate) fn find(source: &StatusSource<'_>, status: &Status, counters: &Counte
                     && core.members().get(*member).is_some_and(|member| member.is_present(now))
             });
         if !passes_elsewhere && !is_harmless(config, index, core.check_result(check_id(&check.name))) {
-            found.push(Problem::CheckFails { check });
+            found.push(Problem::CheckFails { check, kind: &config.checks[index].kind });
         }
     }
     for (_, member) in core.members().alive_or_suspect(now) {
@@ -80,7 +87,7 @@ fn missing_nodes<'a>(status: &'a Status, found: &[Problem<'_>]) -> Vec<Problem<'
 }
 
 /// The problems that follow from the status and the configuration alone.
-fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
+fn in_status<'a>(status: &'a Status, config: &'a Config) -> Vec<Problem<'a>> {
     let mut found = Vec::new();
     if !status.ready {
         let unmet = status.conditions.iter().filter(|(_, met)| !met).map(|(name, _)| name.as_str());
@@ -95,7 +102,9 @@ fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
             (_, [used, others @ ..]) if member.own && !others.is_empty() => {
                 found.push(Problem::SecretChanges { used: *used, others });
             }
-            (MemberState::Dead, _) => found.push(Problem::MemberLost { member: &member.name }),
+            (MemberState::Dead, _) if !status.removed_members.contains(&member.name) => {
+                found.push(Problem::MemberLost { member: &member.name });
+            }
             // A few lost packets make a member suspect.
             (MemberState::Alive | MemberState::Suspect, _) if Some(&member.config) != own_config => {
                 found.push(Problem::ConfigurationDiffers { member: &member.name });
@@ -103,6 +112,7 @@ fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
             _ => {}
         }
     }
+    found.extend(unknown_nodes(status, config));
     for vip in &status.vips {
         found.extend(vip.holder.is_none().then_some(Problem::VipWithoutHolder { vip }));
         let delayed = vip.damped.keys().filter(|member| would_move_to(vip, member));
@@ -113,6 +123,36 @@ fn in_status<'a>(status: &'a Status, config: &Config) -> Vec<Problem<'a>> {
         found.extend(backends.filter_map(|(backend, configured)| of_backend(service, backend, configured)));
     }
     found
+}
+
+/// The names in options that no node has, each with the first such option. Such a name is probably meant for a member that the
+/// option doesn't name, unless a node is missing.
+fn unknown_nodes<'a>(status: &Status, config: &'a Config) -> Vec<Problem<'a>> {
+    let mut options =
+        vec![("`cluster.witness`".to_owned(), config.cluster.witness.iter().collect::<Vec<_>>())];
+    for vip in &config.vips {
+        let tables: [(_, Vec<_>); 4] = [
+            ("priority", vip.priority.nodes.keys().collect()),
+            ("interface", vip.interface.nodes.keys().collect()),
+            ("preempt", vip.preempt.nodes.keys().collect()),
+            ("preempt_delay", vip.preempt_delay.nodes.keys().collect()),
+        ];
+        options.extend(tables.map(|(option, names)| (format!("`{option}` of `{}`", vip.name), names)));
+    }
+    let is_known = |name: &String| {
+        config.cluster.nodes.contains_key(name) || status.members.iter().any(|member| member.name == *name)
+    };
+    let mut unknown = BTreeMap::new();
+    for (option, names) in options {
+        if status.missing_nodes.is_empty()
+            && status.members.iter().any(|member| !names.contains(&&member.name))
+        {
+            for name in names.into_iter().filter(|name| !is_known(name)) {
+                unknown.entry(name).or_insert_with(|| option.clone());
+            }
+        }
+    }
+    unknown.into_iter().map(|(name, option)| Problem::NodeUnknown { name, option }).collect()
 }
 
 /// Whether a member would get the VIP back if it had not lost it repeatedly.
@@ -211,6 +251,7 @@ fn of_vip<'a>(
     holders.extend((shown.state == VipState::Active).then_some(identity.name.as_str()));
     let foreign_host = incidents.foreign_host(id, now).filter(|mac| !core.members().is_member_mac(id, *mac));
     let obstacle = core.obstacle_to(id, now);
+    let is_alone = core.members().alive_or_suspect(now).next().is_none();
     let found = [
         (shown.holder.is_some() && holders.len() > 1).then_some(Problem::VipConflict { vip, holders }),
         foreign_host.map(|mac| Problem::VipUsedElsewhere { vip, mac: mac_text(mac) }),
@@ -220,8 +261,11 @@ fn of_vip<'a>(
         guard.foreign_address(id).map(|address| Problem::VipAddressAdded { vip, address }),
         (!guard.knows_subnet(id)).then_some(Problem::SubnetUnknown { vip, interface }),
         incidents.notify_failures.get(&id).map(|(_, reason)| Problem::NotifyFailed { vip, reason }),
-        (obstacle == Some(Cause::ClientsUnreachable))
-            .then_some(Problem::ClientsUnreachable { vip, interface }),
+        (obstacle == Some(Cause::ClientsUnreachable)).then_some(Problem::ClientsUnreachable {
+            vip,
+            interface,
+            is_alone,
+        }),
     ];
     found.into_iter().flatten()
 }
@@ -250,14 +294,19 @@ fn of_service<'a>(
     let is_unserved =
         (!is_served && health.is_healthy().is_some()) || source.incidents.turns_clients_away(id, source.now);
     let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
-    let is_full = is_at_limit(counters.proxied, counters.connections_limit)
+    let is_node_full = is_at_limit(counters.proxied, counters.connections_limit);
+    let is_full = is_node_full
         || counters.services.get(&id).is_some_and(|counted| {
             counted.full_workers > 0 || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
         });
     let main_source = source.incidents.main_source(id).map(|source| source.to_string());
+    let backends = service.backends.iter().zip(health.backends());
+    let full = backends.filter(|(_, backend)| source.incidents.was_full(backend.id()));
+    let full = full.map(|(shown, _)| shown.name.as_str()).collect();
+    let is_own_limit = service.connections_limit.is_some() && !is_node_full;
     let found = [
-        is_unserved.then_some(Problem::ServiceWithoutBackend { service }),
-        is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source }),
+        is_unserved.then_some(Problem::ServiceWithoutBackend { service, full }),
+        is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source, is_own_limit }),
     ];
     found.into_iter().flatten()
 }
@@ -380,6 +429,20 @@ mod tests {
     }
 
     #[test]
+    fn a_priority_for_a_name_that_no_node_has_is_a_note_if_a_member_has_none() {
+        let (mut config, ..) = example::node();
+        let mut unknown = |names: &[&str]| -> Vec<String> {
+            config.vips[0].priority.nodes = names.iter().map(|name| ((*name).to_owned(), 101)).collect();
+            unknown_nodes(&pair(), &config).into_iter().map(message).collect()
+        };
+        assert_eq!(
+            unknown(&["ha1", "backup"]),
+            ["no node is called `backup`, so its entry in `priority` of `vi_1` has no effect"]
+        );
+        assert_eq!(unknown(&["ha1", "ha2", "ha9"]), [""; 0], "that node may come later");
+    }
+
+    #[test]
     fn a_missing_majority_is_a_problem() {
         let mut status = pair();
         let majority = |present| Some(Majority { expected_nodes: 3, needed: 2, present });
@@ -421,23 +484,27 @@ mod tests {
         })
         .into();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service })],
+            [message(Problem::ServiceWithoutBackend { service, full: Vec::new() })],
             [
                 "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance, `web3` has the weight 0"
             ]
         );
         service.backends.clear();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service })],
+            [message(Problem::ServiceWithoutBackend { service, full: Vec::new() })],
             ["no backend of `myweb` is usable: it has none"]
         );
     }
 
     #[test]
     fn a_check_that_fails_is_a_problem_unless_it_is_tracked_in_reverse() {
+        let kind = &config::CheckKind::Command(vec!["false".into()]);
         let check =
             &Check { name: "disk".into(), health: Verdict::Down, reason: Some("exit status 1".into()) };
-        assert_eq!(message(Problem::CheckFails { check }), "check `disk` fails on `ha1`: exit status 1");
+        assert_eq!(
+            message(Problem::CheckFails { check, kind }),
+            "check `disk` fails on `ha1`: exit status 1"
+        );
         let (mut config, ..) = example::node();
         let failed = CheckResult { verdict: Verdict::Down, number: None };
         config.vips[0].track.truncate(1);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use strum::VariantArray;
 
+use crate::cluster::connections::Connections;
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::explanation::Explainer;
@@ -27,7 +28,7 @@ use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target
 use chinthe_report::status::{
     self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
 };
-use chinthe_report::telemetry::{self, Metrics};
+use chinthe_report::telemetry::{self, Metrics, Totals};
 use chinthe_wire::{backend_id, member_id, service_id};
 
 /// What the driver publishes. Readers on other threads get it without waiting for the driver.
@@ -52,22 +53,50 @@ pub(crate) struct StatusSource<'a> {
     pub(crate) services: &'a Services,
     pub(crate) failovers: &'a FailoverReport,
     pub(crate) incidents: &'a Incidents,
-    pub(crate) started_at: Time,
     pub(crate) now: Time,
 }
 
 impl StatusSource<'_> {
     /// A snapshot without problems.
     pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
-        let (overrides, targets) =
-            (overrides(self.core, &self.node.identity, self.now), self.cluster.scrape_targets.addresses());
-        Snapshot { status: self.status(&overrides), overrides, targets, metrics: Arc::clone(metrics) }
+        let overrides = overrides(self.core, &self.node.identity, self.now);
+        let edits = &self.cluster.expected_nodes.edits;
+        let targets = self.cluster.scrape_targets.addresses(|address| edits.is_removed(address));
+        let mut status = self.status(&overrides);
+        status.nodes_up = self.nodes_up(&status, targets.keys());
+        Snapshot { status, overrides, targets, metrics: Arc::clone(metrics) }
+    }
+
+    /// The nodes that should run. `targets` has those that the core has forgotten since their death.
+    fn nodes_up<'a>(
+        &self,
+        status: &'a Status,
+        targets: impl Iterator<Item = &'a String>,
+    ) -> BTreeMap<String, bool> {
+        let edits = &self.cluster.expected_nodes.edits;
+        let missing = status.missing_nodes.iter().filter(|peer| !edits.is_added(peer));
+        let mut nodes: BTreeMap<_, _> = targets.map(|name| (name.clone(), false)).collect();
+        // A seed has no node's name, so it may be one of the targets.
+        let has_dead_target = nodes.keys().any(|name| status.members.iter().all(|known| known.name != *name));
+        let missing = missing
+            .filter(|peer| !has_dead_target || self.node.config.cluster.nodes.contains_key(&peer.name));
+        nodes.extend(missing.map(|peer| (peer.name.clone(), false)));
+        for member in &status.members {
+            if member.state == MemberState::Left || status.removed_members.contains(&member.name) {
+                nodes.remove(&member.name);
+            } else {
+                nodes.insert(member.name.clone(), member.state != MemberState::Dead);
+            }
+        }
+        nodes
     }
 
     /// The status without traffic.
     fn status(&self, overrides: &OverrideList) -> Status {
         let Self { core, node: Node { config, identity, .. }, now, .. } = *self;
         let cluster = &config.cluster;
+        let edits = &self.cluster.expected_nodes.edits;
+        let removed = core.members().iter().filter(|(_, member)| edits.is_removed(member.address()));
         let named_members = cluster.nodes.len().max(cluster.seeds.len());
         Status {
             cluster: cluster.name.clone(),
@@ -97,6 +126,8 @@ impl StatusSource<'_> {
             ],
             expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
+            removed_members: removed.map(|(_, member)| member.name().to_owned()).collect(),
+            nodes_up: BTreeMap::new(),
             proxy: ProxyTraffic::default(),
             daemon: DaemonCounters::default(),
         }
@@ -246,7 +277,8 @@ impl StatusSource<'_> {
     }
 
     fn services(&self) -> Vec<status::Service> {
-        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service));
+        let others = self.cluster.connections(self.core, self.now);
+        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service, &others));
         let disabled = self.node.config.disabled_services.iter().map(|name| status::Service {
             name: name.clone(),
             enabled: false,
@@ -255,7 +287,8 @@ impl StatusSource<'_> {
         enabled.chain(disabled).collect()
     }
 
-    fn service(&self, index: usize) -> status::Service {
+    fn service(&self, index: usize, others: &Connections) -> status::Service {
+        let elsewhere = |id: u64| others.get(&id).copied().unwrap_or_default();
         let (service, health) = (&self.node.config.services[index], &self.core.services()[index]);
         let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
             // Ignore the views of members that are gone.
@@ -279,6 +312,7 @@ impl StatusSource<'_> {
                 views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
                 weight: health.weight().unwrap_or(configured.weight),
                 usable: health.is_usable(),
+                connections_elsewhere: elsewhere(configured.id.0).0,
                 ..status::Backend::default()
             }
         });
@@ -286,6 +320,8 @@ impl StatusSource<'_> {
             name: service.name.clone(),
             enabled: true,
             backends: backends.collect(),
+            connections_elsewhere: elsewhere(service.id.0).0,
+            total_elsewhere: elsewhere(service.id.0).1,
             up: health.is_healthy() == Some(true),
             connections_limit: service.max_connections.map(|limit| limit as u64),
             ..status::Service::default()
@@ -318,6 +354,11 @@ impl StatusSource<'_> {
 }
 
 impl Snapshot {
+    /// What the node has counted until now.
+    pub(crate) fn totals(&self, counters: &Counters) -> Totals {
+        self.metrics.totals(&self.status_with_traffic(counters))
+    }
+
     /// The status with the proxy's counters of this moment.
     pub(crate) fn status_with_traffic(&self, counters: &Counters) -> Status {
         let mut status = self.status.clone();

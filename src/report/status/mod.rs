@@ -29,7 +29,9 @@ pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
 pub use self::backend::{Backend, Endpoint};
 pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
-pub use self::problems::{InterfaceFault, Mismatch, Problem, ProblemKind, ProblemText};
+pub use self::problems::{
+    InterfaceFault, Mismatch, Problem, ProblemKind, ProblemText, describe_silent_network, list,
+};
 
 /// A node's view of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -76,6 +78,12 @@ pub struct Status {
     /// Nodes that the configuration names, and from which nothing arrives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
+    /// The members that an operator has removed from the configuration after their end.
+    #[serde(skip)]
+    pub removed_members: Vec<String>,
+    /// The nodes that should run, by name, each with whether it is alive.
+    #[serde(skip)]
+    pub nodes_up: BTreeMap<String, bool>,
     /// The proxy as a whole.
     #[serde(skip)]
     pub proxy: ProxyTraffic,
@@ -270,6 +278,9 @@ pub struct Explanation {
     /// The holder is about to hand the VIP to the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_over: bool,
+    /// The node waits, because another machine answers for the address.
+    #[serde(skip)]
+    pub is_address_answered: bool,
 }
 
 /// What a tracked service or check adds to a node's priority.
@@ -305,6 +316,12 @@ pub struct Service {
     /// Clients' connections that this node has accepted since its start; absent while the proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
+    /// Clients' connections that are open on the other nodes. This number is about two seconds old.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub connections_elsewhere: u64,
+    /// Clients' connections that the other nodes have accepted.
+    #[serde(skip)]
+    pub total_elsewhere: u64,
     /// The service's backends, in the configuration's order.
     pub backends: Vec<Backend>,
     /// Whether this node can serve it: it listens, and a backend is usable.
@@ -316,6 +333,18 @@ pub struct Service {
     /// The service's traffic through this node.
     #[serde(skip)]
     pub traffic: ServiceTraffic,
+}
+
+impl Service {
+    /// Clients' connections that are open on all nodes.
+    pub fn cluster_connections(&self) -> u64 {
+        self.connections_active.saturating_add(self.connections_elsewhere)
+    }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 fn enabled() -> bool {

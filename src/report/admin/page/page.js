@@ -4,6 +4,7 @@
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 4000;
 const PLOT_SECONDS = 120;
+const RATE_SAMPLES = 5; // the other nodes' numbers arrive in steps of about a second
 const RESULT_MS = 8000; // a success message disappears after this time; an error stays
 const root = document.documentElement;
 const byId = (id) => document.getElementById(id);
@@ -42,6 +43,7 @@ async function refresh() {
     const answer = await fetch('/', { cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
     if (!answer.ok) throw new Error(answer.statusText);
     const fresh = new DOMParser().parseFromString(await answer.text(), 'text/html');
+    for (const { id } of document.querySelectorAll('details[open]')) fresh.getElementById(id)?.setAttribute('open', '');
     update(document.querySelector('main'), fresh.querySelector('main'));
     if (document.title !== fresh.title) document.title = fresh.title;
     lastAnswer = new Date();
@@ -79,15 +81,15 @@ function drawPlots() {
   for (const svg of document.querySelectorAll('svg[data-total]')) {
     const points = samples.get(svg.dataset.plot) ?? [];
     const total = Number(svg.dataset.total);
-    if (points.length && points.at(-1).total > total) points.length = 0; // the node has restarted
+    if (points.length && points.at(-1).total > total) points.length = 0; // a node has ended or restarted
     if (!points.length || now - points.at(-1).time > 0.9) points.push({ time: now, total });
     while (points.length && now - points[0].time > PLOT_SECONDS) points.shift();
     samples.set(svg.dataset.plot, points);
     if (points.length < 2) continue;
-    const rates = points.slice(1).map((point, index) => ({
-      time: point.time,
-      rate: (point.total - points[index].total) / (point.time - points[index].time),
-    }));
+    const rates = points.slice(1).map((point, index) => {
+      const before = points[Math.max(0, index + 1 - RATE_SAMPLES)];
+      return { time: point.time, rate: (point.total - before.total) / (point.time - before.time) };
+    });
     const max = Math.max(1, ...rates.map(({ rate }) => rate));
     const line = rates.map(({ time, rate }) =>
       `${(PLOT_SECONDS - (now - time)).toFixed(1)},${(23 - (22 * rate) / max).toFixed(1)}`).join(' ');

@@ -37,6 +37,7 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
     report(&mut status, [Problem::VipWithoutHolder { vip }]);
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
+    assert!(page.find("holds it") < page.find("class=\"degraded\""), "{page}");
     assert!(page.contains("<title>! vi_1 on no node · myweb</title>"), "{page}");
 }
 
@@ -89,6 +90,20 @@ fn names_and_values_from_other_nodes_are_escaped() {
     let page = render_with(&status, &OverrideList::default(), &[Rc::new(Event { id: 7, fields })]);
     assert!(!page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""), "{page}");
     assert!(page.contains("&lt;img src=x onerror=alert(1)&gt;&quot;"), "{page}");
+}
+
+#[test]
+fn an_event_is_a_sentence_and_has_its_fields_on_request() {
+    let mut fields = Map::from_iter(
+        [("event", "vip.moved"), ("vip", "vi_1"), ("to", "ha2")]
+            .map(|(key, value)| (key.to_owned(), value.into())),
+    );
+    let html = |fields: &Map<_, _>| event(&Event { id: 7, fields: fields.clone() }).into_string();
+    let first = html(&fields);
+    let sentence = "<strong>vi_1</strong> has moved to <strong>ha2</strong>.</summary><code>vip.moved</code>";
+    assert!(first.contains(sentence) && first.contains("<i>to=</i>ha2"), "{first}");
+    fields.insert("from".into(), "ha1".into());
+    assert!(html(&fields).contains("has moved from <strong>ha1</strong> to"));
 }
 
 #[test]
