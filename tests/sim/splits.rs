@@ -87,6 +87,20 @@ fn a_holder_that_sends_but_receives_nothing_is_replaced() {
 }
 
 #[test]
+fn a_node_that_received_the_holder_after_it_lost_its_neighbours_takes_over() {
+    let common = Common { watches_neighbours: true, ..Common::defaults(false) };
+    let mut world = nodes(2, 1, &Node::plain(0), &common);
+    (0..2).for_each(|machine| world.start(machine));
+    world.run_to(world.now + SECOND * 5);
+    (0..2).for_each(|machine| world.inject(&Fault::Neighbours { machine, reached: true }));
+    world.inject(&Fault::Neighbours { machine: 0, reached: false });
+    world.inject_for(&Fault::Neighbours { machine: 1, reached: false }, SECOND * 2);
+    assert_eq!(holders(&world), [0]);
+    world.inject_for(&Fault::PowerOff(0), SECOND * 4);
+    assert_eq!(holders(&world), [1]);
+}
+
+#[test]
 fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
     for service in [Some(2), None] {
         let common = Common { backends: 1, rise: 2, check_interval: Some(SECOND), ..Common::defaults(false) };

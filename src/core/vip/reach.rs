@@ -55,7 +55,7 @@ pub(crate) struct Reach {
     neighbours: Comparison,
     /// A machine on the VIP's network that this node reaches. Members don't count.
     pub(super) neighbour: Option<IpAddr>,
-    /// Since when no such machine answers any more.
+    /// Since when no such machine answers any more, if no peer was received since.
     neighbours_lost_at: Option<Time>,
     /// The peers were lost together with these machines.
     #[serde(skip)]
@@ -193,6 +193,9 @@ impl Reach {
         // On networks that don't answer probes, a silent neighbour shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
         let of_others = if is_missing { context.members.neighbour(vip.id, now) } else { None };
+        // A later message of a peer shows that no failure of this node's port has caused the loss.
+        self.neighbours_lost_at
+            .take_if(|at| context.members.iter().any(|(_, peer)| peer.advertised_at() > *at));
         let lost_at = self.neighbours_lost_at.filter(|_| is_missing);
         self.is_cut_off = lost_at.is_some_and(|at| context.node.readiness.has_lost_peers_around(at));
         self.neighbours.update(of_others.is_some(), NEIGHBOURS_DELAY, now);
