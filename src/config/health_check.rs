@@ -43,6 +43,10 @@ pub struct HealthCheck {
     pub agent: Option<AgentCheck>,
     /// The HTTP status with which a backend asks for no new connections.
     pub drain_status: Option<u16>,
+    /// How many bytes of an answer the steps compare; `None` for the default.
+    pub max_bytes: Option<usize>,
+    /// Whether malformed HTTP fails, and an agent's share is rounded to a whole weight.
+    pub is_strict: bool,
     /// Whether the check is meant to succeed on one node only.
     pub passes_on_one: bool,
     /// How long the share of a backend grows after it is up again; zero for not at all.
@@ -171,6 +175,7 @@ const ONLY_FOR: &[(&Setting, &[CheckType])] = {
         (key::SERVICE_CHECK_STATUS.setting, &[Http]),
         (key::SERVICE_CHECK_DRAIN_STATUS.setting, &[Http]),
         (key::SERVICE_CHECK_BODY.setting, &[Http]),
+        (key::SERVICE_CHECK_MAX_BYTES.setting, &[Http, Tcp]),
         (key::SERVICE_CHECK_TLS.setting, &[Http, Tcp, TlsHello, Redis, Smtp, Mysql, Postgres]),
         (key::SERVICE_CHECK_SERVER_NAME.setting, STREAM),
         (key::SERVICE_CHECK_ALPN.setting, STREAM),
@@ -264,6 +269,8 @@ fn without_times(options: &Options<'_>, interval: Duration, findings: &mut Findi
         tls: tls_options(options, &kind, findings),
         agent: agent(options, agent_port, interval, findings),
         drain_status: options.get(key::SERVICE_CHECK_DRAIN_STATUS),
+        max_bytes: options.get(key::SERVICE_CHECK_MAX_BYTES),
+        is_strict: options.get(key::SERVICE_CHECK_STRICT).unwrap_or(false),
         passes_on_one: options.get(key::SERVICE_CHECK_PASSES_ON) == Some(PassesOn::One),
         kind,
         ..HealthCheck::default()

@@ -489,7 +489,11 @@ settings! {
     SERVICE_CHECK_DRAIN_STATUS: Option<u16> = "service.check.drain_status", Kind::Integer(100, 999), Commented("404"), Reload,
         "http: a backend that answers with this status stays up, and gets no new connections. One that is down stays down.";
     SERVICE_CHECK_BODY: Option<String> = "service.check.body", Kind::Text, Commented("\"ready\""), Reload,
-        "http: a regular expression that must match a part of the answer's first 64 KiB.";
+        "http: a regular expression that must match a part of the answer's body.";
+    SERVICE_CHECK_MAX_BYTES: Option<usize> = "service.check.max_bytes", Kind::Integer(1024, 16_777_216), Commented("1048576"), Reload,
+        "tcp, http: how many bytes of an answer are compared, with the header of HTTP. Default: 65536 for HTTP without `strict`, else 16384.";
+    SERVICE_CHECK_STRICT: Option<bool> = "service.check.strict", Kind::Flag, Commented("true"), Reload,
+        "Read answers as HAProxy does. Malformed HTTP fails the check. An agent's share is rounded down to a whole weight of at most 256, so 50% of the weight 1 is 0. Default: false.";
     SERVICE_CHECK_TLS: Option<bool> = "service.check.tls", Kind::Flag, Commented("true"), Reload,
         "Speak TLS 1.2 or 1.3: from the first byte, or with mysql and postgres after their request for it. The server's certificate is not verified. Default: false.";
     SERVICE_CHECK_SERVER_NAME: Option<String> = "service.check.server_name", Kind::Text, Commented("\"www.example.net\""), Reload,

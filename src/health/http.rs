@@ -1,16 +1,14 @@
 //! HTTP/1 for health checks: the request, and a reader of answers that accepts what haproxy or keepalived accept.
 //!
 //! A library for clients refuses answers that real health endpoints send: before the request, with a wrong length, or without
-//! an orderly end.
+//! an orderly end. keepalived reads only the status, and haproxy refuses malformed answers. So the reader accepts and marks those.
 
 use std::task::Poll;
 
 use chinthe_config::HttpCheck;
 
-/// The part of the body that is compared, in bytes.
-const LONGEST_BODY: usize = 64 * 1024;
-/// The part of an answer that is read, in bytes.
-pub(super) const LONGEST_ANSWER: usize = 2 * LONGEST_BODY;
+/// The part of an answer that is compared by default, in bytes.
+pub(super) const LONGEST_ANSWER: usize = 64 * 1024;
 
 /// The bytes of the request. `host` is the value of the `Host` header.
 pub(super) fn request(HttpCheck { method, path, request, .. }: &HttpCheck, host: &str) -> Vec<u8> {
@@ -40,66 +38,119 @@ pub(super) fn without_port(host: &str) -> &str {
 pub(super) struct Answer<'a> {
     pub(super) status: u16,
     /// Names and values, without spaces around them.
-    pub(super) headers: Vec<(&'a [u8], &'a [u8])>,
+    pub(super) headers: Vec<(&'a [u8], Vec<u8>)>,
     /// As much of the body as has arrived, without the framing of chunks.
     pub(super) body: Vec<u8>,
     /// Whether the body has ended by its own framing.
     pub(super) is_whole: bool,
+    /// The first part for which haproxy refuses the answer.
+    pub(super) malformed: Option<&'static str>,
 }
 
 impl<'a> Answer<'a> {
     /// Reads the bytes that have arrived (RFC 9112). `None` if they are not HTTP. `is_head`: the request's method was `HEAD`.
-    pub(super) fn read(bytes: &'a [u8], is_head: bool) -> Poll<Option<Self>> {
-        let mut bytes = bytes.trim_ascii_start();
-        if !b"HTTP/".starts_with(&bytes[..bytes.len().min(5)]) {
+    pub(super) fn read(all: &'a [u8], is_head: bool) -> Poll<Option<Self>> {
+        let mut bytes = all.trim_ascii_start();
+        let has_leading_space = all[..all.len() - bytes.len()].iter().any(|byte| !b"\r\n".contains(byte));
+        // Media servers are checked with the same requests.
+        if ![b"HTTP/", b"RTSP/"].iter().any(|name| name.starts_with(&bytes[..bytes.len().min(5)])) {
             return Poll::Ready(None);
         }
         let Some(first) = take_line(&mut bytes) else { return Poll::Pending };
-        let code = first.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).nth(1);
-        let Some(status @ 100..1000) = code.and_then(|code| number(code, 10)) else {
-            return Poll::Ready(None);
-        };
-        let mut answer =
-            Self { status: status as u16, headers: Vec::new(), body: Vec::new(), is_whole: true };
+        let mut words = first.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let (version, code) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let Some(status @ 100..1000) = number(code, 10) else { return Poll::Ready(None) };
+        let (headers, body) = (Vec::new(), Vec::new());
+        let mut answer = Self { status: status as u16, headers, body, is_whole: true, malformed: None };
+        let is_version = matches!(version, [_, _, _, _, b'/', b'0'..=b'9', b'.', b'0'..=b'9']);
+        answer.require(is_version && !has_leading_space && !first.contains(&b'\r'), "status line");
         loop {
-            let Some(line) = take_line(&mut bytes) else { return Poll::Pending };
-            if line.is_empty() {
-                break;
+            match take_line(&mut bytes) {
+                None => return Poll::Pending,
+                Some([]) => break,
+                Some(line) => answer.add_header(line),
             }
-            let colon = line.iter().position(|byte| *byte == b':');
-            answer.headers.extend(colon.map(|at| (line[..at].trim_ascii(), line[at + 1..].trim_ascii())));
         }
+        let framing = answer.read_framing();
         // For haproxy's checks, an informational status is the answer, too.
         if !is_head && !matches!(status, ..200 | 204 | 304) {
-            answer.read_body(bytes);
+            answer.read_body(framing, bytes);
         }
         Poll::Ready(Some(answer))
     }
 
-    fn read_body(&mut self, mut bytes: &[u8]) {
-        let header = |wanted: &[u8]| {
-            self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
+    fn require(&mut self, is_valid: bool, part: &'static str) {
+        self.malformed = self.malformed.or((!is_valid).then_some(part));
+    }
+
+    fn add_header(&mut self, line: &'a [u8]) {
+        /// haproxy's limits.
+        const MOST_HEADERS: usize = 100;
+        const LONGEST_NAME: usize = 255;
+        let is_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte);
+        let is_valid = match (line, self.headers.last_mut(), line.iter().position(|byte| *byte == b':')) {
+            // The line continues the previous one (RFC 9112 section 5.2).
+            ([b' ' | b'\t', ..], Some((_, value)), _) => {
+                *value = [&value[..], b"  ", line].concat().trim_ascii().to_vec();
+                true
+            }
+            (_, _, Some(colon)) => {
+                self.headers.push((line[..colon].trim_ascii(), line[colon + 1..].trim_ascii().to_vec()));
+                (1..=LONGEST_NAME).contains(&colon) && line[..colon].iter().all(is_token)
+            }
+            (_, _, None) => false,
         };
-        let length = header(b"content-length").and_then(|length| number(length, 10));
-        if header(b"transfer-encoding")
-            .is_some_and(|codings| codings.to_ascii_lowercase().ends_with(b"chunked"))
-        {
-            self.is_whole = loop {
+        self.require(is_valid && !line.contains(&b'\r') && self.headers.len() <= MOST_HEADERS, "header");
+    }
+
+    /// The items between the commas of all headers with this name.
+    fn items(&self, name: &str) -> impl Iterator<Item = &[u8]> {
+        let named = self.headers.iter().filter(move |(found, _)| found.eq_ignore_ascii_case(name.as_bytes()));
+        named.flat_map(|(_, value)| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+    }
+
+    fn read_framing(&mut self) -> Framing {
+        let lengths: Vec<_> = self.items("content-length").map(|length| number(length, 10)).collect();
+        let codings = self.items("transfer-encoding").filter(|coding| !coding.is_empty());
+        let chunked: Vec<bool> = codings.map(|coding| coding.eq_ignore_ascii_case(b"chunked")).collect();
+        self.require(
+            lengths.iter().all(|length| length.is_some() && *length == lengths[0]),
+            "Content-Length",
+        );
+        self.require(matches!(chunked[..], [] | [true]), "Transfer-Encoding");
+        match (&chunked[..], &lengths[..]) {
+            ([.., true], _) => Framing::Chunks,
+            (_, [Some(length), ..]) => Framing::Length(*length),
+            _ => Framing::Length(usize::MAX),
+        }
+    }
+
+    fn read_body(&mut self, framing: Framing, mut bytes: &[u8]) {
+        self.is_whole = match framing {
+            Framing::Length(length) => {
+                self.body.extend(&bytes[..length.min(bytes.len())]);
+                length <= bytes.len()
+            }
+            Framing::Chunks => loop {
                 let Some(line) = take_line(&mut bytes) else { break false };
                 let size = line.split(|byte| *byte == b';').next().and_then(|size| number(size, 16));
+                self.require(size.is_some(), "chunk");
                 let Some(size @ 1..) = size else { break true };
                 let (chunk, rest) = bytes.split_at(size.min(bytes.len()));
                 self.body.extend(chunk);
                 bytes = rest;
-                take_line(&mut bytes);
-            };
-        } else {
-            self.is_whole = length.is_some_and(|length| length <= bytes.len());
-            self.body.extend(&bytes[..length.unwrap_or(usize::MAX).min(bytes.len())]);
-        }
-        self.is_whole |= self.body.len() >= LONGEST_BODY;
-        self.body.truncate(LONGEST_BODY);
+                self.require(take_line(&mut bytes).is_none_or(<[u8]>::is_empty), "chunk");
+            },
+        };
     }
+}
+
+/// Where a body ends.
+#[derive(Clone, Copy)]
+enum Framing {
+    Chunks,
+    /// After this many bytes, or with the connection.
+    Length(usize),
 }
 
 /// Removes the first line from `bytes`, if it has ended. A line feed alone ends a line, too.
@@ -110,7 +161,8 @@ fn take_line<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn number(digits: &[u8], radix: u32) -> Option<usize> {
-    usize::from_str_radix(str::from_utf8(digits).ok()?.trim(), radix).ok()
+    let digits = str::from_utf8(digits).ok()?.trim();
+    usize::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::connection::{self, Connector};
 use super::conversation::Conversation;
-use super::steps::{Outcome, Passed};
+use super::steps::{Outcome, Passed, Reading};
 use super::{HealthCheckFailure, datagrams, http, protocols};
 use chinthe_config::{HealthCheck, HealthCheckKind, HttpCheck, Protocol};
 
@@ -54,8 +54,9 @@ impl Probe<'_> {
         let asks_for_tls = matches!(protocol, Protocol::Mysql { .. } | Protocol::Postgres { .. });
         let mut conversation =
             Conversation::new(connector.open(address.port(), tls && !asks_for_tls).await?, deadline);
-        let session =
-            protocols::Session { connector: &connector, tls, host: &host, drain_status: self.drain_status };
+        let HealthCheck { max_bytes, is_strict, .. } = *self.check;
+        let reading = Reading { drain_status: self.drain_status, max_bytes, is_strict };
+        let session = protocols::Session { connector: &connector, tls, host: &host, reading };
         let outcome = session.check(protocol, &mut conversation).await;
         conversation.close();
         outcome

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::agent::Agent;
 use super::connection::Connector;
 use super::conversation::Conversation;
-use super::steps::{self, Passed};
+use super::steps::{self, Passed, Reading};
 use super::{HealthCheckFailure, http};
 use chinthe_config::{Expected, MysqlLogin, Pattern, Protocol, Step, TlsOptions};
 
@@ -22,17 +22,19 @@ pub(super) struct Session<'s> {
     pub(super) tls: bool,
     /// The `Host` header of HTTP.
     pub(super) host: &'s str,
-    pub(super) drain_status: Option<u16>,
+    pub(super) reading: Reading,
 }
 
 impl Session<'_> {
     pub(super) async fn check(&self, protocol: &Protocol, conversation: &mut Conversation) -> steps::Outcome {
         let tls = self.tls.then_some(self.connector);
         match protocol {
-            Protocol::Steps(steps) => return steps::run(steps, None, self.connector, conversation).await,
+            Protocol::Steps(steps) => {
+                return steps::run(steps, self.reading, self.connector, conversation).await;
+            }
             Protocol::Http(check) => {
                 let steps = [&[Step::Send(http::request(check, self.host))], &check.steps[..]].concat();
-                return steps::run(&steps, self.drain_status, self.connector, conversation).await;
+                return steps::run(&steps, self.reading, self.connector, conversation).await;
             }
             Protocol::TlsHello => tls_hello(conversation).await?,
             Protocol::Redis => redis(conversation).await?,
@@ -289,7 +291,7 @@ pub fn fuzz(answer: &[u8]) {
         tls: &TlsOptions::default(),
         name: "",
     };
-    let session = Session { connector: &connector, tls: false, host: "", drain_status: None };
+    let session = Session { connector: &connector, tls: false, host: "", reading: Reading::default() };
     for protocol in [
         Protocol::Steps(vec![Expected::Body(Pattern::exactly(b"ready")).into()]),
         Protocol::TlsHello,

@@ -18,10 +18,18 @@ pub(super) enum Passed {
 
 pub(super) type Outcome = Result<Passed, HealthCheckFailure>;
 
+/// The options of a check that concern all its answers.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Reading {
+    pub(super) drain_status: Option<u16>,
+    pub(super) max_bytes: Option<usize>,
+    pub(super) is_strict: bool,
+}
+
 /// Carries out the steps. The last answer decides whether the backend is drained.
 pub(super) async fn run(
     steps: &[Step],
-    drain_status: Option<u16>,
+    reading: Reading,
     connector: &Connector<'_>,
     conversation: &mut Conversation,
 ) -> Outcome {
@@ -43,7 +51,7 @@ pub(super) async fn run(
                     Step::Expect(expect) => Some(expect),
                     Step::Connect { .. } | Step::Send(_) => None,
                 });
-                Ok(Rules { expects: expects.collect(), drain_status, is_head }.receive(conversation).await?)
+                Ok(Rules { expects: expects.collect(), reading, is_head }.receive(conversation).await?)
             }
         };
     }
@@ -53,7 +61,7 @@ pub(super) async fn run(
 /// The expectations between two other steps. They are compared again whenever bytes arrive, until all hold together.
 struct Rules<'s> {
     expects: Vec<&'s Expect>,
-    drain_status: Option<u16>,
+    reading: Reading,
     is_head: bool,
 }
 
@@ -63,9 +71,14 @@ impl Rules<'_> {
     }
 
     async fn receive(&self, conversation: &mut Conversation) -> Outcome {
-        let limit = if self.is_http() { http::LONGEST_ANSWER } else { conversation::LONGEST_ANSWER };
+        let is_long = self.is_http() && !self.reading.is_strict;
+        let usual = if is_long { http::LONGEST_ANSWER } else { conversation::LONGEST_ANSWER };
+        let limit = self.reading.max_bytes.unwrap_or(usual);
         match conversation.judge(limit, |bytes, is_whole| self.judge(bytes, is_whole)).await {
             Ok(outcome) => outcome,
+            Err(_) if conversation.answer().len() >= limit => {
+                Err(HealthCheckFailure::Answer(format!("a header of more than {limit} bytes")))
+            }
             // What has arrived in time explains more than a timeout.
             Err(failure) if !conversation.answer().is_empty() => {
                 match self.judge(conversation.answer(), true) {
@@ -79,7 +92,12 @@ impl Rules<'_> {
 
     fn judge(&self, bytes: &[u8], is_whole: bool) -> Poll<Outcome> {
         let answer = if self.is_http() { ready!(Answer::read(bytes, self.is_head)) } else { None };
-        if answer.as_ref().is_some_and(|answer| Some(answer.status) == self.drain_status) {
+        if let Some(part) =
+            answer.as_ref().and_then(|answer| answer.malformed).filter(|_| self.reading.is_strict)
+        {
+            return Poll::Ready(Err(HealthCheckFailure::Answer(format!("HTTP with a malformed {part}"))));
+        }
+        if answer.as_ref().is_some_and(|answer| Some(answer.status) == self.reading.drain_status) {
             return Poll::Ready(Ok(Passed::Drained));
         }
         for expect in &self.expects {

@@ -178,6 +178,7 @@ impl HealthCheck {
         let is_set = bytes(&text) == text.as_bytes()
             && self.options.set_text(key::SERVICE_CHECK_TYPE, "http")
             && self.options.set_text(key::SERVICE_CHECK_REQUEST, &text)
+            && self.options.set(key::SERVICE_CHECK_STRICT, true)
             && (count == 0 || self.options.set_text(key::SERVICE_CHECK_STATUS, &codes_text(&codes)));
         self.rules = rules;
         is_set.then_some(()).ok_or((option, OTHER_CHECK))
@@ -199,6 +200,7 @@ impl HealthCheck {
         } else {
             check.extend(self.options.clone());
             self.add_connections(server, surroundings, &mut check)?;
+            self.add_buffer(surroundings, &mut check)?;
         }
         self.limit(&mut check)?;
         if server.parameters.has("agent-check") {
@@ -313,6 +315,23 @@ impl HealthCheck {
             (true, _) => _ = check.set(key::SERVICE_CHECK_TLS, true),
         }
         encrypted.map_or(Ok(()), |connect| add_tls(connect, server, surroundings, check))
+    }
+
+    /// haproxy compares as much of an answer as fits into its buffer. The usual size is chinthe's default.
+    fn add_buffer(&self, surroundings: Surroundings<'_>, check: &mut Options) -> Result<(), Refusal> {
+        let is_http = self.options.get(key::SERVICE_CHECK_REQUEST).is_some();
+        if is_http && surroundings.global("tune.http.maxhdr").is_some_and(|count| count != "101") {
+            return Err(("check", "`strict` has haproxy's usual limit of headers, not `tune.http.maxhdr`"));
+        }
+        let size = surroundings.global("tune.bufsize").filter(|_| is_http || !self.rules.is_empty());
+        let bytes = |size: &str| match size.strip_suffix(['k', 'K']) {
+            Some(kibibytes) => kibibytes.parse::<usize>().ok()?.checked_mul(1024),
+            None => size.parse().ok(),
+        };
+        let is_set = size.is_none_or(|size| {
+            bytes(size).is_some_and(|bytes| check.set(key::SERVICE_CHECK_MAX_BYTES, bytes))
+        });
+        is_set.then_some(()).ok_or(("check", "`max_bytes` can't have the value of `tune.bufsize`"))
     }
 
     /// Without `timeout check`, a health check may take a whole interval, which is chinthe's default. With it, the connection

@@ -19,6 +19,9 @@ pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the 
 /// Settings of a checker that its real server and its virtual server can have, too.
 pub(super) const INHERITED: &str = "delay_loop connect_timeout retry delay_before_retry virtualhost";
 
+/// keepalived searches an answer of any length. A health check keeps the answer in memory.
+const SEARCHED_BYTES: usize = 1024 * 1024;
+
 /// The keywords that all checkers have.
 const COMMON: &str = "delay_loop connect_timeout retry delay_before_retry connect_ip connect_port";
 const HTTP: &str = "url path status_code virtualhost regex regex_no_match http_protocol nb_get_retry";
@@ -203,6 +206,7 @@ impl<'s> Checker<'s> {
                 // keepalived searches the header, too, if it arrives together with the body.
                 let key = if line.argument().starts_with('^') { "expect_body" } else { "expect" };
                 steps.push(step_with(key, &from_pcre(line.argument()).ok_or(line)?, &negate));
+                self.options.set(key::SERVICE_CHECK_MAX_BYTES, SEARCHED_BYTES);
             }
             names.push(name.filter(|_| is_encrypted && self.find("enable_sni").is_some()));
         }

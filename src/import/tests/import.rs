@@ -370,15 +370,15 @@ fn check_of(check: &str) -> HealthCheck {
 #[test]
 fn health_checks_of_haproxy_ask_the_same_questions() {
     for (lines, expected) in [
-        ("option httpchk", r#"type = 'http', request = "OPTIONS / HTTP/1.0\r\n\r\n""#),
+        ("option httpchk", r#"type = 'http', request = "OPTIONS / HTTP/1.0\r\n\r\n", strict = true"#),
         (
             r"option httpchk HEAD /x?y=1 HTTP/1.1\r\nHost:\ db.example\r\nUser-Agent:\ haproxy",
-            r#"type = 'http', request = "HEAD /x?y=1 HTTP/1.1\r\nhost: db.example\r\nuser-agent: haproxy\r\nconnection: close\r\n\r\n""#,
+            r#"type = 'http', request = "HEAD /x?y=1 HTTP/1.1\r\nhost: db.example\r\nuser-agent: haproxy\r\nconnection: close\r\n\r\n", strict = true"#,
         ),
         // Since haproxy 3.1.
         (
             "option httpchk GET / HTTP/1.0 a\n http-check connect ssl port 8443\n http-check expect ! rstatus ^5\n default-server verify none",
-            r#"type = 'http', port = 8443, tls = true, request = "GET / HTTP/1.0\r\nhost: a\r\n\r\n", status = '100-499,600-999'"#,
+            r#"type = 'http', port = 8443, tls = true, request = "GET / HTTP/1.0\r\nhost: a\r\n\r\n", status = '100-499,600-999', strict = true"#,
         ),
         (
             r#"option tcp-check
@@ -409,9 +409,22 @@ fn health_checks_of_haproxy_ask_the_same_questions() {
 }
 
 #[test]
+fn a_health_check_compares_as_many_bytes_as_fit_into_the_buffer_of_haproxy() {
+    for (option, size, expected) in [
+        ("option httpchk", "32768", Some(32_768)),
+        ("option tcp-check\n tcp-check expect string a", "8k", Some(8192)),
+        ("option redis-check", "32768", None),
+        ("", "32768", None),
+    ] {
+        let checks = checks(&format!(" {option}\n server s 10.0.0.3:80 check\nglobal\n tune.bufsize {size}"));
+        assert_eq!(checks[0].max_bytes, expected, "{option}");
+    }
+}
+
+#[test]
 fn each_server_has_its_own_port_and_intervals() {
     let lines = " option httpchk GET /\n timeout check 4s\n default-server inter 1s downinter 3s fall 2\n server a 10.0.0.3:80 check port 81 check-ssl verify none\n server b 10.0.0.4:80 check port 80 rise 1\n server c 10.0.0.5:80";
-    let common = r#"type = 'http', request = "GET / HTTP/1.0\r\n\r\n", interval = '1s', interval_down = '3s', timeout = '4s', fall = 2"#;
+    let common = r#"type = 'http', request = "GET / HTTP/1.0\r\n\r\n", strict = true, interval = '1s', interval_down = '3s', timeout = '4s', fall = 2"#;
     let expected = [format!("{common}, port = 81, tls = true"), format!("{common}, rise = 1")];
     let all = checks(lines);
     assert_eq!(all[..2], expected.map(|check| check_of(&check)));
@@ -776,6 +789,7 @@ global
  nbthread 2
  nosplice
  busy-polling
+ tune.bufsize 32768
  log 10.0.0.9:1514 local0
 listen web
  log global
@@ -953,7 +967,7 @@ fn health_checks_of_virtual_servers_ask_the_same_questions() {
         ),
         (
             "connect_timeout 9\n HTTP_GET {\n url {\n path /a\n status_code 200 301-302\n regex ^ok\n}\n connect_timeout 3\n nb_get_retry 2\n}",
-            r#"type = 'http', request = "GET /a HTTP/1.0\r\nUser-Agent: KeepAliveClient\r\nHost: v\r\n\r\n", status = '200,301-302', body = '^ok', timeout = '3s', fall = 3, interval_fast = '3s'"#,
+            r#"type = 'http', request = "GET /a HTTP/1.0\r\nUser-Agent: KeepAliveClient\r\nHost: v\r\n\r\n", status = '200,301-302', body = '^ok', max_bytes = 1048576, timeout = '3s', fall = 3, interval_fast = '3s'"#,
         ),
         (
             "MISC_CHECK {\n misc_path \"/bin/check 'a b' c\"\n misc_timeout 5\n}",
@@ -1095,6 +1109,7 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("option tcp-check\n tcp-check expect string a b", "string a b"),
         ("option tcp-check\n tcp-check expect ok-status L7OKC string a", "L7OKC"),
         ("option httpchk\n default-server check-proto h2", "check-proto"),
+        ("option httpchk\n SERVER\nglobal\n tune.http.maxhdr 200\nbackend unused", "maxhdr"),
         ("option httpchk\n http-check connect ssl alpn h2\n default-server verify none", "HTTP/1"),
         (
             "SERVER\ndefaults\n option httpchk\nlisten second\n bind *:81\n http-check expect status 200",

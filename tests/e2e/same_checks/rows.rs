@@ -5,7 +5,7 @@
 //! certificate. `COMMAND` is a program that gets its exit status from the server.
 
 use super::Verdict::{self, Down, Drained, Up};
-use super::script::Act::{self, Close, Pause, Read, Reset, Send, Tls};
+use super::script::Act::{self, Close, Pause, Read, Repeat, Reset, Send, Tls};
 use super::script::Script;
 
 /// Without a script, no program listens.
@@ -30,6 +30,7 @@ const BAD: &[Act] = &[Read, Send(b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n"
 const MISSING: &[Act] = &[Read, Send(b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n"), Close];
 const WEB: Option<Script> = Some(&[GOOD]);
 const SECURE_WEB: Option<Script> = Some(&[&[Tls, Read, OK, Close]]);
+const STATUS: Act = Send(b"HTTP/1.1 200 OK\r\n");
 const UNTIL_END: Act = Send(b"HTTP/1.0 200 OK\r\n\r\nready");
 const ALERT: Act = Send(b"\x15\x03\x03\x00\x02\x02\x28");
 const SUCCEEDS: &[Act] = &[Read, Send(b"0\n")];
@@ -115,6 +116,40 @@ pub(super) const HAPROXY: &[Row] = &[
     ("option httpchk | http-check expect string ready", answers![Send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nre\r\n03\r\nady\r\n0\r\n\r\n")], Up),
     ("option httpchk | http-check expect string ready", answers![Send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nready")], Down),
     ("option httpchk HEAD / | http-check expect string ready", answers![Send(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n")], Down),
+    // Malformed answers of HTTP, and unusual ones that are valid.
+    ("option httpchk", answers![Send(b"HTTP/2 200 OK\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.10 200 OK\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b" HTTP/1.1 200 OK\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 +200 OK\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 O\rK\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"\r\n\nHTTP/2.0\t 200\tOK\r\n\r\n")], Up),
+    ("option httpchk", answers![Send(b"RTSP/1.0 200 OK\r\n\r\n")], Up),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\ntext\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nA b: c\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nA : b\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\n: a\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\n\xe9: a\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\n A: b\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nA: b\rc\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nA_b: \x01\xe9\r\n\r\n")], Up),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nContent-Length: a\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nContent-Length: 1\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nContent-Length: 0, 00\r\nContent-Length: 0\r\n\r\n")], Up),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\n\r\n")], Down),
+    ("option httpchk", answers![Send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n")], Down),
+    ("option httpchk | http-check expect string ready", answers![Send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nready\r\nzz\r\n")], Down),
+    ("option httpchk | http-check expect string ready", answers![Send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nreadyzz\r\n0\r\n\r\n")], Down),
+    ("option httpchk | http-check expect string ready", answers![Send(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n5\r\nready\r\n0\r\n\r\n")], Up),
+    ("option httpchk | http-check expect fhdr name a value 'b   c'", answers![Send(b"HTTP/1.1 200 OK\r\nA: b\r\n c\r\n\r\n")], Up),
+    // Long answers.
+    ("option httpchk", answers![STATUS, Repeat(100, b"A: b\r\n"), Send(b"\r\n")], Up),
+    ("option httpchk", answers![STATUS, Repeat(101, b"A: b\r\n"), Send(b"\r\n")], Down),
+    ("option httpchk", answers![STATUS, Send(b"A: "), Repeat(17_000, b"b"), Send(b"\r\n\r\n")], Down),
+    ("option httpchk | http-check expect string ready", answers![STATUS, Send(b"\r\n"), Repeat(15_000, b"a"), Send(b"ready"), Close], Up),
+    ("option httpchk | http-check expect string ready", answers![STATUS, Send(b"\r\n"), Repeat(17_000, b"a"), Send(b"ready"), Close], Down),
+    ("option httpchk | http-check expect ! string ready", answers![STATUS, Send(b"\r\n"), Repeat(17_000, b"a"), Send(b"ready"), Close], Up),
+    ("option tcp-check | tcp-check expect string ready", acts![Repeat(15_000, b"a"), Send(b"ready")], Up),
+    ("option tcp-check | tcp-check expect string ready", acts![Repeat(17_000, b"a"), Send(b"ready")], Down),
     // Rules about answers of HTTP.
     ("option httpchk", Some(&[BAD]), Down),
     ("option httpchk | http-check expect status 200-204,503", Some(&[BAD]), Up),
@@ -214,6 +249,8 @@ pub(super) const KEEPALIVED: &[Row] = &[
     ("HTTP_GET { url { path / } }", answers![Close], Down),
     ("HTTP_GET { url { path / } | connect_timeout 0.3 }", acts![Read], Down),
     ("HTTP_GET { url { path / | regex re.dy } }", answers![Pause, UNTIL_END, Close], Up),
+    ("HTTP_GET { url { path / | regex ready } }", answers![STATUS, Send(b"\r\n"), Repeat(200_000, b"a"), Repeat(3, b"ready"), Close], Up),
+    ("HTTP_GET { url { path / } }", answers![Send(b"HTTP/2 200 OK\r\ntext\r\nA b: c\r\n\r\n"), Close], Up),
     ("HTTP_GET { url { path / | regex X-Role } }", WEB, Up),
     ("HTTP_GET { url { path / | regex done } }", WEB, Down),
     ("HTTP_GET { url { path / | regex ready | regex_no_match } }", WEB, Down),

@@ -22,6 +22,8 @@ pub(super) enum Act {
     /// Waits for some bytes.
     Read,
     Send(&'static [u8]),
+    /// Sends the bytes so many times.
+    Repeat(usize, &'static [u8]),
     /// Waits for 100 ms, so that the next bytes arrive on their own.
     Pause,
     /// Ends its side of the TCP connection, without a `close_notify` of TLS.
@@ -158,6 +160,7 @@ impl Server {
                 }
                 // After a failure, the bytes of the client can still be read.
                 Act::Send(bytes) => drop(stream.write_all(bytes)),
+                Act::Repeat(count, bytes) => drop(stream.write_all(&bytes.repeat(*count))),
                 #[expect(clippy::disallowed_methods, reason = "the server is slow on purpose")]
                 Act::Pause => thread::sleep(Duration::from_millis(100)),
                 Act::Close => drop(socket.shutdown(Shutdown::Write)),
