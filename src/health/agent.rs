@@ -18,6 +18,8 @@ pub struct AgentReport {
     pub address: SocketAddr,
     /// The state and weight that the agent asks for.
     pub advice: Advice,
+    /// The limit of connections that replaces the backend's own, if the agent has named one. 0 for no limit.
+    pub max_connections: Option<usize>,
     /// Why the backend is down, if the agent reports that.
     pub reason: Option<String>,
 }
@@ -45,18 +47,19 @@ pub(super) struct Agent {
     /// The share of its configured weight that the backend gets.
     percent: u16,
     is_drained: bool,
+    pub(super) max_connections: Option<usize>,
     /// Why the backend is down.
     pub(super) down: Option<String>,
 }
 
 impl Default for Agent {
     fn default() -> Self {
-        Self { percent: 100, is_drained: false, down: None }
+        Self { percent: 100, is_drained: false, max_connections: None, down: None }
     }
 }
 
 impl Agent {
-    /// Applies a line such as `up 75%`, `drain` or `down # disk full`.
+    /// Applies a line such as `up 75%`, `maxconn:30`, `drain` or `down # disk full`.
     pub(super) fn apply(&mut self, line: &str) {
         /// Characters of the description that are shown.
         const LENGTH: usize = 100;
@@ -75,6 +78,8 @@ impl Agent {
                 _ => {
                     let percent = word.strip_suffix('%').and_then(|number| number.parse().ok());
                     self.percent = percent.unwrap_or(self.percent);
+                    let limit = word.strip_prefix("maxconn:").and_then(|number| number.parse().ok());
+                    self.max_connections = limit.or(self.max_connections);
                 }
             }
         }
@@ -84,6 +89,14 @@ impl Agent {
         let percent = if self.is_drained { 0 } else { self.percent };
         Advice { is_down: self.down.is_some(), percent }
     }
+}
+
+/// The share of `weight` that is left when haproxy has rounded `percent` of it down to a whole weight.
+pub(super) fn whole_percent(percent: u16, weight: u16) -> u16 {
+    const LARGEST_WEIGHT: u32 = 256;
+    let whole = (u32::from(weight) * u32::from(percent) / 100).min(LARGEST_WEIGHT);
+    // An operator can give a backend without weight another one.
+    if weight == 0 { percent } else { (whole * 100).div_ceil(weight.into()) as u16 }
 }
 
 #[cfg(test)]
@@ -109,5 +122,15 @@ mod tests {
         }
         agent.apply("fail#  no\u{1b} disk ");
         assert_eq!(agent.down.as_deref(), Some("fail, no disk"));
+        assert_eq!(agent.max_connections, Some(30));
+    }
+
+    #[test]
+    fn a_strict_share_is_that_of_a_whole_weight() {
+        for (percent, weight, expected) in
+            [(99, 1, 0), (150, 1, 100), (75, 2, 50), (75, 100, 75), (1, 256, 1), (400, 128, 200)]
+        {
+            assert_eq!(whole_percent(percent, weight), expected, "{percent}% of {weight}");
+        }
     }
 }

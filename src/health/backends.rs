@@ -31,6 +31,8 @@ pub(super) struct Target {
     pub(super) name: [String; 2],
     pub(super) endpoint: Endpoint,
     pub(super) check: HealthCheck,
+    /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't restart the checks.
+    pub(super) strict_weight: Option<u16>,
 }
 
 pub(super) fn targets(services: &[Service]) -> Vec<Target> {
@@ -42,6 +44,8 @@ pub(super) fn targets(services: &[Service]) -> Vec<Target> {
                 name: [service.name.clone(), backend.name.clone()],
                 endpoint: backend.address.clone(),
                 check: backend.check.clone(),
+                strict_weight: (backend.check.is_strict && backend.check.agent.is_some())
+                    .then_some(backend.weight),
             });
         }
     }
@@ -201,11 +205,14 @@ impl AddressCheck {
         let Some(address) = self.address else { return };
         advisers.send_modify(change);
         let Advisers { agent, is_drained } = &*advisers.borrow();
-        let advice = if *is_drained { Advice { percent: 0, ..agent.advice() } } else { agent.advice() };
+        let percent = if *is_drained { 0 } else { agent.advice().percent };
+        let percent =
+            self.target.strict_weight.map_or(percent, |weight| agent::whole_percent(percent, weight));
         (self.report)(HealthReport::Agent(AgentReport {
             backend: self.target.id,
             address,
-            advice,
+            advice: Advice { percent, ..agent.advice() },
+            max_connections: agent.max_connections,
             reason: agent.down.clone(),
         }));
     }

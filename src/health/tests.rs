@@ -28,7 +28,13 @@ fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> Target {
         fall: 3,
         ..HealthCheck::default()
     };
-    Target { id, name: ["web".into(), id.0.to_string()], endpoint: endpoint.clone(), check }
+    Target {
+        id,
+        name: ["web".into(), id.0.to_string()],
+        endpoint: endpoint.clone(),
+        check,
+        strict_weight: None,
+    }
 }
 
 fn listener() -> (TcpListener, Endpoint) {

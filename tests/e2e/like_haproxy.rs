@@ -29,6 +29,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("like_haproxy::answers_have_the_same_effect_after_the_same_checks", answers).alone(),
     Test::inside("like_haproxy::a_dead_backend_is_noticed_after_the_same_time", deaths),
     Test::inside("like_haproxy::agents_have_the_same_effect", agents),
+    Test::inside("like_haproxy::an_agent_sets_and_removes_the_limit_of_connections", agent_limit),
 ];
 
 const INTERVAL: Duration = Duration::from_millis(300);
@@ -51,7 +52,7 @@ fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy),
     let mut chinthe =
         "[cluster]\nname = \"checks\"\nseeds = []\nsecret_file = \"/etc/chinthe/secret\"\n".to_owned();
     let mut haproxy = format!(
-        "defaults\n  mode tcp\n  timeout connect 5s\n  timeout client 5s\n  timeout server 5s\n  \
+        "defaults\n  mode tcp\n  timeout connect 5s\n  timeout client 5m\n  timeout server 5m\n  timeout queue 5m\n  \
          default-server inter {interval}ms downinter {interval_down}ms fall 3 rise 2\n"
     );
     let option = if kind == "http" { "  option httpchk GET /\n" } else { "" };
@@ -63,6 +64,7 @@ fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy),
         write!(
             chinthe,
             "[[service]]\nname = \"{name}\"\nlisten = [\"0.0.0.0:{number}\"]\n\
+             timeout = {{ client = \"5m\", server = \"5m\", queue = \"5m\" }}\n\
              check = {{ type = \"{kind}\", interval = \"{interval}ms\", interval_down = \"{interval_down}ms\"{port} }}\n\
              [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:{number}\"\n"
         )?;
@@ -329,6 +331,69 @@ fn agents(sandbox: Sandbox) -> Outcome {
         assert!(result.is_ok() && remains, "{says:?}: {found}");
     }
     Ok(())
+}
+
+fn agent_limit(sandbox: Sandbox) -> Outcome {
+    if !is_installed("haproxy", "haproxy") {
+        return Ok(());
+    }
+    let (lab, haproxy) = start(sandbox, &["backend"], "agent")?;
+    let (ha1, ha2, web) = (lab.node("ha1")?, lab.machine("ha2")?, lab.machine("web1")?);
+    let listen = |port| web.namespace().within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
+    let (backend, agent, line) = (listen(8001)?, listen(7001)?, Arc::new(Mutex::new("down maxconn:2\n")));
+    let own = Arc::clone(&line);
+    thread::spawn(move || {
+        for mut client in agent.incoming().flatten() {
+            let _ = client.write_all(own.lock().unwrap_or_else(PoisonError::into_inner).as_bytes());
+        }
+    });
+    // The address of each proxy, once for each of its connections that has a client's byte.
+    let served = Arc::new(Mutex::new(Vec::new()));
+    let own = Arc::clone(&served);
+    thread::spawn(move || {
+        while let Ok((mut stream, proxy)) = backend.accept() {
+            let own = Arc::clone(&own);
+            thread::spawn(move || {
+                if stream.read_exact(&mut [0]).is_ok() {
+                    own.lock().unwrap_or_else(PoisonError::into_inner).push((proxy.ip(), stream));
+                }
+            });
+        }
+    });
+    haproxy.start(ha2)?;
+    ha1.start()?;
+    let are_both = |ours: &str, theirs: &str| {
+        let backend = &ha1.status().unwrap_or_default()["services"][0]["backends"][0];
+        backend["health"] == ours
+            && haproxy
+                .words()
+                .unwrap_or_default()
+                .get("backend")
+                .is_some_and(|state| state.starts_with(theirs))
+    };
+    lab.wait_for("the agent's first line", PATIENCE, || are_both("down", "DOWN"))?;
+    *line.lock().unwrap_or_else(PoisonError::into_inner) = "up\n";
+    lab.wait_for("the agent's second line", PATIENCE, || are_both("up", "UP"))?;
+    let proxies = [lab.machine("ha1")?.address(), ha2.address()];
+    let mut clients = Vec::new();
+    for proxy in proxies.repeat(4) {
+        let mut client = web.namespace().within(move || TcpStream::connect((proxy, 8001)))?;
+        client.write_all(b"a")?;
+        clients.push(client);
+    }
+    let counts = || {
+        let served = served.lock().unwrap_or_else(PoisonError::into_inner);
+        proxies.map(|proxy| served.iter().filter(|(address, _)| *address == proxy).count())
+    };
+    for (says, count) in [("up\n", 2), ("maxconn:3\n", 3)] {
+        *line.lock().unwrap_or_else(PoisonError::into_inner) = says;
+        let result = lab.wait_for(says, PATIENCE, || counts() == [count; 2]);
+        let remains = !holds_within(INTERVAL * 2, || counts() != [count; 2]);
+        assert!(result.is_ok() && remains, "{says:?}: {:?}", counts());
+    }
+    // Without a limit, haproxy 2.6 leaves a waiting client in its queue.
+    *line.lock().unwrap_or_else(PoisonError::into_inner) = "maxconn:0\n";
+    Ok(lab.wait_for("the last client", PATIENCE, || counts()[0] == 4)?)
 }
 
 /// For the start of the measurement.

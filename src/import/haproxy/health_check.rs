@@ -389,6 +389,7 @@ fn add_agent(parameters: &Parameters<'_>, check: &mut Options) -> Result<(), Ref
         && parameters
             .value("agent-send")
             .is_none_or(|text| check.set_text(key::SERVICE_CHECK_AGENT_SEND, text))
+        && check.set(key::SERVICE_CHECK_STRICT, true)
         && interval.is_some_and(|interval| check.set_duration(key::SERVICE_CHECK_AGENT_INTERVAL, interval));
     is_set.then_some(()).ok_or(("agent-check", OTHER_CHECK))
 }

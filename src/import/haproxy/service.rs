@@ -280,6 +280,14 @@ fn service(
         let reason = "`balance first` follows the order in the file; sort the backends by their `id`";
         report.left_out(line.number, format!("`id` of server {}: {reason}", line.word(1)));
     }
+    // At the weight 1, an agent can only choose between all and nothing in both programs.
+    let has_share = |own: &Parameters<'_>| {
+        own.has("agent-check") && own.value("weight").is_some_and(|weight| weight != "1")
+    };
+    if let Some((line, _)) = parameters().find(|(_, own)| has_static_weights(&back_lines) && has_share(own)) {
+        let reason = "a share such as `75%` now applies; haproxy ignores it with this `balance`";
+        report.left_out(line.number, format!("`agent-check` of server {}: {reason}", line.word(1)));
+    }
     let ports: BTreeSet<u16> = common.listen.iter().map(|listener| listener.address.port()).collect();
     let mut is_port_relative =
         ports.len() > 1 && servers.iter().any(|(line, _)| server::has_relative_port(line));
@@ -303,7 +311,9 @@ fn service(
             server::read(line, defaults, (position, port), (&check, surroundings), &mut service, report);
         }
         service.share_checks();
-        if has_queue(&service) && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
+        // An agent can set a limit, too.
+        let is_limited = has_queue(&service) || parameters().any(|(_, own)| own.has("agent-check"));
+        if is_limited && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
             service
                 .options
@@ -319,6 +329,16 @@ fn service(
         }
     }
     services
+}
+
+/// Whether haproxy can't change the weights of a section's servers while it runs.
+fn has_static_weights(lines: &[&Line]) -> bool {
+    let argument =
+        |keyword| lines.iter().rfind(|line| line.word(0) == keyword).map_or("", |line| line.word(1));
+    matches!(
+        (argument("balance"), argument("hash-type")),
+        ("static-rr", _) | ("source" | "hash", "" | "map-based")
+    )
 }
 
 fn read_lines(

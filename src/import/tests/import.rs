@@ -1077,6 +1077,7 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server check-ssl ca-file /ca.pem", "`verify`"),
         ("default-server check-ssl verify none ssl-max-ver TLSv1.1", "ssl-max-ver"),
         ("default-server check-ssl verify none crt client.pem", "`crt`"),
+        ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
         ("default-server observe layer4", "observe"),
         ("default-server init-addr libc,10.0.0.9", "init-addr"),
         ("default-server interface eth1", "interface"),

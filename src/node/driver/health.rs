@@ -139,7 +139,7 @@ pub(super) fn read_health_check(
 }
 
 pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &mut Reporter) -> Option<Input> {
-    let AgentReport { backend: id, address, advice, reason } = agent;
+    let AgentReport { backend: id, address, advice, reason, .. } = agent;
     let (service, backend) = core.backend(id)?;
     if !backend.has_endpoint(Some(address)) {
         return None;

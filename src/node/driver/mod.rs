@@ -34,7 +34,6 @@ use crate::guard_supervisor::GuardSupervisor;
 use crate::report::forecast::ForecastInput;
 use crate::report::{Reporter, snapshot};
 use crate::services::Services;
-use crate::services::pools::pools;
 use crate::setup::listeners::{Opened, Ports};
 use crate::setup::settings::core_settings;
 use crate::setup::validation::{Running, Valid};
@@ -418,7 +417,10 @@ impl Driver {
         let (core, report) = (&self.core, &mut self.report);
         let input = match result {
             HealthReport::Backend(result) => health::read_health_check(&result, core, report),
-            HealthReport::Agent(agent) => health::read_agent(agent, core, report),
+            HealthReport::Agent(agent) => {
+                self.services.set_agent_limit(&agent, core, &self.node);
+                health::read_agent(agent, core, report)
+            }
             HealthReport::Lookup(result) => {
                 let (has_changed, input) = (result.has_changed, health::read_lookup(result, core, report));
                 self.handle_all(Vec::from_iter(input));
@@ -826,7 +828,7 @@ impl Driver {
         }
         Replaced {
             link,
-            pools: pools(&self.core, &self.node.config),
+            pools: self.services.pools(&self.core, &self.node),
             services: self.node.config.services,
             guard: self.guard.into_guard(),
         }

@@ -7,7 +7,8 @@ pub(crate) mod listeners;
 pub(crate) mod pools;
 mod worker_watch;
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ use crate::setup::Node;
 use crate::setup::listeners::{Listener, Opened};
 use crate::upgrade::OldDaemons;
 use chinthe_config::{Failure, Forward, Transport};
-use chinthe_core::{Core, Input, Time};
+use chinthe_core::{BackendId, Core, Input, Time};
+use chinthe_health::AgentReport;
 use chinthe_privileged::launcher::Launcher;
-use chinthe_proxy::{Plan, Proxy};
+use chinthe_proxy::{Plan, Pools, Proxy};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
@@ -39,6 +41,8 @@ pub(crate) struct Services {
     pub(crate) draining: Draining,
     pub(crate) old_daemons: OldDaemons,
     overlap_until: Option<Time>,
+    /// The limits of connections that agents have named. 0 for no limit.
+    agent_limits: BTreeMap<(BackendId, SocketAddr), usize>,
 }
 
 impl Services {
@@ -51,6 +55,7 @@ impl Services {
             draining: Draining::default(),
             old_daemons: OldDaemons::default(),
             overlap_until: None,
+            agent_limits: BTreeMap::new(),
         }
     }
 
@@ -58,6 +63,7 @@ impl Services {
     pub(crate) fn apply(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
+        self.agent_limits.retain(|(id, _), _| has_agent(node, *id));
         self.replan(opened, core, node);
         self.update_pools(core, node);
     }
@@ -75,11 +81,37 @@ impl Services {
         if before.difference(&self.listeners.in_use()).any(|closed| closed.transport == Transport::Udp) {
             self.old_daemons.close_udp_listeners();
         }
-        self.proxy.replan(Plan::new(services), pools(core, &node.config), listeners);
+        self.proxy.replan(Plan::new(services), self.pools(core, node), listeners);
+    }
+
+    /// The pools, with the agents' limits instead of the configured ones.
+    pub(crate) fn pools(&self, core: &Core, node: &Node) -> Pools {
+        let mut pools = pools(core, &node.config);
+        for target in pools.values_mut().flat_map(|pool| pool.targets.iter_mut().chain(&mut pool.fallback)) {
+            if let Some(&limit) = self.agent_limits.get(&(target.backend, target.address)) {
+                target.max_connections = (limit > 0).then_some(limit);
+            }
+        }
+        pools
+    }
+
+    pub(crate) fn set_agent_limit(&mut self, report: &AgentReport, core: &Core, node: &Node) {
+        let key = (report.backend, report.address);
+        // A report can be older than the reload that has removed its agent.
+        let limit = report.max_connections.filter(|_| has_agent(node, report.backend));
+        if self.agent_limits.get(&key).copied() != limit {
+            // Also forgets the addresses that names no longer have.
+            self.agent_limits.retain(|&(id, address), _| {
+                (id, address) != key
+                    && core.backend(id).is_some_and(|(_, backend)| backend.has_endpoint(Some(address)))
+            });
+            self.agent_limits.extend(limit.map(|limit| (key, limit)));
+            self.update_pools(core, node);
+        }
     }
 
     pub(crate) fn update_pools(&mut self, core: &Core, node: &Node) {
-        let pools = pools(core, &node.config);
+        let pools = self.pools(core, node);
         self.old_daemons.set_pools(&pools);
         self.proxy.set_pools(pools);
         self.forwarding.set_services(core, &node.config, &node.identity.name);
@@ -149,4 +181,9 @@ impl Services {
         });
         missing.chain(self.forwarding.problems(core))
     }
+}
+
+fn has_agent(node: &Node, id: BackendId) -> bool {
+    let mut backends = node.config.services.iter().flat_map(|service| &service.backends);
+    backends.any(|backend| backend.id == id && backend.check.agent.is_some())
 }

@@ -185,6 +185,7 @@ impl Stage {
             let cell = |name| row.get(titles.iter().position(|title| *title == name)?).copied();
             let verdict = match cell("status")?.split(' ').next()? {
                 _ if cell("svname")? != "s" || cell("check_status")?.ends_with("INI") => return None,
+                "UP" | "no" if cell("weight")? == "0" => (Verdict::Drained, 0),
                 "UP" | "no" => (Verdict::Up, cell("weight")?.parse().ok()?),
                 "DRAIN" | "NOLB" | "MAINT" => (Verdict::Drained, 0),
                 _ => (Verdict::Down, 0),

@@ -231,6 +231,7 @@ pub(super) const HAPROXY: &[Row] = &[
     ("timeout check 1s | server check port 80 agent-check agent-port PORT2", acts![Send(b"down"), Close], Up),
     ("server check port 80 agent-check agent-port PORT2 agent-inter 2s", Some(&[&[Send(b"fail\n")], &[Send(b"up\n")]]), Up),
     ("server check port 9 agent-check agent-port PORT2", acts![Send(b"ready\n")], Down),
+    ("server check port 80 agent-check agent-port PORT2", acts![Send(b"99%\n")], Drained),
     ("server check agent-check agent-port 9", LISTENS, Up),
 ];
 
