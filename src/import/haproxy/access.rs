@@ -57,7 +57,8 @@ pub(super) fn read<'s>(
             let is_converted = match clients(rule, 3, lines) {
                 // The list can already have the networks of the frontend.
                 Some(Clients::Within(networks)) => {
-                    service.options.append(key::SERVICE_DENY, &with_ipv4(&networks))
+                    let networks = in_both_families(&networks, service);
+                    service.options.append(key::SERVICE_DENY, &networks)
                 }
                 _ => phase == "connection" && limit_per_client(rule, lines, service, report).is_some(),
             };
@@ -76,22 +77,41 @@ pub(super) fn read<'s>(
 
 /// Sets a list of networks, unless another rule has set the option: the second list must not replace the first one.
 pub(super) fn set_networks(option: Key<Vec<IpNet>>, networks: &[&str], service: &mut Service) -> bool {
-    service.options.get(option).is_none() && service.options.set(option, list(with_ipv4(networks)))
+    let networks = in_both_families(networks, service);
+    service.options.get(option).is_none() && service.options.set(option, list(networks))
 }
 
-/// Adds the IPv4 clients that IPv6 networks contain: haproxy compares such a client as `::ffff:a.b.c.d`.
-fn with_ipv4(networks: &[&str]) -> Vec<String> {
-    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().to_bits();
-    let ipv4_part = |network: &str| {
-        let (address, length) = network.split_once('/').unwrap_or((network, "128"));
-        let (address, length) = (address.parse::<Ipv6Addr>().ok()?, length.parse::<u32>().ok()?);
-        let overlaps = (address.to_bits() ^ mapped).leading_zeros() >= length.min(96);
-        let start = address.to_ipv4_mapped().filter(|_| length > 96).unwrap_or(Ipv4Addr::UNSPECIFIED);
-        overlaps.then(|| format!("{start}/{}", length.saturating_sub(96)))
-    };
-    let added = networks.iter().filter_map(|network| ipv4_part(network));
+/// Adds the clients of the other address family that the networks match in haproxy.
+fn in_both_families(networks: &[&str], service: &Service) -> Vec<String> {
+    // A PROXY header can name a client of any family.
+    let has_ipv6_clients = service.listen.iter().any(|listener| listener.address.is_ipv6())
+        || service.options.get(key::SERVICE_ACCEPT_PROXY).is_some();
+    let lacks_ipv6 = has_ipv6_clients && !networks.contains(&"::/0");
+    let ipv6 = networks.iter().filter(|_| lacks_ipv6).filter_map(|network| ipv6_parts(network)).flatten();
+    let added = networks.iter().filter_map(|network| ipv4_part(network)).chain(ipv6);
     let added = added.filter(|network| !networks.contains(&network.as_str()));
     networks.iter().map(|network| (*network).to_owned()).chain(added).collect()
+}
+
+/// The IPv6 clients that an IPv4 network contains: haproxy 2.6 compares `::a.b.c.d` and 6to4 addresses (RFC 3056) as IPv4.
+fn ipv6_parts(network: &str) -> Option<[String; 2]> {
+    let (address, length) = network.split_once('/').unwrap_or((network, "32"));
+    let (address, length) = (address.parse::<Ipv4Addr>().ok()?, u32::from(length.parse::<u8>().ok()?));
+    let six_to_four = Ipv6Addr::from_bits(0x2002 << 112 | u128::from(address.to_bits()) << 80);
+    Some([
+        format!("{}/{}", address.to_ipv6_compatible(), 96 + length),
+        format!("{six_to_four}/{}", 16 + length),
+    ])
+}
+
+/// The IPv4 clients that an IPv6 network contains: haproxy compares such a client as `::ffff:a.b.c.d`.
+fn ipv4_part(network: &str) -> Option<String> {
+    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().to_bits();
+    let (address, length) = network.split_once('/').unwrap_or((network, "128"));
+    let (address, length) = (address.parse::<Ipv6Addr>().ok()?, length.parse::<u32>().ok()?);
+    let overlaps = (address.to_bits() ^ mapped).leading_zeros() >= length.min(96);
+    let start = address.to_ipv4_mapped().filter(|_| length > 96).unwrap_or(Ipv4Addr::UNSPECIFIED);
+    overlaps.then(|| format!("{start}/{}", length.saturating_sub(96)))
 }
 
 /// Converts `reject if { src_conn_cur ge 100 }`. `None` if the rule is another one.

@@ -554,6 +554,12 @@ fn rules_about_addresses_become_lists_only_if_they_mean_the_same() {
         ("connection reject if { src ::ffff:10.0.0.0/104 }", "", "::ffff:10.0.0.0/104 10.0.0.0/8"),
         ("connection reject unless { src ::/0 }", "::/0 0.0.0.0/0", ""),
         ("connection reject unless { src 2001:db8::/32 }", "2001:db8::/32", ""),
+        ("connection reject if { src 0.0.0.0/0 }\n bind ::1:80", "", "0.0.0.0/0 ::/96 2002::/16"),
+        (
+            "connection reject unless { src 192.0.2.0/24 }\n bind ::1:80",
+            "192.0.2.0/24 ::c000:200/120 2002:c000:200::/40",
+            "",
+        ),
     ] {
         let service = only_service(&with(rules));
         assert_eq!([text(service.allow), text(service.deny)], [allow, deny], "{rules}");
