@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use chinthe_config::{self as config, Balance, Config, Transport};
+use chinthe_config::{self as config, Balance, Config, HealthCheckKind, Transport};
 use chinthe_core::{AdminState, Backend, Core, Endpoint, Service, Verdict};
 use chinthe_proxy::{Pool, Pools, Target};
 
@@ -67,7 +67,14 @@ fn pool_of(backends: &[(&Backend, &config::Backend)], balance: Balance) -> Pool 
                 proxy_header: configured.proxy_header,
                 ..Target::new(id, address, weight)
             };
-            for (address, part, is_unchecked) in parts(backend, balance) {
+            let parts = match (&configured.check.kind, &configured.address) {
+                // There is no check to wait for. The first clients take their turns in the file's order.
+                (HealthCheckKind::None, config::Endpoint::Address(address)) if backend.is_unchecked() => {
+                    vec![(*address, 1.0, false)]
+                }
+                _ => parts(backend, balance),
+            };
+            for (address, part, is_unchecked) in parts {
                 has_unchecked |= is_unchecked;
                 targets.push((Target { is_unchecked, ..target(address) }, part * f64::from(weight)));
             }
@@ -224,6 +231,18 @@ mod tests {
             let targets = pools(&core, &config).into_values().flat_map(|pool| pool.targets);
             assert_eq!(targets.map(|target| target.is_unchecked).collect::<Vec<_>>(), expected, "{balance}");
         }
+    }
+
+    #[test]
+    fn backends_without_a_check_all_get_the_first_clients() {
+        let (config, _, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+             check = { type = 'none' }\n\
+             backend = [{ name = 'one', address = '192.0.2.1:80' }, { name = 'two', address = '192.0.2.2:80' }]",
+        );
+        let (backend, address) = (core.services()[0].backends()[1].id(), Some(address(2)));
+        core.handle(Input::HealthChecked { backend, address, success: true }, Time::ZERO);
+        assert_eq!(weights(&core, &config), [(1, 1), (2, 1)]);
     }
 
     #[test]
