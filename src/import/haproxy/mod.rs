@@ -81,8 +81,8 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
             "resolvers" => {
                 report.note(header.number, format!("{}: chinthe uses the host's resolver", header.quote()));
             }
-            "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring" | "log-forward"
-            | "log-profile" | "traces" => {
+            "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring" | "log-profile"
+            | "traces" => {
                 report.note(header.number, format!("{}: not needed for TCP", header.quote()));
             }
             _ => report.left_out(header.number, format!("{}: not supported", header.quote())),

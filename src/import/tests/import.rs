@@ -1107,6 +1107,7 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
             "store conn_cur",
         ),
         ("log 10.0.0.8 local0\n log 10.0.0.9 local0", "one log server"),
+        ("SERVER\nlog-forward relay\n dgram-bind *:514\n log 10.0.0.8 local0\nbackend unused", "log-forward"),
         ("log 10.0.0.8 sample 1:10 local0", "sample"),
         ("log tcp@10.0.0.8:514 local0", "UDP"),
         ("log 10.0.0.8 local0\n log-format %ci", "log-format"),
