@@ -157,6 +157,11 @@ impl PoolTable {
         self.services.get(service.position()).is_some_and(|service| service.has_unchecked)
     }
 
+    /// Whether the service has targets that take turns.
+    pub(super) fn has_targets(&self, service: ServiceIndex) -> bool {
+        self.services.get(service.position()).is_some_and(|service| !service.cycle.is_empty())
+    }
+
     /// Why UDP sessions can't stay at this address. `None` if they can.
     pub(super) fn reason_to_leave(&self, service: ServiceIndex, address: SocketAddr) -> Option<End> {
         match self.services.get(service.position()).filter(|service| service.alive.contains(&address)) {

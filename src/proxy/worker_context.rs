@@ -177,7 +177,9 @@ impl WorkerContext {
         client: impl FnOnce() -> Option<SocketAddr>,
     ) -> BackendSelection {
         let address = if self.pools.needs_address(service) { client() } else { None };
-        let turn = self.plan.shared[service.position()].take_turn();
+        // A client that has to wait takes its turn afterwards.
+        let shared = &self.plan.shared[service.position()];
+        let turn = if self.pools.has_targets(service) { shared.take_turn() } else { 0 };
         let mut selection = BackendSelection::new(service, turn, address.map(|address| address.ip()));
         if self.now >= since + self.timeouts(service).queue {
             selection.skip_unchecked();

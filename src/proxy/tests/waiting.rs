@@ -45,6 +45,17 @@ fn a_client_that_arrives_before_the_first_health_check_is_served_after_it() {
 }
 
 #[test]
+fn the_first_client_gets_the_first_backend_although_it_has_waited() {
+    let backends = ["one", "two", "three", "four"].map(Backend::greeting);
+    let service = unchecked(with_queue_timeout(LONG));
+    let mut client = service.connect();
+    wait_for_waiting(&service, 1);
+    let targets = targets(&backends.each_ref().map(|backend| (backend.address, 1)));
+    service.set_pool(&Pool { targets, ..Pool::default() });
+    assert_eq!([read_to_end(&mut client), service.greeting()], ["one", "two"]);
+}
+
+#[test]
 fn a_worker_sleeps_while_its_clients_wait() {
     let service = unchecked(with_queue_timeout(LONG));
     let _clients: Vec<_> = (0..50).map(|_| service.connect()).collect();
