@@ -97,7 +97,8 @@ const GUARD_FAILURES: [u64; 6] = [0x73d, 0x8b4, 0x8da, 0xd28, 0xdbe, 0x1327];
 ///
 /// * `0x2e4b`: two holders resigned at the same moment, and each named the other one as its successor.
 /// * `0x18960`: after a stall, a node took its VIP again before it had read that a late node held it.
-const OVERLOAD_FAILURES: [u64; 2] = [0x2e4b, 0x18960];
+/// * `0x2fafcc2`: a new node knew only the dead holder, and ignored the ARP replies of the late one that had replaced it.
+const OVERLOAD_FAILURES: [u64; 3] = [0x2e4b, 0x18960, 0x02fa_fcc2];
 
 #[test]
 fn sweep() {

@@ -84,6 +84,8 @@ pub(super) struct VacancyCheck {
     responders: Responders,
     /// How long answers count without an ICMP reply: until a dead node's lease has ended.
     credible_for: Duration,
+    /// The answers of machines that are not known as members count, too.
+    counts_strangers: bool,
     /// When the first answer came from a member's link-layer address.
     member_answered_at: Option<Time>,
     /// When the first answer came from a machine outside the cluster.
@@ -123,6 +125,8 @@ pub(super) struct Conditions {
     pub(super) packet_loss: u32,
     /// Fewer nodes are alive than configured. A missing one may hold the VIP, and its packet loss is unknown.
     pub(super) members_missing: bool,
+    /// This node has stalled lately, and knows fewer nodes than configured. An unknown link-layer address can be that of a node.
+    pub(super) members_unknown: bool,
     /// Candidates that acquire the VIP before this node.
     pub(super) better_candidates: u32,
     /// How long each of them may need to acquire all VIPs.
@@ -154,6 +158,7 @@ impl VacancyCheck {
             silent_since: now,
             responders: Responders::None,
             credible_for: Duration::MAX,
+            counts_strangers: true,
             member_answered_at: None,
             stranger_answered_at: None,
             competition: None,
@@ -190,6 +195,9 @@ impl VacancyCheck {
         (self.phase, self.probes) =
             (Phase::Probing(conditions.better_candidates), self.probes.wrapping_add(1));
         self.credible_for = conditions.timing.longest_lease();
+        // The answer of a machine outside the cluster says nothing about a known holder. But an unknown node can have replaced
+        // that holder during a stall, and be late itself now.
+        self.counts_strangers = self.holder.is_none() || conditions.members_unknown;
         match self.method {
             // Usually the guard's confirmation comes first and schedules the next probe.
             ProbeMethod::Arp => self.due_at = now + CONFIRMATION_TIMEOUT,
@@ -267,8 +275,7 @@ impl VacancyCheck {
         // A dead node's kernel answers ARP requests until the address has expired. A machine that answers for longer has to prove by an
         // ICMP reply that it really uses the address.
         let is_credible = by_ip || now.since(answered_since) < self.credible_for;
-        // If the holder is a known member, the answer of a machine outside the cluster says nothing about it.
-        if is_credible && (is_member || self.holder.is_none()) {
+        if is_credible && (is_member || self.counts_strangers) {
             self.most_lost = self.most_lost.max(self.unanswered);
             self.responders = match self.responders {
                 Responders::None => Responders::One(mac),
@@ -375,6 +382,7 @@ mod tests {
         timing: TIMING,
         packet_loss: 0,
         members_missing: false,
+        members_unknown: false,
         better_candidates: 0,
         acquisition_time: Duration::ZERO,
     };
