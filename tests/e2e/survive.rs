@@ -57,6 +57,7 @@ pub(crate) const TESTS: &[Test] = &[
         beside_the_proxy,
     ),
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
+    Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
 ];
 
 /// The number of connections. For `every_fault`, `CHINTHE_CONNECTIONS` can set another.
@@ -524,5 +525,16 @@ fn time_wait(sandbox: Sandbox) -> Outcome {
             assert_eq!(TcpStream::from(socket).read(&mut [0])?, 0, "the backend closes first");
         }
     }
+    Ok(())
+}
+
+/// The backup gets copies of its own connections, which must not replace the entries of its firewall.
+fn client_on_a_backup(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, 2)?;
+    let sessions = scene.lab.machine("ha2")?.namespace().within(|| Sessions::open(10))?;
+    await_copies(&scene.lab, "ha2", 10)?;
+    let copied = Instant::now() + Duration::from_millis(200);
+    scene.lab.wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(copied))?;
+    assert_all_survive(sessions);
     Ok(())
 }

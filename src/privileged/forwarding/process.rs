@@ -1,5 +1,6 @@
 //! The forwarder's own process.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,6 +18,7 @@ use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
 use crate::netlink::{MAX_PACKET, adopt_socket, messages, open_socket, port, request};
+use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
@@ -443,7 +445,15 @@ impl Forwarder {
 
     /// Carries out what other nodes have reported.
     fn change_kernel(&mut self) -> io::Result<()> {
-        for changes in self.replica.take_kernel_changes().chunks(MAX_CHANGES) {
+        let (mut changes, mut is_local) = (self.replica.take_kernel_changes(), BTreeMap::new());
+        // The packets of a client on this host have to reach the holder as they are. A copy would translate them here.
+        changes.retain(|change| {
+            let KernelChange::Add(connection) = change else { return true };
+            let client = connection.client.ip();
+            !self.is_held_elsewhere(connection)
+                || !*is_local.entry(client).or_insert_with(|| ThisHost.is_local(client))
+        });
+        for changes in changes.chunks(MAX_CHANGES) {
             // Only `EEXIST` matters. With any other refusal the connection has ended meanwhile.
             let mut refused = request(&self.requests, &conntrack::encode(changes))?.refused;
             refused.retain(|_, error| *error == libc::EEXIST);
