@@ -64,6 +64,8 @@ pub struct Replica {
     /// A holder has begun its first transfer to this node, and no transfer has ended since. If this node has to take a VIP now,
     /// the other nodes have more connections.
     lacks_connections: bool,
+    /// The kernel's first list has arrived. An earlier forwarder has counted the connections in that one.
+    has_listed: bool,
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
@@ -161,7 +163,9 @@ impl Replica {
         let is_held = self.held.contains(&key.frontend.ip());
         match state {
             EntryState::Opening => {}
-            EntryState::Open => self.begin(Known { connection, began: Some(now), is_young: is_held }),
+            EntryState::Open => {
+                self.begin(Known { connection, began: Some(now), is_young: is_held }, true);
+            }
             // The kernel has guessed a backend for a packet that came before the copy.
             _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
@@ -179,10 +183,14 @@ impl Replica {
     /// connections as expired or deleted.
     pub fn handle_list(&mut self, entries: &[Entry], now: Instant) -> Vec<Connection> {
         let open = || entries.iter().filter(|entry| entry.state == EntryState::Open);
+        let has_listed = std::mem::replace(&mut self.has_listed, true);
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
-            self.begin(Known { connection: *connection, began, is_young: false });
+            self.begin(
+                Known { connection: *connection, began, is_young: false },
+                has_listed && began.is_some(),
+            );
         }
         let listed: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
         self.open.iter().filter(|(key, _)| !listed.contains(key)).map(|(_, known)| known.connection).collect()
@@ -193,8 +201,8 @@ impl Replica {
         self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
     }
 
-    /// Stores a connection of this node's kernel, unless it is known.
-    fn begin(&mut self, known: Known) {
+    /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted it yet.
+    fn begin(&mut self, known: Known, is_new: bool) {
         let (connection, key) = (known.connection, known.connection.key());
         // Other software on this host translates addresses, too.
         if self.has(&connection) || !self.frontends.contains(&(key.transport, key.frontend)) {
@@ -202,7 +210,7 @@ impl Replica {
         }
         self.close_everywhere(key);
         self.insert(known);
-        self.count(&connection).begun += u64::from(known.began.is_some());
+        self.count(&connection).begun += u64::from(is_new);
         match known.began.filter(|_| known.is_young) {
             Some(began) => self.young.push_back((began, key)),
             None => self.send_connection(connection),
@@ -754,5 +762,16 @@ mod tests {
         assert_eq!(counts(cluster.node(21)), [(2, 2), (1, 2)]);
         assert_eq!((counts(cluster.node(22)), cluster.node(22).copies()), (vec![(0, 0), (0, 0)], 3));
         assert_eq!(cluster.node(21).unconfirmed(), 0);
+    }
+
+    #[test]
+    fn a_new_forwarder_does_not_count_the_connections_of_the_one_before_it() {
+        let mut cluster = Cluster::new(&[21]);
+        let entries = [1, 2, 3].map(|port| open(connection(port, 11)));
+        cluster.node(21).handle_list(&entries[..2], Instant::now());
+        // The kernel's report of the third one was lost.
+        cluster.node(21).handle_list(&entries, Instant::now());
+        let count = cluster.node(21).counts()[0];
+        assert_eq!((count.open, count.begun), (3, 1));
     }
 }
