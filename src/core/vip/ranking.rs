@@ -166,7 +166,7 @@ impl<'a> Ranking<'a> {
             },
             packet_loss: node.packet_loss(self.now),
             members_missing: self.members.alive(self.now).count() < node.settings.expected_peers,
-            members_unknown: node
+            holder_may_be_unknown: node
                 .stalled_at
                 .is_some_and(|at| self.now.since(at) < node.timing.longest_lease())
                 && self.members.iter().count() < node.settings.expected_peers,

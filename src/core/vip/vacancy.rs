@@ -126,7 +126,7 @@ pub(super) struct Conditions {
     /// Fewer nodes are alive than configured. A missing one may hold the VIP, and its packet loss is unknown.
     pub(super) members_missing: bool,
     /// This node has stalled lately, and knows fewer nodes than configured. An unknown link-layer address can be that of a node.
-    pub(super) members_unknown: bool,
+    pub(super) holder_may_be_unknown: bool,
     /// Candidates that acquire the VIP before this node.
     pub(super) better_candidates: u32,
     /// How long each of them may need to acquire all VIPs.
@@ -197,7 +197,7 @@ impl VacancyCheck {
         self.credible_for = conditions.timing.longest_lease();
         // The answer of a machine outside the cluster says nothing about a known holder. But an unknown node can have replaced
         // that holder during a stall, and be late itself now.
-        self.counts_strangers = self.holder.is_none() || conditions.members_unknown;
+        self.counts_strangers = self.holder.is_none() || conditions.holder_may_be_unknown;
         match self.method {
             // Usually the guard's confirmation comes first and schedules the next probe.
             ProbeMethod::Arp => self.due_at = now + CONFIRMATION_TIMEOUT,
@@ -382,7 +382,7 @@ mod tests {
         timing: TIMING,
         packet_loss: 0,
         members_missing: false,
-        members_unknown: false,
+        holder_may_be_unknown: false,
         better_candidates: 0,
         acquisition_time: Duration::ZERO,
     };
