@@ -502,6 +502,14 @@ mod tests {
     }
 
     #[test]
+    fn answers_of_a_stranger_count_when_an_unknown_node_may_have_replaced_the_holder() {
+        let conditions = Conditions { holder_may_be_unknown: true, ..NO_LOSS };
+        assert_eq!(duration(HOLDER, conditions, |_| Some(STRANGER_BY_IP)), None);
+        let by_arp = duration(HOLDER, conditions, |_| Some(STRANGER_BY_ARP));
+        assert!(by_arp.is_some_and(|time| time >= TIMING.longest_lease()), "{by_arp:?}");
+    }
+
+    #[test]
     fn a_check_ends_as_soon_after_the_last_answer_however_long_it_has_lasted() {
         for answered in [21, 500] {
             let answer = |probe| (probe < answered).then_some(MEMBER_BY_IP);
