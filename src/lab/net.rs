@@ -4,10 +4,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
-use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, neighbour::NeighbourState};
@@ -18,6 +19,10 @@ use tokio::runtime::Runtime;
 
 use super::LabError;
 use super::namespace::Namespace;
+use super::wait::holds_within;
+
+/// The longest wait until a new IPv6 address receives packets.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A link-layer address.
 pub type Mac = [u8; 6];
@@ -121,7 +126,21 @@ impl Links {
             // Addresses in a lab are unique, so duplicate address detection isn't needed.
             request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         }
-        self.wait(format!("add {address} to {name}"), request.execute())
+        self.wait(format!("add {address} to {name}"), request.execute())?;
+        // The kernel adds the route of an IPv6 address later, in a queue that all namespaces share. Packets are lost until then.
+        if address.is_ipv6() && self.link(name)?.header.flags.contains(LinkFlags::Running) {
+            holds_within(ADDRESS_TIMEOUT, || self.is_local(address));
+        }
+        Ok(())
+    }
+
+    /// Whether the kernel delivers packets for `address` to this machine.
+    fn is_local(&self, address: IpAddr) -> bool {
+        let Ok(query) = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, 128) else {
+            return false;
+        };
+        let route = self.runtime.block_on(self.handle.route().get(query.build()).execute().try_next());
+        route.is_ok_and(|route| route.is_some_and(|route| route.header.kind == RouteType::Local))
     }
 
     pub(super) fn remove_address(&self, name: &str, address: IpAddr) -> Result<(), LabError> {

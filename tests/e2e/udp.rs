@@ -20,7 +20,8 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside(
         "udp::each_of_100000_datagrams_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions",
         many,
-    ),
+    )
+    .within(Duration::from_secs(240)),
     Test::inside("udp::a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens", closed_port),
     Test::inside("udp::at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest", limits),
     Test::inside("udp::sessions_leave_local_ports_for_the_health_checks_and_for_other_services", few_ports),
