@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
@@ -31,6 +31,11 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     (
         "a session stays with a drained backend, and leaves one that is in maintenance or removed",
         moved_sessions,
+    ),
+    ("the answer of a backend that a reload has just removed reaches its client", late_answer),
+    (
+        "no datagram is lost while the backend that replaces another one waits for its first check",
+        replaced_backend,
     ),
     ("a sender keeps its socket when the service changes its mode", changed_mode),
     ("600 senders with low ports get their answers", low_ports),
@@ -260,6 +265,59 @@ fn moved_sessions(service: &Service<'_>) -> Outcome {
     service.tell("ready", 1)?;
     service.configure(UDP, &[1])?;
     service.await_answer(&session, 1)
+}
+
+fn late_answer(service: &Service<'_>) -> Outcome {
+    let options = format!("{UDP}\ncheck = {{ type = 'none' }}");
+    let (web1, port) = (service.lab.machine("web1")?.namespace(), service.port);
+    let server = web1.within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+    server.set_read_timeout(Some(REPEAT))?;
+    service.start_backend(2)?;
+    // A session waits for a second. On a busy machine a reload can take longer.
+    for _ in 0..10 {
+        service.configure(&options, &[1])?;
+        let (mut asked, mut began) = (None, Instant::now());
+        service.lab.wait_for("a question for web1", PATIENCE, || {
+            let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else { return false };
+            began = Instant::now();
+            asked = client
+                .send(b"?")
+                .and_then(|_| server.recv_from(&mut [0]))
+                .ok()
+                .map(|(_, from)| (client, from));
+            asked.is_some()
+        })?;
+        let (client, session) = asked.ok_or("no question")?;
+        service.configure(&options, &[2])?;
+        service.session(2)?;
+        server.send_to(&[1], session)?;
+        client.set_read_timeout(Some(FAILOVER))?;
+        if client.recv(&mut [0]).is_ok() {
+            return Ok(());
+        }
+        eprintln!("the answer after {:?} is lost", began.elapsed());
+    }
+    Err("each answer was lost".into())
+}
+
+fn replaced_backend(service: &Service<'_>) -> Outcome {
+    let options =
+        format!("{UDP}\ncheck = {{ type = 'exec', command = ['/bin/sleep', '0.7'], timeout = '5s' }}");
+    service.start_backend(1).and(service.start_backend(2))?;
+    service.configure(&options, &[1])?;
+    service.session(1)?;
+    service.configure(&options, &[2])?;
+    let ask = || -> Result<u8, Box<dyn Error>> {
+        let client = service.sender(Ipv4Addr::UNSPECIFIED, 0)?;
+        client.set_read_timeout(Some(PATIENCE))?;
+        Ok(exchange(&client)?)
+    };
+    let mut backend = Ok(1);
+    service.lab.wait_for("an answer of web2", PATIENCE, || {
+        backend = ask();
+        !matches!(backend, Ok(1))
+    })?;
+    backend.map(drop)
 }
 
 fn changed_mode(service: &Service<'_>) -> Outcome {

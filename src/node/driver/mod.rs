@@ -267,6 +267,7 @@ impl Driver {
         if let Err(error) = self.network.follow_host(&self.node) {
             self.begin_stop(Some(error));
         }
+        self.services.forwarding.forget_local_addresses();
         // Clients that wait because there was no route try again.
         self.services.update_pools(&self.core, &self.node);
     }

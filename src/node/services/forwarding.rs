@@ -81,6 +81,11 @@ impl Forwarding {
         self.add_frontends(core, config, node);
         self.configured = self.task.frontends.len();
         let key = |frontend: &Frontend| (frontend.transport, frontend.address);
+        for frontend in &mut self.task.frontends {
+            if let Some(before) = retired.iter().find(|before| key(before) == key(frontend)) {
+                keep_until_first_check(frontend, before);
+            }
+        }
         let configured: BTreeSet<_> = self.task.frontends.iter().map(key).collect();
         retired.retain(|frontend| !configured.contains(&key(frontend)));
         self.task.frontends.extend(retired.into_iter().map(|frontend| Frontend {
@@ -136,6 +141,11 @@ impl Forwarding {
                 });
             }
         }
+    }
+
+    /// The addresses of this machine have changed. [`set_services`](Self::set_services) has to follow.
+    pub(crate) fn forget_local_addresses(&mut self) {
+        self.is_local.clear();
     }
 
     /// Whether a service has `forward = "kernel"`.
@@ -312,6 +322,17 @@ impl Forwarding {
         if let Some(forwarder) = self.forwarder.take() {
             forwarder.stop();
         }
+    }
+}
+
+/// The kernel can't let a datagram wait. So the backends that a reload has replaced get the UDP clients until a new one is checked.
+fn keep_until_first_check(frontend: &mut Frontend, before: &Frontend) {
+    if frontend.transport == Transport::Udp && frontend.backends.is_empty() && frontend.has_unchecked {
+        // A backend that is still configured has a state of its own.
+        let removed = before.backends.iter().filter(|backend| !frontend.all_backends.contains(backend));
+        frontend.backends = removed.copied().collect();
+        frontend.all_backends.extend(&frontend.backends);
+        frontend.alive.extend(&frontend.backends);
     }
 }
 

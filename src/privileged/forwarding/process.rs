@@ -23,7 +23,7 @@ use chinthe_wire::random;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Message, Missing, Order, Task};
-use super::reconcile::{Expected, Repair};
+use super::reconcile::{ANSWER_TIME, Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{dropping_chains, has_flowtables, missing_setting};
 use super::table::{FAMILY, Table};
@@ -322,18 +322,23 @@ impl Forwarder {
         self.change_kernel()?;
         let mut findings = std::mem::take(&mut self.findings);
         let mut entries = Vec::new();
-        for list in conntrack::list_open() {
+        for list in
+            conntrack::list_open().into_iter().chain(self.replica.needs_ended().then(conntrack::list_ended))
+        {
             let answer = request(&self.requests, &list)?.accepted()?;
             entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
         }
         let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
-        for entry in &entries {
+        let mut has_postponed = false;
+        for entry in entries.iter().filter(|entry| entry.state != EntryState::Ended) {
             if self.expected.is_overridden(entry) {
                 findings.overridden = Some(entry.key.frontend);
             }
-            match self.expected.repair(entry) {
+            let age = self.replica.began(entry.key).map(|at| began.saturating_duration_since(at));
+            match self.expected.repair(entry, age) {
                 Some(Repair::Remove) => self.replica.end(entry.key),
+                Some(Repair::RemoveLater) => has_postponed = true,
                 Some(Repair::Renew) => self.replica.renew(entry.key),
                 None => {}
             }
@@ -350,7 +355,8 @@ impl Forwarder {
         self.has_closed_connections |= findings.has_closing_connections;
         let time = began.elapsed();
         self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
-        self.compare_at = began + (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
+        let interval = (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
+        self.compare_at = began + if has_postponed { ANSWER_TIME } else { interval };
         self.change_kernel()
     }
 

@@ -22,6 +22,8 @@ const COPY_AGE: Duration = Duration::from_millis(30);
 /// A peer's transfer can lack the connections of this time before its arrival: they were on their way, or the peer's forwarder was
 /// being replaced.
 const TRANSFER_LAG: Duration = Duration::from_secs(2);
+/// For this time after its start, the forwarder of a holder accepts connections from the other nodes that its kernel lacks.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// What the kernel has to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,10 +68,18 @@ pub struct Replica {
     lacks_connections: bool,
     /// The kernel's first list has arrived. An earlier forwarder has counted the connections in that one.
     has_listed: bool,
+    recovery: Option<Recovery>,
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
     replies: Vec<(IpAddr, Message)>,
+}
+
+/// The first seconds of a forwarder on a holder. No forwarder has seen whether another program removed entries before its start.
+struct Recovery {
+    until: Instant,
+    /// The connections that are known to have ended. The other nodes may still have them.
+    ended: HashSet<Key>,
 }
 
 /// An open connection.
@@ -177,12 +187,22 @@ impl Replica {
         }
     }
 
+    /// Whether the next list has to include the connections that have ended.
+    pub(super) fn needs_ended(&self) -> bool {
+        !self.has_listed && !self.held.is_empty()
+    }
+
     /// Handles the kernel's list of all connections that have not ended. Returns the connections that it lacks.
     ///
     /// The kernel may have reported the reason meanwhile. So the caller handles the waiting reports, and then each of these
     /// connections as expired or deleted.
     pub fn handle_list(&mut self, entries: &[Entry], now: Instant) -> Vec<Connection> {
         let open = || entries.iter().filter(|entry| entry.state == EntryState::Open);
+        if self.needs_ended() {
+            let ended = entries.iter().filter(|entry| entry.state == EntryState::Ended);
+            let ended = ended.map(|entry| entry.connection.key()).collect();
+            self.recovery = Some(Recovery { until: now + RECOVERY_TIME, ended });
+        }
         let has_listed = std::mem::replace(&mut self.has_listed, true);
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
@@ -271,6 +291,8 @@ impl Replica {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream() != stream) {
             peer.outgoing = Some(Outgoing::new(stream, transfer(&self.held, &self.open)));
+            // The peer has probably started again. It sends no connection until this node has asked for a new stream.
+            peer.incoming.confirm_now();
         }
     }
 
@@ -296,7 +318,7 @@ impl Replica {
                 });
                 // The connection may have ended while the peer's forwarder did not run.
                 if transfer.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip) {
-                    return;
+                    return self.recover(connection);
                 }
                 let is_held = self.held.contains(&vip);
                 let stays = |known: &Known| {
@@ -339,8 +361,21 @@ impl Replica {
         }
     }
 
+    /// Adds a peer's copy of a connection that was lost in this holder's kernel before the forwarder started.
+    fn recover(&mut self, connection: Connection) {
+        let key = connection.key();
+        let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
+        if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
+            self.insert(Known { connection, began: None, is_young: false });
+            self.kernel_changes.push(KernelChange::Add(connection));
+            // This node's transfer may have removed it from the other nodes.
+            self.send_to_peers(&Change::Open(connection));
+        }
+    }
+
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
+        self.recovery.take_if(|recovery| now >= recovery.until);
         if let Some(until) = now.checked_sub(COPY_AGE) {
             self.send_young(until);
         }
@@ -432,6 +467,11 @@ impl Replica {
         self.close_everywhere(key);
     }
 
+    /// When this node's kernel has established a connection.
+    pub(super) fn began(&self, key: Key) -> Option<Instant> {
+        self.open.get(&key)?.began
+    }
+
     /// Restarts the timeout of an open connection's entry.
     pub(super) fn renew(&mut self, key: Key) {
         if self.open.contains_key(&key) {
@@ -444,6 +484,7 @@ impl Replica {
         if let Some(known) = self.open.remove(&key) {
             self.count(&known.connection).open -= 1;
             if !known.is_young {
+                self.recovery.iter_mut().for_each(|recovery| _ = recovery.ended.insert(key));
                 self.send_to_peers(&Change::Closed(key));
             }
         }
@@ -628,6 +669,38 @@ mod tests {
         let changes = cluster.kernel_changes(22);
         assert_eq!(changes, [KernelChange::Add(two), KernelChange::Remove(one.key())]);
         assert_eq!(cluster.kernel_changes(21), [KernelChange::AcceptAnySequence(two.key())]);
+    }
+
+    #[test]
+    fn a_new_forwarder_of_the_holder_gets_the_connections_back_that_were_deleted_before_its_start() {
+        let mut cluster = Cluster::new(&[21, 22, 23]);
+        let [deleted, ended, ends_later] = [1, 2, 3].map(|port| connection(port, 11));
+        [deleted, ended, ends_later].into_iter().for_each(|connection| cluster.report(21, open(connection)));
+        cluster.settle();
+        cluster.start(21);
+        cluster.hold(21, &[VIP]);
+        let (list, now) =
+            ([Entry { state: EntryState::Ended, ..open(ended) }, open(ends_later)], cluster.now);
+        cluster.node(21).handle_list(&list, now);
+        cluster.report(21, Entry { state: EntryState::Ended, ..open(ends_later) });
+        assert!(cluster.kernel_changes(21).contains(&KernelChange::Add(deleted)));
+        for host in [21, 22, 23] {
+            let has = [deleted, ended, ends_later].map(|connection| cluster.node(host).has(&connection));
+            assert_eq!(has, [true, false, false], "node {host}");
+        }
+    }
+
+    #[test]
+    fn a_new_forwarder_sends_its_connections_without_a_wait_for_the_next_confirmation() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        // The other node has just confirmed a change.
+        cluster.report(21, open(connection(1, 11)));
+        cluster.exchange(8);
+        cluster.start(21);
+        cluster.hold(21, &[VIP]);
+        cluster.report(21, open(connection(2, 11)));
+        cluster.exchange(8);
+        assert!(cluster.node(22).has(&connection(2, 11)));
     }
 
     #[test]

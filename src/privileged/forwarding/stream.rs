@@ -163,6 +163,11 @@ impl Incoming {
         }
     }
 
+    /// Lets the next confirmation be due at once.
+    pub(super) fn confirm_now(&mut self) {
+        self.sent_at = None;
+    }
+
     /// Handles a message, and returns the changes whose turn it is.
     pub(super) fn receive(&mut self, stream: u64, number: u64, changes: Vec<Change>) -> Vec<Change> {
         if stream != self.stream {

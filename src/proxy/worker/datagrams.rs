@@ -22,6 +22,9 @@ const FULL_TIME: Duration = Duration::from_secs(5);
 const MOST_WAITING: usize = 4096;
 const MOST_WAITING_BYTES: usize = 1 << 20;
 
+/// How long a session that has to leave its backend waits for missing answers.
+const LEAVE_TIME: Duration = Duration::from_secs(1);
+
 /// How often an old daemon looks for sessions that expect no more answers.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -30,6 +33,9 @@ pub(super) struct Sessions {
     slots: Vec<Option<Session>>,
     free: Vec<usize>,
     by_client: HashMap<Client, usize>,
+    /// The slots of the sessions that only wait for answers, and when they end. Their clients' datagrams begin other sessions.
+    leaving: BTreeSet<usize>,
+    leave_at: Option<Time>,
     /// For each service the slots of its sessions, by [`Session::listed_at`]. A datagram doesn't move an entry. The first entry is
     /// corrected when it is needed.
     by_activity: Vec<BTreeSet<(Time, usize)>>,
@@ -61,7 +67,7 @@ pub(super) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Li
 
 impl Sessions {
     pub(super) fn len(&self) -> usize {
-        self.by_client.len()
+        self.by_client.len() + self.leaving.len()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Session> {
@@ -253,7 +259,9 @@ impl Sessions {
 
     fn end(&mut self, slot: usize, end: End, context: &WorkerContext) {
         let Some(session) = self.slots[slot].take() else { return };
-        self.by_client.remove(&session.client);
+        if !self.leaving.remove(&slot) {
+            self.by_client.remove(&session.client);
+        }
         self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
         self.free.push(slot);
         if let End::Rejected(rejection) = end {
@@ -285,8 +293,19 @@ impl Sessions {
 
     /// Ends the sessions of lost backends. The client's next datagram begins a session at another one.
     pub(super) fn follow_pools(&mut self, context: &WorkerContext) {
-        for end in [End::BackendDown, End::BackendReturned] {
-            self.end_all(end, context, |session| session.reason_to_leave(context) == Some(end));
+        for slot in 0..self.slots.len() {
+            let Some(session) = &self.slots[slot] else { continue };
+            let until = session.last_activity + LEAVE_TIME;
+            match session.reason_to_leave(context).filter(|_| !self.leaving.contains(&slot)) {
+                // A backend that an operator has taken out of use still answers.
+                Some(End::BackendDown) if session.lacks_answer() && context.now < until => {
+                    self.by_client.remove(&session.client);
+                    self.leaving.insert(slot);
+                    self.leave_at = self.leave_at.max(Some(until));
+                }
+                Some(end) => self.end(slot, end, context),
+                None => {}
+            }
         }
         self.retry_at = self.retry_at.and(Some(context.now));
     }
@@ -304,6 +323,11 @@ impl Sessions {
             while let Some(slot) = self.idle_longest(service, |at| at + timeout <= now) {
                 // UDP has no other orderly end.
                 self.end(slot, End::Closed, context);
+            }
+        }
+        if self.leave_at.take_if(|at| *at <= now).is_some() {
+            while let Some(slot) = self.leaving.first().copied() {
+                self.end(slot, End::BackendDown, context);
             }
         }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
@@ -326,7 +350,7 @@ impl Sessions {
         let idle = self.by_activity.iter().enumerate().filter_map(|(at, sessions)| {
             Some(sessions.first()?.0 + idle_timeout(ServiceIndex::at(at), context))
         });
-        idle.chain(self.retry_at).chain(self.sweep_at).min()
+        idle.chain(self.leave_at).chain(self.retry_at).chain(self.sweep_at).min()
     }
 }
 
