@@ -31,6 +31,34 @@ tests:
       - eval_time: 1m30s
         alertname: ChintheVipTwoHolders
         exp_alerts: []
+  - name: ChintheVipUnreachable fires when the path checks of all nodes fail
+    interval: 15s
+    input_series:
+      - series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}'
+        values: '1 1 0x20'
+      - series: 'chinthe_vip_path_up{cluster="c",node="b",vip="v",service="s"}'
+        values: '1 1 0x20'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ChintheVipUnreachable
+        exp_alerts:
+          - exp_labels: { severity: "critical", cluster: "c", vip: "v", service: "s" }
+            exp_annotations:
+              summary: "s of c can't be reached through v"
+              description: "The other nodes connect to the VIP as clients do, and get no connection."
+              runbook_url: "RUNBOOK.md#chinthe-vip-unreachable"
+              dashboard_url: "/d/chinthe-cluster?var-cluster=c"
+  - name: ChintheVipUnreachable keeps quiet while one node reaches the service
+    interval: 15s
+    input_series:
+      - series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}'
+        values: '1x22'
+      - series: 'chinthe_vip_path_up{cluster="c",node="b",vip="v",service="s"}'
+        values: '1 1 0x20'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ChintheVipUnreachable
+        exp_alerts: []
   - name: ChintheVipNoHolder fires when no node holds a VIP
     interval: 15s
     input_series:

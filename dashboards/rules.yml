@@ -103,6 +103,16 @@ groups:
           description: "The node holds the VIP without its address, or has the address without holding the VIP."
           runbook_url: RUNBOOK.md#chinthe-vip-not-in-kernel
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
+      - alert: ChintheVipUnreachable
+        # From all nodes that check, so that a fault of one of them doesn't count.
+        expr: max by (cluster, vip, service) (chinthe_vip_path_up) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }} of {{ $labels.cluster }} can't be reached through {{ $labels.vip }}"
+          description: "The other nodes connect to the VIP as clients do, and get no connection."
+          runbook_url: RUNBOOK.md#chinthe-vip-unreachable
+          dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheFailoverSlow
         expr: |
           histogram_quantile(0.99, sum by (cluster, vip, le) (increase(chinthe_failover_duration_seconds_bucket{phase="total"}[15m]))) > 1
@@ -210,7 +220,7 @@ groups:
         # Kinds with an alert of their own are left out, and notes.
         expr: |
           max by (cluster, kind) (
-            chinthe_problems{kind!~"node_starting|vip_without_holder|vip_conflict|service_without_backend|no_majority|member_lost|member_missing|backend_down|reload_refused|configuration_differs|address_differs|node_unknown|backend_unavailable|subnet_unknown|node_late|secret_changes|hand_back_delayed"}
+            chinthe_problems{kind!~"node_starting|vip_without_holder|vip_conflict|service_without_backend|no_majority|member_lost|member_missing|backend_down|reload_refused|configuration_differs|address_differs|node_unknown|backend_unavailable|subnet_unknown|node_late|secret_changes|path_avoided|hand_back_delayed"}
           ) > 0
         for: 1m
         labels: { severity: warning }

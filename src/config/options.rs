@@ -426,6 +426,8 @@ settings! {
         "Send each client to the same port of the backend that it has used in `listen`. The port in the backend's `address` is then only for health checks.";
     SERVICE_SHARE_PORT: Option<bool> = "service.share_port", Kind::Flag, Commented("true"), Reload,
         "Serve the port at the virtual IPs only, and leave it to another program at all other addresses. That program may listen on 0.0.0.0. Default: true if a backend with the same port has the address or the name of a node.";
+    SERVICE_PATH_CHECK: bool = "service.path_check", Kind::Flag, Default("true"), Reload,
+        "Other nodes connect to the service as clients do: through each virtual IP, and at the backups' own addresses. A holder that they don't reach hands its virtual IP over. Set it to false if a firewall admits clients but not nodes.";
     SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
         "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`.";
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,

@@ -31,6 +31,8 @@ pub struct Service {
     pub(super) listeners: Vec<SocketAddr>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
+    /// Whether other nodes connect to it as clients do.
+    pub path_check: bool,
     /// What clients speak.
     pub transport: Transport,
     /// Who forwards its connections.
@@ -173,6 +175,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         shared_ports: Vec::new(),
         listeners: Vec::new(),
         keep_port: section.get(key::SERVICE_KEEP_PORT),
+        path_check: section.get(key::SERVICE_PATH_CHECK),
         transport: section.get(key::SERVICE_PROTOCOL),
         forward: section.get(key::SERVICE_FORWARD),
         balance: section.get(key::SERVICE_BALANCE),

@@ -83,6 +83,7 @@ impl Vip {
             probe_method: self.probe,
             track: track.collect(),
             leader: self.leader.as_deref().map(vip_id),
+            has_notify: !self.notify.is_empty(),
         }
     }
 }

@@ -151,6 +151,7 @@ impl Advertiser {
             usable_services: node.services.count_usable(),
             vips: vips.iter().map(|vip| vip.advertisement(&ElectionContext::new(node, now))).collect(),
             last_seen: node.members.last_seen(now),
+            ports: node.checked_ports,
         }
     }
 }
@@ -217,6 +218,7 @@ mod tests {
             guard: Incarnation::default(),
             guard_runs: true,
             usable_services: 0,
+            ports: None,
             hang_timeout: Duration::from_millis(250),
             vips: vec![VipAdvertisement {
                 vip: VIP,
@@ -235,6 +237,8 @@ mod tests {
                 backends_reached_ago: Some(Duration::ZERO),
                 neighbour: None,
                 draining: false,
+                path: crate::Verdict::Unknown,
+                path_failure: None,
                 obstacle: None,
                 delayed_hand_back: None,
             }],
@@ -277,6 +281,7 @@ mod tests {
                     preempt_policy: PreemptPolicy::default(),
                     probe_method: ProbeMethod::Arp,
                     leader: None,
+                    has_notify: false,
                     track: Vec::new(),
                 }],
                 services: Vec::new(),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::connections::Transfers;
 use super::guard::ProbeTarget;
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
-use super::message::{Advertisement, Incarnation, Mac, Message, Resignation};
+use super::message::{Advertisement, Holder, Incarnation, Mac, Message, Resignation};
 use super::overrides::{Override, OverrideTarget};
 use super::services::{Advice, ResolvedAddress, VerdictChange};
 use super::time::Time;
@@ -86,6 +86,10 @@ pub enum Input {
         /// A machine that isn't a member, and from which a packet has just arrived. `None` if no machine answers.
         address: Option<IpAddr>,
     },
+    /// The hold that this node's path checks of a VIP are about, and their result. `None` if it has no checks.
+    PathChecked { vip: VipId, view: Option<(Holder, Verdict)> },
+    /// The member whose ports this node checks, and the result. `None` if it has no such checks.
+    PortsChecked(Option<(MemberId, Verdict)>),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its address is in use. Ignored if a
     /// member may hold it, or if a majority has to agree.
     Adopt(VipId),

@@ -24,7 +24,7 @@
 //! |---|---|
 //! | interface | `event` (inputs and outputs), `settings`, `transition` (what logs and metrics report) |
 //! | who holds a VIP | `vip` (one record per VIP), `node` (what all VIPs share), `quorum` (votes), `timing` (leases, holds and fence) |
-//! | the control loop | `pacing` (stalls, deadlines and the stop), `supervisor` (when the guard is replaced) |
+//! | the control loop | `pacing` (stalls, deadlines and the stop), `supervisor` (when the guard is replaced), `watch` (when the forwarder is), `notify` (when commands run) |
 //! | the guard process | `guard` (a state machine of its own: addresses, fence and draining) |
 //! | whether this node may hold VIPs | `readiness`, `connections` |
 //! | other nodes | `members`, `message`, `advertise`, `receive`, `reliable` (resignations that are sent until acknowledged) |
@@ -39,6 +39,7 @@ mod ids;
 mod members;
 mod message;
 mod node;
+pub mod notify;
 mod overrides;
 pub mod pacing;
 mod quorum;
@@ -54,6 +55,7 @@ mod time;
 pub mod timing;
 mod transition;
 mod vip;
+pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -64,8 +66,8 @@ pub use self::event::{Claimant, Input, LinkState, Output};
 pub use self::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 pub use self::members::{Member, MemberState, Members, Views};
 pub use self::message::{
-    Advertisement, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, Message, RequestedVip,
-    Resignation, VipAdvertisement, VoteRequest,
+    Advertisement, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, Message, PathFailure,
+    RequestedVip, Resignation, VipAdvertisement, VoteRequest,
 };
 pub use self::overrides::{
     AdminState, Override, OverrideKind, OverrideTarget, OverrideValue, Overrides, OverridesFull, Stamp,
@@ -183,6 +185,14 @@ impl Core {
             Input::Draining { vip, draining } => self.with_vip(vip, now, |vip, _| vip.is_draining = draining),
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| vip.candidate.reach.record_neighbour(address, now));
+            }
+            Input::PathChecked { vip, view } => {
+                self.with_vip(vip, now, |vip, _| vip.candidate.path.view = view);
+            }
+            Input::PortsChecked(ports) => {
+                if std::mem::replace(&mut node.checked_ports, ports) != ports {
+                    effects.publish_change();
+                }
             }
             Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
             Input::Stalled(late) => {
@@ -411,6 +421,51 @@ impl Core {
     /// Whether this node would take a VIP over, but another machine still answers for the address.
     pub fn is_address_answered(&self, vip: VipId, now: Time) -> bool {
         self.advertised(vip, now).is_some_and(|vip| vip.address_answered)
+    }
+
+    /// The hold of a VIP whose path this node has to check. `None` if other nodes do that, or no other node holds the VIP.
+    pub fn hold_to_check(&self, vip: VipId, now: Time) -> Option<Holder> {
+        self.vip(vip)?.hold_to_check(&ElectionContext::new(&self.node, now))
+    }
+
+    /// The member whose ports this node has to check, and its address: the next one by id among those that could hold a VIP.
+    /// `None` if that one is no backup, because the checks through its VIPs cover it.
+    pub fn ports_to_check(&self, now: Time) -> Option<(MemberId, IpAddr)> {
+        let NodeState { members, settings, .. } = &self.node;
+        let states = |member: &Member| {
+            member.advertisement().vips.iter().map(|vip| vip.state).collect::<BTreeSet<_>>()
+        };
+        self.vips.iter().find(|vip| vip.state() != VipState::Initialize)?;
+        let ring =
+            members.responsive(now).filter(|(_, member)| states(member).last() > Some(&VipState::Initialize));
+        let (id, next) = ring.min_by_key(|(id, _)| id.0.wrapping_sub(settings.me.0))?;
+        let is_checked =
+            states(next).contains(&VipState::Backup) && next.advertisement().config == settings.config;
+        is_checked.then(|| (id, next.address()))
+    }
+
+    /// Whether this node holds a VIP, and all path checks of it or of its group fail.
+    pub fn fails_path_checks(&self, vip: VipId) -> bool {
+        let leader =
+            self.vip(vip).filter(|vip| vip.is_holding()).map(|own| own.settings().leader.unwrap_or(vip));
+        leader.and_then(|leader| self.vip(leader)).is_some_and(VipInstance::fails_path_checks)
+    }
+
+    /// Whether a path check of any VIP fails, on any node.
+    pub fn has_failed_path(&self) -> bool {
+        self.vips.iter().any(|vip| {
+            matches!(vip.candidate.path.view, Some((_, Verdict::Down)))
+                || self.members().has_failed_path(vip.id())
+        })
+    }
+
+    /// Whether the path checks of other nodes suggest a fault on this one.
+    pub fn is_unreachable(&self, now: Time) -> bool {
+        let is_suspected = |vip: &VipInstance| {
+            vip.fails_path_checks() || vip.path_failure() == Some(PathFailure::Unresolved)
+        };
+        self.vips.iter().any(is_suspected)
+            || self.node.verdict_on_ports(self.node.settings.me, now) == Some(Verdict::Down)
     }
 
     /// What this node's advertisements contain about a VIP.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{MemberId, VipId};
-use super::transition::{Cause, VipState};
+use super::transition::{Cause, Verdict, VipState};
 
 /// A random number that a process draws at its start. It distinguishes a restarted node from the one before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -66,6 +66,8 @@ pub struct Advertisement {
     pub vips: Vec<VipAdvertisement>,
     /// When the sender last received an advertisement from each other member.
     pub last_seen: Vec<LastSeen>,
+    /// The member whose ports the sender checks, and whether they are open. `Unknown` until the check has a result.
+    pub ports: Option<(MemberId, Verdict)>,
 }
 
 /// The state of one VIP on one node.
@@ -104,6 +106,10 @@ pub struct VipAdvertisement {
     pub neighbour: Option<IpAddr>,
     /// Clients are still connected to the VIP through the node, although it has released the VIP.
     pub draining: bool,
+    /// The result of the node's path checks of `reported_holder`.
+    pub path: Verdict,
+    /// Set if the node has handed the VIP over because it failed the path checks.
+    pub path_failure: Option<PathFailure>,
     /// Why the node can't hold the VIP, if so. Only shown to operators.
     pub obstacle: Option<Cause>,
     /// The hand-back that this holder delays, if any. Only shown to operators.
@@ -117,6 +123,15 @@ impl VipAdvertisement {
     }
 }
 
+/// What has followed after a holder failed the path checks and handed its VIP over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathFailure {
+    /// No check of another holder has succeeded since.
+    Unresolved,
+    /// A check of another holder has succeeded.
+    Avoided,
+}
+
 /// A holder will hand the VIP back to a better candidate, but not yet (hand-back damping).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DelayedHandBack {
@@ -127,7 +142,7 @@ pub struct DelayedHandBack {
 }
 
 /// The holder of a VIP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Holder {
     /// The member.
     pub member: MemberId,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::connections::TransferWait;
 use super::event::{Effects, Output};
+use super::ids::MemberId;
 use super::members::Members;
 use super::message::Resignation;
 use super::overrides::{AdminState, Overrides};
@@ -13,6 +14,7 @@ use super::services::{Backend, Services};
 use super::settings::{Settings, VipSettings};
 use super::time::Time;
 use super::timing::{Timing, acquisition_time};
+use super::transition::Verdict;
 
 /// This node, and its view of the cluster.
 #[derive(Debug, Clone)]
@@ -33,6 +35,8 @@ pub(crate) struct NodeState {
     pub(crate) services: Services,
     pub(crate) readiness: Readiness,
     pub(crate) transfers: TransferWait,
+    /// The member whose ports this node checks, and the result.
+    pub(crate) checked_ports: Option<(MemberId, Verdict)>,
     /// The number of the last advertisement.
     pub(crate) sequence: u64,
     /// When the fence closes for the first of the held VIPs.
@@ -68,6 +72,7 @@ impl NodeState {
             services,
             readiness: Readiness::new(settings.expected_peers, timing.interval, settings.sync_timeout, now),
             transfers: TransferWait::default(),
+            checked_ports: None,
             sequence: 0,
             fence_closes_at: now,
             guard_runs: true,
@@ -142,6 +147,12 @@ impl NodeState {
     /// Whether the fence blocks this node's VIPs, because the last beacon is too long ago.
     pub(crate) fn is_fenced(&self, now: Time) -> bool {
         now >= self.fence_closes_at
+    }
+
+    /// Whether the ports of a node are open, according to the node before it in the ring. `None` if no node checks them.
+    pub(crate) fn verdict_on_ports(&self, id: MemberId, now: Time) -> Option<Verdict> {
+        let others = self.members.responsive(now).filter_map(|(_, member)| member.advertisement().ports);
+        others.chain(self.checked_ports).find(|(checked, _)| *checked == id).map(|(_, verdict)| verdict)
     }
 
     /// Datagrams lost in one direction, per thousand.

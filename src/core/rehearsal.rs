@@ -186,6 +186,7 @@ mod tests {
                 preempt_policy: PreemptPolicy { preempt, ..PreemptPolicy::default() },
                 probe_method: ProbeMethod::Arp,
                 leader: None,
+                has_notify: false,
                 track: Vec::new(),
             }],
             services: Vec::new(),

@@ -131,6 +131,8 @@ pub struct VipSettings {
     pub track: Vec<(Tracked, Weight)>,
     /// The leader of the VIP's group, which can be the VIP itself. All VIPs of a group have the same priority and `track`.
     pub leader: Option<VipId>,
+    /// Whether commands run after the VIP's transitions.
+    pub has_notify: bool,
 }
 
 /// When a living holder hands a VIP to another node.

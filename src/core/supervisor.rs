@@ -14,10 +14,17 @@ use crate::{Cause, Core, Input, Time, VipId, VipInstance};
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+/// A guard that has sent nothing for this long is asked for a sign of life. Together with its time for the answer this is shorter
+/// than the rest of a lease, so a draining VIP keeps its addresses.
+const IDLE_TIME: Duration = Duration::from_millis(800);
+/// It has at least this time for the answer, because no client waits for it.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do with its guard process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
+    /// Ask the guard for a sign of life.
+    Ask,
     /// Kill the guard, because it does not answer.
     KillHung,
     /// Kill the guard, because it has an old configuration.
@@ -36,12 +43,25 @@ pub struct Supervisor {
     answer_due: Option<Time>,
     /// Orders that need an answer are recorded, but not sent yet.
     has_unsent_orders: bool,
+    idle: Idle,
     /// When the guard was started; `None` unless it follows one that was lost.
     restarted_at: Option<Time>,
     /// The configuration has changed since the latest guard was started.
     is_outdated: bool,
     /// The VIPs whose addresses the kernel has.
     present: BTreeSet<VipId>,
+}
+
+/// The watch over a guard that has no orders.
+#[derive(Debug, Default, Clone, Copy)]
+enum Idle {
+    /// A report has just arrived.
+    #[default]
+    Reported,
+    SilentSince(Time),
+    /// The question is not sent yet.
+    Asking,
+    AskedAt(Time),
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +92,9 @@ impl Supervisor {
 
     /// Starts the time for the guard's answer. The daemon may have stalled since it recorded the orders.
     pub fn record_orders_sent(&mut self, now: Time) {
+        if let Idle::Asking = self.idle {
+            self.idle = Idle::AskedAt(now);
+        }
         if std::mem::take(&mut self.has_unsent_orders) {
             self.answer_due.get_or_insert(now + self.timeout());
         }
@@ -80,6 +103,9 @@ impl Supervisor {
     /// Gives the guard more time for its answer: the daemon has stalled, and so the guard may have stalled, too.
     pub fn extend_answer_time(&mut self, now: Time) {
         self.answer_due = self.answer_due.map(|due| due.max(now + self.timeout()));
+        if let Idle::AskedAt(at) = &mut self.idle {
+            *at = now;
+        }
     }
 
     fn timeout(&self) -> Duration {
@@ -94,7 +120,7 @@ impl Supervisor {
 
     /// Stores what a report says, and returns what the core has to handle.
     pub fn handle_report(&mut self, report: &Report, core: &Core) -> Vec<Input> {
-        self.answer_due = None;
+        (self.answer_due, self.idle) = (None, Idle::Reported);
         match report {
             Report::Vip(vip, report) => {
                 self.handle_vip_report(*vip, report.clone(), core).into_iter().collect()
@@ -196,8 +222,26 @@ impl Supervisor {
                 self.lose(now);
                 Some(Action::KillOutdated)
             }
-            State::Running | State::Missing { .. } | State::Starting { .. } => None,
+            State::Running => self.watch_idle(read_at, now),
+            State::Missing { .. } | State::Starting { .. } => None,
         }
+    }
+
+    /// The control loop wakes often enough for these times, so they have no deadline.
+    fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<Action> {
+        match self.idle {
+            Idle::Reported => self.idle = Idle::SilentSince(now),
+            Idle::SilentSince(since) if now.since(since) >= IDLE_TIME => {
+                self.idle = Idle::Asking;
+                return Some(Action::Ask);
+            }
+            Idle::AskedAt(at) if read_at.since(at) >= self.answer_timeout.max(IDLE_TIMEOUT) => {
+                self.lose(now);
+                return Some(Action::KillHung);
+            }
+            Idle::SilentSince(_) | Idle::Asking | Idle::AskedAt(_) => {}
+        }
+        None
     }
 
     /// When [`next_action`](Self::next_action) has something to do.

@@ -57,6 +57,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             preempt_policy: PreemptPolicy::default(),
             probe_method: ProbeMethod::Arp,
             leader: None,
+            has_notify: false,
             track,
         }],
         services: vec![ServiceSettings {

@@ -123,6 +123,8 @@ pub enum Cause {
     Shutdown,
     /// Another VIP of the same group has moved, or this node can't hold it.
     Group,
+    /// Other nodes can't reach the services through the VIP.
+    PathFailed,
 }
 
 impl Cause {
@@ -130,7 +132,13 @@ impl Cause {
     pub(super) const fn leaves_holder_working(self) -> bool {
         matches!(
             self,
-            Self::Priority | Self::Moved | Self::Ineligible | Self::Drain | Self::Shutdown | Self::Group
+            Self::Priority
+                | Self::Moved
+                | Self::Ineligible
+                | Self::Drain
+                | Self::Shutdown
+                | Self::Group
+                | Self::PathFailed
         )
     }
 

@@ -1,12 +1,21 @@
 //! What the daemon of this node reports.
 
 use super::{Case, Finding};
+use chinthe_core::Verdict;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let Some(status) = &case.status else {
         return vec![Finding::ok("chinthe doesn't run on this host yet")];
     };
     let mut findings = vec![Finding::ok(format!("chinthe runs here as node `{}`", status.node))];
+    // A failed check is among the problems.
+    for vip in
+        status.vips.iter().filter(|vip| vip.path_checks.values().all(|verdict| *verdict == Verdict::Up))
+    {
+        findings.extend(
+            vip.path_text().map(|results| Finding::ok(format!("the path check of `{}` {results}", vip.name))),
+        );
+    }
     for problem in &status.problems {
         let message = format!("the daemon reports: {}", problem.message);
         findings.push(if problem.kind.degrades() {

@@ -23,7 +23,15 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// quick acknowledgements the kernel delays the last segment of the handshake, and with a linger time of zero the close
 /// sends a reset instead.
 pub(super) async fn handshake(address: SocketAddr) -> Result<(), HealthCheckFailure> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    handshake_with(socket_for(address)?, address).await
+}
+
+pub(super) fn socket_for(address: SocketAddr) -> std::io::Result<TcpSocket> {
+    if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+}
+
+/// A [`handshake`] with a socket that has further options.
+pub(super) async fn handshake_with(socket: TcpSocket, address: SocketAddr) -> Result<(), HealthCheckFailure> {
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
     let connection = socket.connect(address).await.map_err(|error| match error.into() {

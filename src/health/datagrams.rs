@@ -1,6 +1,6 @@
 //! Health checks by UDP.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tokio::io::Interest;
@@ -66,9 +66,20 @@ pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, H
     timeout(time, receive(&socket)).await.map_or(Ok(false), |answer| answer.map(|_| true))
 }
 
+/// Sends a datagram, and waits for any answer.
+pub(super) async fn ask(address: SocketAddr, question: &[u8]) -> Result<(), HealthCheckFailure> {
+    let socket = connect(address).await?;
+    socket.send(question).await?;
+    receive(&socket).await.map(drop)
+}
+
+/// The source address with which the kernel chooses one for packets to `address`.
+pub(super) fn any_address(address: SocketAddr) -> IpAddr {
+    if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+}
+
 async fn connect(address: SocketAddr) -> Result<UdpSocket, HealthCheckFailure> {
-    let any = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    let socket = UdpSocket::bind((any_address(address), 0)).await?;
     socket.connect(address).await?;
     Ok(socket)
 }

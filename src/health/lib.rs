@@ -1,4 +1,4 @@
-//! Health checks of the backends, and the commands of `[[check]]` and `notify`.
+//! Health checks of the backends, path checks, and the commands of `[[check]]` and `notify`.
 //!
 //! One thread runs all of them, so that they wait neither for the control loop nor for a scrape of the metrics:
 //!
@@ -23,6 +23,7 @@ mod http;
 mod names;
 mod notify;
 mod output;
+mod paths;
 mod probe;
 mod protocols;
 mod service_records;
@@ -44,7 +45,8 @@ pub use self::backends::HealthCheckResult;
 pub use self::commands::{CommandFailure, is_script, writable_file};
 pub use self::failure::HealthCheckFailure;
 pub use self::names::LookupResult;
-pub use self::notify::StateChange;
+pub use self::notify::{Commands, NotifyFailure, StateChange};
+pub use self::paths::{PathCheck, PathOutcome};
 pub use self::protocols::fuzz;
 pub use self::service_records::look_up_blocking;
 pub use self::tls::read_client_certificates;
@@ -78,8 +80,15 @@ pub enum HealthReport {
     Notified {
         /// The transition that the commands ran for.
         change: Arc<StateChange>,
-        /// Why a command failed.
-        failure: Option<String>,
+        /// Which commands have failed, and why.
+        failure: Option<NotifyFailure>,
+    },
+    /// A path check has its first outcome, or another one.
+    Path {
+        /// The check's number in [`HealthChecks::check_paths`].
+        number: u64,
+        /// Whether the address has answered.
+        outcome: PathOutcome,
     },
 }
 
@@ -101,6 +110,7 @@ enum Order {
     PortClosed(BackendId, SocketAddr),
     Pause { backend: BackendId, pause: bool },
     Notify(Arc<StateChange>),
+    CheckPaths(BTreeMap<u64, PathCheck>),
 }
 
 impl HealthChecks {
@@ -143,6 +153,11 @@ impl HealthChecks {
         self.order(Order::Notify(Arc::new(change)));
     }
 
+    /// Replaces the path checks. Those with the same number as before continue, so a changed check needs a new number.
+    pub fn check_paths(&self, checks: BTreeMap<u64, PathCheck>) {
+        self.order(Order::CheckPaths(checks));
+    }
+
     fn order(&self, order: Order) {
         if let Some(orders) = &self.orders {
             // Fails only if the thread has panicked, which `drop` reports.
@@ -167,6 +182,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
     let mut commands: BTreeMap<CheckId, (Check, Task)> = BTreeMap::new();
     let mut notifier = notify::Notifier::default();
+    let mut paths = paths::PathChecks::new();
     while let Some(order) = orders.recv().await {
         match order {
             Order::Replace { backends: targets, commands: checks } => {
@@ -205,9 +221,10 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                 }
             }
             Order::Notify(change) => notifier.add(change, &report),
+            Order::CheckPaths(checks) => paths.replace(checks, &report),
         }
     }
-    drop((backends, commands));
+    drop((backends, commands, paths));
     notifier.finish().await;
 }
 

@@ -15,10 +15,9 @@ use tokio::time::timeout;
 use super::commands::{self, CommandFailure};
 use super::{HealthReport, Reporter};
 use chinthe_config::{Vip, duration_text};
+use chinthe_core::notify::OUTDATED_TIME;
 use chinthe_core::{Cause, Transition, VipState};
 
-/// How long a command may continue after the next transition.
-const OUTDATED_TIME: Duration = Duration::from_secs(2);
 /// How long a stopping daemon waits for the commands.
 const STOP_TIME: Duration = Duration::from_secs(5);
 
@@ -31,6 +30,31 @@ pub struct StateChange {
     pub node: String,
     /// The states before and after, and the cause.
     pub transition: Transition,
+    /// The commands that have to run.
+    pub commands: Commands,
+}
+
+/// A choice among the two commands that a state can have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Commands {
+    /// The command for this state alone, such as `notify_master`.
+    pub of_state: bool,
+    /// `notify`
+    pub always: bool,
+}
+
+impl Commands {
+    /// Both commands.
+    pub const ALL: Self = Self { of_state: true, always: true };
+}
+
+/// The result of a run in which a command has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NotifyFailure {
+    /// The commands that have failed.
+    pub commands: Commands,
+    /// Why the first of them has failed.
+    pub reason: String,
 }
 
 impl StateChange {
@@ -58,8 +82,8 @@ impl StateChange {
         ]
     }
 
-    /// Runs `notify` and the command of the new state at the same time. Returns why one of them failed.
-    async fn run_commands(&self) -> Option<String> {
+    /// Runs `notify` and the command of the new state at the same time.
+    async fn run_commands(&self) -> Option<NotifyFailure> {
         let notify = &self.vip.notify;
         let of_state = match self.transition.to {
             VipState::Active => &notify.master,
@@ -69,8 +93,11 @@ impl StateChange {
         };
         let priority = self.transition.priority.to_string();
         let arguments = ["INSTANCE", &self.vip.name, self.state(), &priority].map(str::to_owned);
-        let (first, second) = tokio::join!(self.run(of_state, &[]), self.run(&notify.always, &arguments));
-        first.or(second)
+        let of_state = if self.commands.of_state { &of_state[..] } else { &[] };
+        let always = if self.commands.always { &notify.always[..] } else { &[] };
+        let (first, second) = tokio::join!(self.run(of_state, &[]), self.run(always, &arguments));
+        let commands = Commands { of_state: first.is_some(), always: second.is_some() };
+        Some(NotifyFailure { commands, reason: first.or(second)? })
     }
 
     async fn run(&self, command: &[String], arguments: &[String]) -> Option<String> {
@@ -126,7 +153,7 @@ async fn run_until_idle(mut changes: watch::Receiver<Arc<StateChange>>, report: 
         let failure = tokio::select! {
             failure = &mut commands => failure,
             _ = next.changed() => timeout(OUTDATED_TIME, commands).await.unwrap_or_else(|_| {
-                Some("killed, because the state has changed again".to_owned())
+                Some(NotifyFailure { commands: change.commands, reason: "killed, because the state has changed again".to_owned() })
             }),
         };
         report(HealthReport::Notified { change: Arc::clone(&change), failure });

@@ -71,7 +71,8 @@ async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
         other @ (HealthReport::Agent(_)
         | HealthReport::Command { .. }
         | HealthReport::EmptyFile { .. }
-        | HealthReport::Notified { .. }) => {
+        | HealthReport::Notified { .. }
+        | HealthReport::Path { .. }) => {
             panic!("{other:?}")
         }
     }

@@ -264,6 +264,7 @@ impl GuardSupervisor {
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
             Report::Vip(..)
             | Report::CopiesDropped
+            | Report::DroppingChains(_)
             | Report::FenceInstalled
             | Report::Waiting
             | Report::NetworkChanged => {}
@@ -275,6 +276,7 @@ impl GuardSupervisor {
     pub(super) fn supervise(&mut self, core: &mut Core, read_at: Time) -> bool {
         while let Some(action) = self.supervisor.next_action(core, read_at, clock::now()) {
             match action {
+                Action::Ask => self.order(&Order::Answer),
                 Action::KillHung => self.kill(Some(&GuardError::Hung)),
                 Action::KillOutdated => self.kill(None),
                 Action::Start(holds) => {

@@ -36,6 +36,7 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         guard: Incarnation([guard; 16]),
         guard_runs: true,
         usable_services: 0,
+        ports: None,
         hang_timeout: Duration::from_millis(250),
         vips: vec![],
         last_seen: vec![],

@@ -36,6 +36,18 @@ pub mod beacon {
     pub const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 77, 81);
 }
 
+/// What distinguishes a path check from a client.
+pub mod path_check {
+    /// The TTL or hop limit of its TCP packets. Operating systems begin with 64, 128 or 255.
+    pub const HOP_LIMIT: u8 = 223;
+
+    /// Its datagram to a UDP service.
+    pub const QUESTION: &[u8] = b"chinthe path check?";
+
+    /// The proxy's answer. It is no longer than the question, so a forged sender gains nothing.
+    pub const ANSWER: &[u8] = b"chinthe path check!";
+}
+
 /// Random bytes from the kernel, for incarnations and cookies.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];

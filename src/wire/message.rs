@@ -15,10 +15,10 @@ use strum::VariantArray;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
     Advertisement, Cause, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, MemberId, Message,
-    RequestedVip, Resignation, VipAdvertisement, VipId, VipState, VoteRequest,
+    PathFailure, RequestedVip, Resignation, Verdict, VipAdvertisement, VipId, VipState, VoteRequest,
 };
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// The longest list. VIPs and members beyond it are not sent.
 pub const MAX_ITEMS: usize = 512;
@@ -147,6 +147,8 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
         out.extend(seen.sequence.to_be_bytes());
         put_duration(out, seen.age);
     });
+    out.push(advertisement.ports.map_or(0, |(_, verdict)| verdict as u8 + 1));
+    out.extend(advertisement.ports.iter().flat_map(|(member, _)| member.0.to_be_bytes()));
 }
 
 fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeError> {
@@ -172,6 +174,10 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeErro
                 age: input.duration()?,
             })
         })?,
+        ports: match input.u8()? {
+            0 => None,
+            number => Some((MemberId(input.u64()?), verdict(number - 1))),
+        },
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
     if is_valid { Ok(advertisement) } else { Err(DecodeError::Malformed) }
@@ -209,7 +215,9 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
         put_address(out, address);
     }
     out.push(vip.obstacle.map_or(0, |cause| cause as u8 + 1));
-    out.push(u8::from(vip.draining));
+    // One bit for the draining, and two each for the path checks and for their failure.
+    let failure = vip.path_failure.map_or(0, |failure| failure as u8 + 1);
+    out.push(u8::from(vip.draining) | (vip.path as u8) << 1 | failure << 3);
     let seconds = vip.delayed_hand_back.map_or(0, |delayed| delayed.seconds);
     out.extend(seconds.to_be_bytes());
     if let Some(delayed) = vip.delayed_hand_back.filter(|_| seconds > 0) {
@@ -239,7 +247,10 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
         // A newer version may have more causes.
         number => Some(Cause::VARIANTS.get(usize::from(number) - 1).copied().unwrap_or(Cause::Ineligible)),
     };
-    let draining = input.bool()?;
+    let more = input.u8()?;
+    let (draining, path) = (more & 1 == 1, verdict(more >> 1 & 3));
+    let path_failure =
+        [None, Some(PathFailure::Unresolved), Some(PathFailure::Avoided), None][usize::from(more >> 3 & 3)];
     let delayed_hand_back = match input.u16()? {
         0 => None,
         seconds => Some(DelayedHandBack { to: MemberId(input.u64()?), seconds }),
@@ -261,9 +272,15 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
         backends_reached_ago,
         neighbour,
         draining,
+        path,
+        path_failure,
         obstacle,
         delayed_hand_back,
     })
+}
+
+fn verdict(number: u8) -> Verdict {
+    Verdict::VARIANTS.get(usize::from(number)).copied().unwrap_or_default()
 }
 
 /// Writes the length of an address, which is 4 or 16, and its bytes.
@@ -375,6 +392,7 @@ mod tests {
             guard: Incarnation([9; 16]),
             guard_runs: true,
             usable_services: 0,
+            ports: Some((MemberId(9), Verdict::Up)),
             hang_timeout: Duration::from_millis(250),
             vips: vec![VipAdvertisement {
                 vip: VipId(42),
@@ -393,6 +411,8 @@ mod tests {
                 backends_reached_ago: Some(Duration::from_millis(7)),
                 neighbour: Some("2001:db8::7".parse().expect("an address")),
                 draining: true,
+                path: Verdict::Down,
+                path_failure: Some(PathFailure::Avoided),
                 obstacle: Some(Cause::LinkDown),
                 delayed_hand_back: Some(DelayedHandBack { to: MemberId(9), seconds: 30 }),
             }],
@@ -435,6 +455,8 @@ mod tests {
                     backends_reached_ago: None,
                     neighbour: None,
                     draining: false,
+                    path: Verdict::Unknown,
+                    path_failure: None,
                     obstacle: None,
                     delayed_hand_back: None,
                     ..advertisement().vips[0]
@@ -489,7 +511,7 @@ mod tests {
 
     #[test]
     fn another_version_is_refused() {
-        assert_eq!(decode(&[3, 1, 1, 1]), Err(DecodeError::Version(3)));
+        assert_eq!(decode(&[2, 1, 1, 1]), Err(DecodeError::Version(2)));
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod administration;
 mod backends;
 mod boards;
 mod both_modes;
+mod broken_paths;
 mod browser;
 mod checks;
 mod clients_network;
@@ -51,6 +52,7 @@ mod notify;
 mod overrides;
 mod page;
 mod pair;
+mod paths;
 mod primary;
 mod privileges;
 mod problems;
@@ -158,6 +160,7 @@ fn main() -> ExitCode {
             quorum::TESTS,
             handover::TESTS,
             notify::TESTS,
+            paths::TESTS,
             tracking::TESTS,
             groups::TESTS,
             discovery::TESTS,

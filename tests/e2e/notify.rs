@@ -10,6 +10,7 @@ use chinthe_lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::harness::{Outcome, Test};
+use crate::paths::drop_packets;
 use crate::problems::{await_none, await_problem};
 use crate::program::Program;
 use crate::reload::{answers, term};
@@ -20,6 +21,12 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("notify::a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next", hanging),
     Test::inside("notify::a_script_that_others_can_write_is_refused_and_a_reload_repeats_it", writable),
     Test::inside("notify::an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late", late_daemon),
+    Test::inside("notify::only_the_command_that_has_failed_is_repeated_until_it_succeeds", repeated),
+    Test::inside(
+        "notify::the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path",
+        again,
+    ),
+    Test::inside("notify::a_node_that_starts_as_no_candidate_reports_fault", start_in_fault),
 ];
 
 fn file(node: &Node, name: &str) -> PathBuf {
@@ -125,4 +132,47 @@ fn writable(sandbox: Sandbox) -> Outcome {
     }
     await_last_call(&scene, "ha1", "MASTER")?;
     await_none(&scene.lab, &["ha1", "ha2"])
+}
+
+fn repeated(sandbox: Sandbox) -> Outcome {
+    let on_master =
+        "notify_master = ['/bin/sh', '-c', 'echo master >> /run/chinthe/calls; test -e /run/chinthe/works']";
+    let scene = start(sandbox, on_master, "echo $3", 0o755)?;
+    let ha1 = scene.node("ha1")?;
+    let count = |line| fs::read_to_string(file(ha1, "calls")).map_or(0, |calls| calls.matches(line).count());
+    scene.lab.wait_for("two repetitions", PATIENCE, || count("master") >= 3)?;
+    await_problem(&scene.lab, "ha2", "notify_failed", &["ha1", "exit status 1"])?;
+    fs::write(file(ha1, "works"), "")?;
+    await_none(&scene.lab, &["ha1", "ha2"])?;
+    assert_eq!(count("MASTER"), 1);
+    Ok(())
+}
+
+fn again(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "", "echo $3 $CHINTHE_CAUSE", 0o755)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    ha2.machine().cut_off(true)?;
+    await_last_call(&scene, "ha2", "MASTER holder_silent")?;
+    ha2.machine().cut_off(false)?;
+    await_last_call(&scene, "ha1", "MASTER conflict")?;
+    scene.await_home()?;
+    drop_packets(ha1.machine(), "input", "tcp dport 80")?;
+    let has_repeated =
+        || fs::read_to_string(file(ha1, "calls")).is_ok_and(|calls| calls.contains("MASTER path_failed"));
+    Ok(scene.lab.wait_for("the command for the failed path", PATIENCE, has_repeated)?)
+}
+
+fn start_in_fault(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "", "echo $3 $CHINTHE_CAUSE", 0o755)?;
+    let ha2 = scene.node("ha2")?;
+    ha2.command().args(["drain", "--node", "ha2"]).succeed()?;
+    await_last_call(&scene, "ha2", "FAULT drain")?;
+    scene.lab.wait_for("ha1 to have the override", PATIENCE, || {
+        scene.node("ha1").and_then(Node::status).is_ok_and(|status| status["overrides"].is_array())
+    })?;
+    ha2.terminate()?;
+    ha2.wait_exit(PATIENCE)?;
+    fs::write(file(ha2, "calls"), "")?;
+    ha2.start()?;
+    await_last_call(&scene, "ha2", "FAULT drain")
 }

@@ -11,6 +11,8 @@
 //! | requests | without a fault, no request has failed and no open connection has ended |
 //! | survive | the connections that the kernel forwards continue |
 //! | left | no old process, address or route is left; after the last step and a stop, nothing of chinthe is left |
+//!
+//! The last steps break the path from the clients to the backends: see `broken_paths`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -28,19 +30,20 @@ use chinthe_lab::{SESSIONS_PORT, Sandbox, Sessions, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Outcome, Test, is_installed};
-use crate::host;
 use crate::program::Program;
 use crate::random_numbers::Random;
 use crate::scene::{self, CHINTHE, PATIENCE, VIP};
 use crate::upgrade::{INSTALLED, install};
+use crate::{broken_paths, host};
 
 pub(crate) const TESTS: &[Test] =
     &[Test::inside("random::the_cluster_recovers_from_commands_and_faults_in_pairs", run)
         .within(Duration::from_secs(900))];
 
-/// The defaults of `CHINTHE_SEED` and `CHINTHE_STEPS`.
+/// The defaults of `CHINTHE_SEED`, `CHINTHE_STEPS` and `CHINTHE_PATH_STEPS`.
 const SEED: u64 = 7;
 const STEPS: usize = 8;
+const PATH_STEPS: usize = 1;
 
 /// What can happen to a node: name, kind, beginning, and end. A new row changes the steps of every seed.
 #[rustfmt::skip]
@@ -131,6 +134,11 @@ fn run(sandbox: Sandbox) -> Outcome {
         cluster.perform(&step).map_err(|error| {
             format!("seed {seed}, step {number} ({step}): {error}\nhint: CHINTHE_SEED={seed} CHINTHE_STEPS={number} repeats it")
         })?;
+    }
+    for number in 1..=env::var("CHINTHE_PATH_STEPS").map_or(Ok(PATH_STEPS), |steps| steps.parse())? {
+        cluster
+            .break_path(&mut random)
+            .map_err(|error| format!("seed {seed}, path step {number}: {error}"))?;
     }
     Ok(cluster.stop_all().map_err(|error| format!("seed {seed}, at the stop: {error}"))?)
 }
@@ -350,6 +358,19 @@ impl<'a> Cluster<'a> {
                 check_absent(node, "ip", "route", "254.")
             })
         })
+    }
+
+    fn break_path(&mut self, random: &mut Random) -> Outcome {
+        // Some faults concern only the services of the kernel.
+        if self.settings.is_all_proxied {
+            self.toggle_forwarding(&self.lab.nodes()[0])?;
+            self.await_commands(&[0])?;
+            self.check_service(&self.start_clients()?)?;
+        }
+        let clients: Vec<Client> = self.start_clients()?.into_values().collect();
+        broken_paths::perform(self.lab, &clients, random, env::var("CHINTHE_SEED").is_ok())?;
+        thread::spawn(|| drop(clients));
+        self.check_service(&self.start_clients()?)
     }
 
     /// Stops all nodes, and checks that nothing is left.

@@ -157,7 +157,8 @@ impl World {
         let daemon = self.daemon_mut(index);
         daemon.supervisor.record_orders_sent(local);
         let orders = std::mem::take(&mut daemon.orders);
-        let Some(guard) = daemon.guard.filter(|_| !orders.is_empty()) else { return };
+        let is_asking = std::mem::take(&mut daemon.is_asking);
+        let Some(guard) = daemon.guard.filter(|_| is_asking || !orders.is_empty()) else { return };
         let at = (self.now + self.random.up_to(CHANNEL_DELAY)).max(self.machines[index].last_order_at);
         self.machines[index].last_order_at = at;
         self.schedule_at(at, Event::Channel { machine: index, guard, event: guard::Event::Orders(orders) });

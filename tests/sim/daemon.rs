@@ -39,6 +39,8 @@ pub(crate) struct Daemon {
     pub(crate) guard_lost: bool,
     /// The orders that are not sent yet.
     pub(crate) orders: Vec<(VipId, VipOrder)>,
+    /// The guard has to send a sign of life. The order is not sent yet.
+    pub(crate) is_asking: bool,
     /// The guard's packets.
     pub(crate) reports: VecDeque<Vec<Report>>,
     /// Each with the time of its arrival.
@@ -87,6 +89,7 @@ impl Daemon {
             guard: None,
             guard_lost: false,
             orders: Vec::new(),
+            is_asking: false,
             reports: VecDeque::new(),
             datagrams: VecDeque::new(),
             inputs: VecDeque::new(),
@@ -258,6 +261,7 @@ impl World {
         let daemon = self.daemon_mut(index);
         match daemon.supervisor.next_action(&mut daemon.core, daemon.woke_at, local) {
             None => return Phase::Sleep,
+            Some(Action::Ask) => self.daemon_mut(index).is_asking = true,
             Some(Action::Start(holds)) => self.start_next_guard(index, &holds),
             Some(action @ (Action::KillHung | Action::KillOutdated)) => {
                 (daemon.guard, daemon.guard_lost) = (None, false);

@@ -113,6 +113,8 @@ impl GuardProcess {
 
     fn read_orders(&mut self, event: guard::Event, local: Time) {
         if let guard::Event::Orders(orders) = &event {
+            // A packet without orders for VIPs asks for a sign of life.
+            self.reports.extend(orders.is_empty().then_some(Report::Waiting));
             for (vip, order) in orders {
                 self.record_order(*vip, order);
             }

@@ -28,6 +28,8 @@ pub(crate) struct Common {
     pub(crate) drain_time: Option<Duration>,
     /// The VIPs are one group.
     pub(crate) grouped: bool,
+    /// The VIPs have commands of `notify`.
+    pub(crate) has_notify: bool,
     pub(crate) placement: Placement,
     /// Repeated hand-backs are delayed.
     pub(crate) damped: bool,
@@ -76,6 +78,7 @@ impl Common {
             addresses: 1,
             drain_time: None,
             grouped: false,
+            has_notify: false,
             placement: Placement::Address,
             // In scripted tests nodes come and go all the time.
             damped: false,
@@ -309,6 +312,7 @@ pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, com
         probe_method: common.probe_method,
         track: track.clone(),
         leader: common.grouped.then(|| vip_id(0)),
+        has_notify: common.has_notify,
     };
     let check = |check: usize| CheckSettings { id: check_id(check), rise: common.rise, fall: common.fall };
     Settings {

@@ -6,7 +6,7 @@
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes wrong, and `inject` lets
 //!   it happen. `invariants` checks every step, and `converged` the state at the end.
 //! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), `scale`
-//!   (up to 64 nodes), `overload` (late daemons), `splits` (partly broken networks), and
+//!   (up to 64 nodes), `overload` (late daemons), `splits` (partly broken networks), `paths` (holders that clients don't reach), and
 //!   `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
@@ -27,6 +27,7 @@ mod kernel;
 mod machine;
 mod network;
 mod overload;
+mod paths;
 mod random;
 mod replication;
 mod run;

@@ -117,8 +117,9 @@ fn sweep() {
     assert!(failures.is_empty(), "{} seeds failed: {}", failures.len(), listed.join(" "));
     if seeds >= SEEDS {
         // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the next guard continues its
-        // holds. For the core, an interface without addresses is the same as one that is down. Groups have their own test.
-        let exceptions = [Cause::GuardLost, Cause::WithoutAddress, Cause::AddressRefused, Cause::Group];
+        // holds. For the core, an interface without addresses is the same as one that is down. Groups and path checks have their own tests.
+        let exceptions =
+            [Cause::GuardLost, Cause::WithoutAddress, Cause::AddressRefused, Cause::Group, Cause::PathFailed];
         for cause in Cause::VARIANTS.iter().filter(|cause| !exceptions.contains(cause)) {
             let occurs = outcomes.iter().any(|(_, outcome)| outcome.causes.contains(cause.as_str()));
             assert!(occurs, "no transition has the cause {}", cause.as_str());

@@ -66,6 +66,8 @@ impl Trace {
             | Input::HoldLost { .. }
             | Input::Link { .. }
             | Input::Neighbour { .. }
+            | Input::PathChecked { .. }
+            | Input::PortsChecked(_)
             | Input::Adopt(_)
             | Input::Offer { .. }
             | Input::OwnAddress(_)

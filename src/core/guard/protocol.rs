@@ -122,6 +122,8 @@ pub enum Report {
     },
     /// The host's firewall drops the packets that this node passes on to the old holder of a VIP.
     CopiesDropped,
+    /// The chains of the host's firewall that drop packets, as table and chain.
+    DroppingChains(Vec<String>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.
     Rejected(Part, Option<String>),
     /// The guard works, but is busy or waits for the kernel.

@@ -34,7 +34,7 @@ use self::loss::{Losses, loss_of_run};
 use super::ids::{MemberId, VipId};
 use super::message::{Advertisement, Holder, Incarnation, LastSeen, Mac, VipAdvertisement};
 use super::time::Time;
-use super::transition::VipState;
+use super::transition::{Verdict, VipState};
 
 /// A member is suspect after this many half intervals of silence.
 const SUSPECT_HALF_INTERVALS: u32 = 3;
@@ -70,6 +70,10 @@ struct VipSummary {
     active: Vec<usize>,
     /// A member reaches a machine on the VIP's network.
     has_neighbour: bool,
+    /// The path checks of a member succeed.
+    has_working_path: bool,
+    /// The path checks of a member fail.
+    has_failed_path: bool,
 }
 
 /// One other node.
@@ -164,6 +168,8 @@ impl Members {
                 summary.highest_term = summary.highest_term.max(vip.term);
                 summary.active.extend((vip.state == VipState::Active).then_some(position));
                 summary.has_neighbour |= vip.neighbour.is_some();
+                summary.has_working_path |= vip.path == Verdict::Up;
+                summary.has_failed_path |= vip.path == Verdict::Down;
             }
         }
     }
@@ -318,6 +324,25 @@ impl Members {
     pub(super) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
         self.summaries.get(&vip).filter(|summary| summary.has_neighbour)?;
         self.holders_and_candidates(vip, now).find_map(|(_, _, vip)| vip.neighbour)
+    }
+
+    /// Whether any member's last advertisement says that its path checks of the VIP fail.
+    pub(super) fn has_failed_path(&self, vip: VipId) -> bool {
+        self.summaries.get(&vip).is_some_and(|summary| summary.has_failed_path)
+    }
+
+    /// The result of the members' path checks of a hold: `Up` if one of them succeeds, else `Down` if one fails.
+    pub(super) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
+        let has = |verdict| {
+            self.advertising(vip).any(|(_, member, vip)| {
+                (vip.path, vip.reported_holder) == (verdict, Some(holder)) && member.is_responsive(now)
+            })
+        };
+        match self.summaries.get(&vip) {
+            Some(summary) if summary.has_working_path && has(Verdict::Up) => Verdict::Up,
+            Some(summary) if summary.has_failed_path && has(Verdict::Down) => Verdict::Down,
+            _ => Verdict::Unknown,
+        }
     }
 
     /// The member whose last advertisement says that it holds the VIP, even if it is dead by now. Of several: an alive one,
@@ -612,7 +637,7 @@ impl Member {
         let (new, old) = (&self.advertisement, &before.advertisement);
         (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
-            || (new.leaving, new.config) != (old.leaving, old.config)
+            || (new.leaving, new.config, new.ports) != (old.leaving, old.config, old.ports)
             || (&new.name, &new.version) != (&old.name, &old.version)
             || !vips_without_ages(new).eq(vips_without_ages(old))
     }

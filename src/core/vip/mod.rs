@@ -41,6 +41,7 @@
 //! | `agreement` | claim or votes |
 //! | `candidacy` | the weights of tracked services and checks |
 //! | `reach` | what this node reaches, compared with the others |
+//! | `path` | what follows when other nodes don't reach the services through the VIP |
 //! | `placement` | the distribution of VIPs over nodes of equal priority |
 //! | `group` | VIPs that are held by the same node |
 //! | `handback` | the delay of repeated hand-backs to the same node |
@@ -49,6 +50,7 @@ mod agreement;
 mod candidacy;
 pub(super) mod group;
 mod handback;
+mod path;
 pub(super) mod placement;
 mod ranking;
 mod reach;
@@ -65,7 +67,7 @@ use serde::{Deserialize, Serialize};
 use super::event::{LinkState, Output};
 use super::ids::{MemberId, VipId};
 use super::members::Members;
-use super::message::{Mac, Resignation, VipAdvertisement};
+use super::message::{Holder, Mac, PathFailure, Resignation, VipAdvertisement};
 use super::node::NodeState;
 use super::quorum::Intent;
 use super::settings::VipSettings;
@@ -76,6 +78,7 @@ use self::State::{Acquiring, AwaitingTurn, Claiming, Following, Holding, Initial
 use self::agreement::{Agreement, Claim};
 pub use self::candidacy::{Candidacy, Contribution};
 pub use self::handback::Damping;
+use self::path::Path;
 pub(super) use self::ranking::Contest;
 use self::ranking::{RELAY_TIME, Ranking, Turn};
 use self::reach::Reach;
@@ -153,6 +156,7 @@ pub(super) struct SavedVip {
     link: Option<LinkState>,
     mac: Mac,
     reach: Reach,
+    path: Path,
     candidate_since: Time,
     peak_priority: u8,
     damping: Damping,
@@ -199,12 +203,13 @@ impl VipInstance {
             check.set_method(settings.probe_method);
         }
         self.candidate.settings = settings;
+        self.candidate.path.reload();
         self
     }
 
     /// The state for a new daemon, right after the hold was renewed.
     pub(super) fn save(&self, context: &ElectionContext<'_>) -> SavedVip {
-        let Candidate { link, mac, reach, since, peak_priority, damping, .. } = self.candidate.clone();
+        let Candidate { link, mac, reach, path, since, peak_priority, damping, .. } = self.candidate.clone();
         let hold = match self.state {
             Holding { last_backup_sequence, .. } => {
                 Some((self.agreement.hold_end(context.node.timing.hold(), context), last_backup_sequence))
@@ -221,6 +226,7 @@ impl VipInstance {
             link,
             mac,
             reach,
+            path,
             candidate_since: since,
             peak_priority,
             damping,
@@ -229,7 +235,7 @@ impl VipInstance {
 
     pub(super) fn restore(&mut self, saved: SavedVip, context: &ElectionContext<'_>) {
         let own = &mut self.candidate;
-        (own.link, own.mac, own.reach) = (saved.link, saved.mac, saved.reach);
+        (own.link, own.mac, own.reach, own.path) = (saved.link, saved.mac, saved.reach, saved.path);
         (own.since, own.peak_priority, own.damping) =
             (saved.candidate_since, saved.peak_priority, saved.damping);
         (self.term, self.is_draining, self.held_since) = (saved.term, saved.is_draining, saved.held_since);
@@ -252,6 +258,11 @@ impl VipInstance {
     /// The name, which operator overrides refer to.
     pub fn name(&self) -> &str {
         &self.settings().name
+    }
+
+    /// Whether commands run after the VIP's transitions.
+    pub fn has_notify(&self) -> bool {
+        self.settings().has_notify
     }
 
     /// The state of the VIP's interface.
@@ -283,6 +294,36 @@ impl VipInstance {
     /// The delays of repeated hand-backs.
     pub fn damping(&self) -> &Damping {
         &self.candidate.damping
+    }
+
+    /// Set if this node has handed the VIP over because it failed the path checks. It then doesn't take the VIP back by itself.
+    pub fn path_failure(&self) -> Option<PathFailure> {
+        self.candidate.path.failure
+    }
+
+    /// Whether this node holds the VIP, and all path checks of it fail.
+    pub(super) fn fails_path_checks(&self) -> bool {
+        self.candidate.path.fails_since.is_some()
+    }
+
+    /// Whether this node's packets to the VIP leave the machine: its kernel has the addresses neither for a hold nor for draining.
+    pub fn is_elsewhere(&self) -> bool {
+        matches!(self.state, Initialize | Following { .. } | Suspecting(_)) && !self.is_draining
+    }
+
+    /// The hold whose path this node checks, if it is one of the nodes that do.
+    pub(super) fn hold_to_check(&self, context: &ElectionContext<'_>) -> Option<Holder> {
+        let ElectionContext { now, members, node, .. } = *context;
+        // Other obstacles are faults of this node, which would fail its checks, too.
+        let is_working =
+            matches!(self.candidate.standing.obstacle, None | Some(Cause::Drain | Cause::Ineligible));
+        let id = members
+            .holder(self.id(), now)
+            .filter(|_| is_working && node.is_ready() && self.is_elsewhere())?;
+        let holder = members.get(id).filter(|holder| holder.is_responsive(now))?;
+        let is_chosen =
+            holder.advertisement().config == node.settings.config && self.ranking(context).checks_path();
+        Some(Holder { member: id, term: holder.advertised(self.id())?.term }).filter(|_| is_chosen)
     }
 
     /// When the guard removes the addresses unless the hold is renewed. `None` if this node doesn't hold the VIP, or
@@ -384,6 +425,8 @@ impl VipInstance {
             backends_reached_ago: reach::backends_reached_ago(self.settings(), context),
             neighbour: own.reach.neighbour,
             draining: self.is_draining,
+            path: own.path.verdict_on(reported_holder),
+            path_failure: own.path.failure,
             delayed_hand_back: if self.is_holding() { own.delayed_hand_back(context) } else { None },
         }
     }
@@ -399,6 +442,8 @@ impl VipInstance {
             self.contested_since.is_some(),
             self.is_draining,
             has_neighbour,
+            self.candidate.path.view,
+            self.candidate.path.failure,
         )
     }
 
@@ -413,7 +458,8 @@ impl VipInstance {
             Acquiring { give_up_at, .. } => Some(*give_up_at),
             Holding { until, .. } => {
                 let contest_ends_at = self.contest_ends_at(context);
-                [Some(*until), self.agreement.release_at(context), contest_ends_at]
+                let path_due_at = self.candidate.path.due_at(self.settings()).filter(|at| context.now < *at);
+                [Some(*until), self.agreement.release_at(context), contest_ends_at, path_due_at]
                     .into_iter()
                     .flatten()
                     .min()

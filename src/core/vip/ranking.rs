@@ -8,6 +8,7 @@
 //! | the holder has resigned | its successor, then by rank; the higher address if two don't receive each other | `turn`, `wait_for` |
 //! | the holder is silent | by rank, in [slots](delay_of); no node begins while a better one is at work | `check_conditions`, `is_better_busy` |
 //! | the whole cluster starts | by rank, also among the nodes that are not ready yet | `waits_for_starting_node` |
+//! | the VIP needs path checks | the two best candidates; without any, all other nodes | `checks_path` |
 //! | two nodes claim the VIP | by rank | `other_claims` |
 //! | two machines without contact probe the address | the lower link-layer address | `first_competitor` |
 //! | two nodes hold the VIP | the higher priority, then the higher address; but the older hold if that node may not preempt | `contest`, `unreachable_holder` |
@@ -18,6 +19,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::ElectionContext;
+use super::path::CHECKING_NODES;
 use super::placement::position;
 use super::standing::Candidate;
 use super::vacancy::Conditions;
@@ -122,6 +124,15 @@ impl<'a> Ranking<'a> {
     pub(super) fn better_candidates(&self) -> u32 {
         let better = self.members.candidates(self.vip, self.now).filter(|other| self.is_better(other));
         u32::try_from(better.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Whether this node is one of those that check the path to the VIP. A node on which the VIP drains can't.
+    pub(super) fn checks_path(&self) -> bool {
+        let mut able = self.members.candidates(self.vip, self.now).filter(|(.., vip)| !vip.draining);
+        match self.own.standing.obstacle {
+            None => able.filter(|other| self.is_better(other)).count() < CHECKING_NODES,
+            Some(_) => able.next().is_none(),
+        }
     }
 
     /// The highest-ranking other candidate among those that are alive and that `is_suitable` accepts.

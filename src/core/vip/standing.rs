@@ -12,6 +12,7 @@ use super::agreement::Agreement;
 use super::candidacy::{ADDRESS_OWNER, Candidacy, Contribution};
 use super::group::Group;
 use super::handback::Damping;
+use super::path::{Path, may_serve};
 use super::ranking::Ranking;
 use super::reach::Reach;
 use crate::event::LinkState;
@@ -56,6 +57,7 @@ pub(crate) struct Candidate {
     /// The link-layer address of that interface.
     pub(crate) mac: Mac,
     pub(crate) reach: Reach,
+    pub(crate) path: Path,
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(crate) moved_to: Option<MemberId>,
@@ -80,6 +82,7 @@ impl Candidate {
             link: None,
             mac: Mac::default(),
             reach: Reach::default(),
+            path: Path::default(),
             group: Group::default(),
             moved_to: None,
             since: Time::ZERO,
@@ -150,6 +153,7 @@ impl Candidate {
         let VipSettings { preempt_policy, track, .. } = &self.settings;
         self.priority() == ADDRESS_OWNER
             || preempt_policy.preempt
+                && self.path.failure.is_none()
                 && context.now.since(self.since) >= preempt_policy.preempt_delay
                 && !self.reach.is_unsteady(context.now)
                 && !self.is_returning_without_backends(context)
@@ -224,7 +228,8 @@ impl Candidate {
 impl Candidate {
     /// The node to which this holder hands the VIP although it could keep it, and why.
     ///
-    /// In this order: the node that the VIP is pinned to, a node of higher priority, a node that holds too few spread VIPs.
+    /// In this order: the node that the VIP is pinned to, any node if the path checks fail, a node of higher priority, a node that
+    /// holds too few spread VIPs.
     pub(super) fn hand_over_to(
         &mut self,
         term: u32,
@@ -247,15 +252,29 @@ impl Candidate {
         if is_awaited || self.moved_to == Some(context.me) {
             return Some((Cause::Moved, pinned?));
         }
+        // An address owner would take the VIP back at once.
+        if self.path.needs_successor(&self.settings, context) && self.priority() != ADDRESS_OWNER {
+            let has_neighbour = self.reach.neighbour.is_some();
+            let is_suitable =
+                |id, vip: &_| can_succeed(id, vip) && may_serve(id, vip, has_neighbour, context);
+            let untried = ranking.best(|id, vip| vip.path_failure.is_none() && is_suitable(id, vip));
+            if let Some(successor) = untried.or_else(|| ranking.best(is_suitable)) {
+                self.path.record_hand_over(now);
+                return Some((Cause::PathFailed, successor));
+            }
+        }
         let priority = self.standing.priority_to_exceed;
-        let better =
-            ranking.best(|id, vip| vip.effective_priority > priority && vip.preempt && can_succeed(id, vip));
+        let has_dropped = priority < self.peak_priority;
+        let preempts = |id, vip: &VipAdvertisement| {
+            vip.preempt && can_succeed(id, vip) && (has_dropped || !self.path.is_worse_on(id, context))
+        };
+        let better = ranking.best(|id, vip| vip.effective_priority > priority && preempts(id, vip));
         let target = better.or_else(|| {
             let target = context.rebalance_target?;
-            ranking.best(|id, vip| id == target && vip.preempt && can_succeed(id, vip))
+            ranking.best(|id, vip| id == target && preempts(id, vip))
         })?;
         // The policy only limits moves to a node that has recovered, and not those after this node's own priority has dropped.
-        if better.is_none() || priority >= self.peak_priority {
+        if better.is_none() || !has_dropped {
             let policy = &self.settings.preempt_policy;
             let connections: u64 =
                 context.node.services.tracked_by(&self.settings).map(Service::connections).sum();

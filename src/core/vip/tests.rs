@@ -43,6 +43,7 @@ impl Node {
             preempt_policy: PreemptPolicy::default(),
             probe_method: ProbeMethod::Arp,
             leader: None,
+            has_notify: false,
             track: Vec::new(),
         };
         let settings = Settings {
@@ -110,6 +111,7 @@ impl Node {
             guard: Incarnation::default(),
             guard_runs: true,
             usable_services: 0,
+            ports: None,
             hang_timeout: Duration::from_millis(250),
             vips: vec![vip],
             last_seen: vec![last_seen],
@@ -175,6 +177,8 @@ fn on_other_node(state: VipState, term: u32) -> VipAdvertisement {
         conflict: false,
         delayed_hand_back: None,
         draining: false,
+        path: crate::Verdict::Unknown,
+        path_failure: None,
         obstacle: None,
         reached_backends: 0,
         backends_reached_ago: None,

@@ -33,6 +33,7 @@ impl VipInstance {
                     assign: context.now.since(*decided_at),
                 };
                 self.candidate.peak_priority = self.candidate.priority();
+                self.candidate.path.begin_hold();
                 self.held_since = Some(context.now);
                 self.state = Holding { until: end, last_backup_sequence: context.node.sequence };
                 self.report_transition(VipState::Backup, cause, Some(phases), context.now);
@@ -290,6 +291,7 @@ impl VipInstance {
             self.candidate.since = now;
         }
         self.outputs.extend(self.candidate.reach.update(&self.candidate.settings, context));
+        self.candidate.path.update(self.id(), self.is_holding().then_some(self.term), context);
         self.candidate.standing = self.candidate.calculate_standing(self.is_holding(), context);
         match (self.state(), self.candidate.standing.obstacle) {
             (VipState::Initialize, None) => {

@@ -757,6 +757,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.check.path",
     "service.drain_timeout",
     "service.forward",
+    "service.path_check",
     "service.send_proxy",
     "service.max_rate_per_source",
     "service.timeout.check",

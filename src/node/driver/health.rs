@@ -1,14 +1,13 @@
 //! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and its results.
 
-use std::collections::BTreeMap;
-
 use crate::report::Reporter;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
-use chinthe_core::{AdminState, Cause, CheckId, Core, Input, Service, Time, Transition, Verdict, VipId};
+use chinthe_core::notify::{Repetition, Schedule};
+use chinthe_core::{AdminState, CheckId, Core, Input, Service, Transition, Verdict};
 use chinthe_health::{
-    AgentReport, CommandFailure, HealthCheckFailure, HealthCheckResult, HealthChecks, LookupResult,
-    StateChange,
+    AgentReport, CommandFailure, Commands, HealthCheckFailure, HealthCheckResult, HealthChecks, LookupResult,
+    NotifyFailure, StateChange,
 };
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
@@ -17,14 +16,13 @@ use chinthe_report::telemetry::Event;
 /// The thread "health", as the control loop uses it.
 pub(crate) struct Health {
     pub(super) checks: HealthChecks,
-    /// The latest transition of each VIP whose `notify` still runs.
-    running_notify: BTreeMap<VipId, Transition>,
+    pub(super) notify: Schedule,
 }
 
 impl Health {
     pub(crate) fn new(checks: HealthChecks, config: &Config) -> Self {
         checks.replace(&config.services, &config.checks);
-        Self { checks, running_notify: BTreeMap::new() }
+        Self { checks, notify: Schedule::default() }
     }
 
     /// Continues with the configuration that the core has just received.
@@ -52,62 +50,45 @@ impl Health {
         }
     }
 
-    pub(super) fn is_notifying(&self) -> bool {
-        !self.running_notify.is_empty()
-    }
-
     /// Starts the commands of a transition. Does not wait for them.
     pub(super) fn notify(&mut self, transition: &Transition, node: &Node, report: &mut Reporter) {
         report.incidents.notify_failures.remove(&transition.vip);
-        if let Some(vip) = node.vip(transition.vip).filter(|vip| !vip.notify.is_empty()).cloned() {
-            self.running_notify.insert(transition.vip, transition.clone());
-            self.checks.notify(StateChange {
-                vip,
-                node: node.identity.name.clone(),
-                transition: transition.clone(),
-            });
+        if node.vip(transition.vip).is_some_and(|vip| !vip.notify.is_empty()) {
+            self.notify.record_transition(transition);
+            self.run_commands(transition.clone(), Commands::ALL, node);
+        }
+    }
+
+    /// Starts the commands that are due without a transition.
+    pub(super) fn repeat_notify(&mut self, core: &Core, node: &Node, report: &Reporter) {
+        for Repetition { transition, is_after_failure } in self.notify.take_due(core, clock::now()) {
+            let failure = report.incidents.notify_failures.get(&transition.vip).filter(|_| is_after_failure);
+            self.run_commands(transition, failure.map_or(Commands::ALL, |failure| failure.commands), node);
+        }
+    }
+
+    fn run_commands(&self, transition: Transition, commands: Commands, node: &Node) {
+        if let Some(vip) = node.vip(transition.vip).cloned() {
+            self.checks.notify(StateChange { vip, node: node.identity.name.clone(), transition, commands });
         }
     }
 
     pub(super) fn handle_notified(
         &mut self,
         change: &StateChange,
-        failure: Option<String>,
-        core: &Core,
+        failure: Option<NotifyFailure>,
         report: &mut Reporter,
     ) {
         let (vip, state, transition) = (&change.vip.name, change.state(), &change.transition);
-        self.running_notify.retain(|_, latest| latest != transition);
-        report.status.mark_changed();
-        report.incidents.notify_failures.remove(&transition.vip);
-        let Some(reason) = failure else { return };
-        Event::NotifyFailed { vip, state, reason: &reason }.emit();
-        if core.vip(transition.vip).is_some_and(|vip| vip.state() == transition.to) {
-            report.incidents.notify_failures.insert(transition.vip, (transition.clone(), reason));
+        if let Some(NotifyFailure { reason, .. }) = &failure {
+            Event::NotifyFailed { vip, state, reason }.emit();
+        }
+        if self.notify.record_result(transition, failure.is_some(), clock::now()) {
+            report.status.mark_changed();
+            report.incidents.notify_failures.remove(&transition.vip);
+            report.incidents.notify_failures.extend(failure.map(|failure| (transition.vip, failure)));
         }
     }
-
-    /// Runs the commands that have failed for the present state of their VIP again, as they are configured now.
-    pub(super) fn repeat_failed_notify(&mut self, node: &Node, report: &mut Reporter) {
-        for (transition, _) in std::mem::take(&mut report.incidents.notify_failures).values() {
-            self.notify(transition, node, report);
-        }
-    }
-}
-
-/// A transition to the present state of a VIP, to repeat a `notify` that has failed in the old daemon.
-pub(super) fn repeated_transition(vip: VipId, cause: &str, core: &Core, now: Time) -> Option<Transition> {
-    let instance = core.vip(vip)?;
-    Some(Transition {
-        vip,
-        from: instance.state(),
-        to: instance.state(),
-        cause: cause.parse().unwrap_or(Cause::Ready),
-        at: now,
-        priority: instance.candidacy().effective_priority,
-        term: instance.term(),
-        phases: None,
-    })
 }
 
 pub(super) fn read_health_check(

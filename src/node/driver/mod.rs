@@ -46,7 +46,7 @@ use crate::upgrade::{
 use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
 use chinthe_core::guard::{OldHolders, ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
-use chinthe_core::{self as core, Core, Input, Output, ProbeMethod, Time, VipId};
+use chinthe_core::{self as core, Cause, Claimant, Core, Input, Output, ProbeMethod, Time, VipId};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::{Order, SpareOwner, clock};
@@ -151,6 +151,7 @@ impl Driver {
             }
             self.update_adoption();
             self.supervise_guard(woke_at);
+            self.health.repeat_notify(&self.core, &self.node, &self.report);
             self.publish_status_if_idle();
             self.report.systemd.tick(self.stop.is_some(), woke_at);
             if let Some((new, reason)) = self.continue_upgrade() {
@@ -211,6 +212,7 @@ impl Driver {
             }
             self.report.metrics.counters.driver_stalls.with([]).inc();
             self.services.workers.extend_time(woke_at);
+            self.services.forwarding.watch.reset(woke_at);
             self.guard.supervisor.extend_answer_time(woke_at);
             self.handle(Input::Stalled(late));
         }
@@ -241,6 +243,9 @@ impl Driver {
                     self.report.status.mark_changed();
                 }
                 match report {
+                    Report::DroppingChains(ref chains) => {
+                        self.services.paths.dropping_chains.clone_from(chains);
+                    }
                     Report::Vip(vip, VipReport::Announced { failed, first }) => {
                         announcements.push((vip, failed, first));
                     }
@@ -305,8 +310,9 @@ impl Driver {
     }
 
     fn update_services(&mut self) {
-        for report in self.services.forwarding.receive() {
+        for report in self.services.forwarding.receive(clock::now()) {
             match report {
+                ForwarderReport::Alive => {}
                 ForwarderReport::Send { to, message } => {
                     self.network.peers.send_connections(to, &message);
                     self.report.count_messages(Channel::Connections, "out", 1);
@@ -452,7 +458,11 @@ impl Driver {
                 return;
             }
             HealthReport::Notified { change, failure } => {
-                return self.health.handle_notified(&change, failure, core, report);
+                return self.health.handle_notified(&change, failure, report);
+            }
+            HealthReport::Path { number, outcome } => {
+                report.status.mark_changed();
+                return self.services.paths.record(number, outcome);
             }
         };
         self.handle_all(Vec::from_iter(input));
@@ -537,7 +547,12 @@ impl Driver {
                 self.network.cluster.remove_member(member);
                 self.network.peers.remove(address);
             }
-            Output::Conflict { vip, by } => self.report.report_conflict(vip, by, &self.core),
+            Output::Conflict { vip, by } => {
+                if let Claimant::Member(_) = by {
+                    self.health.notify.record_conflict(vip, clock::now());
+                }
+                self.report.report_conflict(vip, by, &self.core);
+            }
             Output::Transition(transition) => {
                 self.report.status.mark_changed();
                 self.health.notify(&transition, &self.node, &mut self.report);
@@ -562,6 +577,7 @@ impl Driver {
         }
         if self.report.report_changes(&self.core, &self.node, &self.services, is_stopping) {
             self.look_for_foreign_hosts(now);
+            self.update_paths(now);
             let Self { core, node, guard, network, services, report, .. } = self;
             network.cluster.expected_nodes.update(core, &node.config, now);
             let values = report.publish(core, node, guard, &network.cluster, services, is_stopping);
@@ -587,6 +603,19 @@ impl Driver {
         if let Some(vip) = self.report.incidents.next_probe(&held, now) {
             self.guard.order_vip(vip, VipOrder::Probe(ProbeTarget::ALL));
         }
+    }
+
+    /// Adapts the path checks to the holders, and passes their results to the core.
+    fn update_paths(&mut self, now: Time) {
+        let paths = &mut self.services.paths;
+        if let Some(checks) = paths.plan(&self.core, &self.node.config, now) {
+            self.health.checks.check_paths(checks);
+        }
+        if paths.are_chains_due(&self.core, now) {
+            self.guard.order(&Order::ListDroppingChains);
+        }
+        let inputs = paths.take_inputs(&self.core);
+        self.handle_all(inputs);
     }
 
     // Reloads.
@@ -626,7 +655,7 @@ impl Driver {
 
     fn report_reload(&mut self, outcome: ReloadResult, requester: Requester) {
         if outcome.is_ok() {
-            self.health.repeat_failed_notify(&self.node, &mut self.report);
+            self.health.notify.retry_now(clock::now());
         }
         self.report.report_reload(&outcome, &requester.by);
         self.answer(requester.answer, outcome);
@@ -763,7 +792,7 @@ impl Driver {
         };
         let Some(new) = attempt.ready_daemon(now)? else { return Ok(false) };
         self.check_can_change()?;
-        let obstacle = if self.health.is_notifying() {
+        let obstacle = if self.health.notify.is_running() {
             Failure::new("a command of `notify` still runs", "try again when it has ended")
         } else if !self.core.can_save(now) || !self.guard.supervisor.is_at_rest() {
             failure(&io::Error::other("a VIP is moving, or the guard does not work"))
@@ -795,7 +824,6 @@ impl Driver {
         let core = self.core.save(now);
         self.carry_out_outputs();
         let vips = || self.core.vips().iter().map(core::VipInstance::id);
-        let failed_notify = self.report.incidents.notify_failures.iter();
         State {
             version: VERSION.into(),
             started_at: self.report.started_at,
@@ -808,8 +836,11 @@ impl Driver {
             draining_since: vips()
                 .filter_map(|vip| Some((vip, self.services.draining.since(vip)?)))
                 .collect(),
-            failed_notify: failed_notify
-                .map(|(vip, (transition, _))| (*vip, transition.cause.as_str().into()))
+            failed_notify: self
+                .health
+                .notify
+                .owed()
+                .map(|(vip, cause)| (vip, cause.as_str().into()))
                 .collect(),
             left: self.network.cluster.expected_nodes.left.clone(),
             edits: self.network.cluster.expected_nodes.edits.clone(),
@@ -923,11 +954,9 @@ impl Driver {
         self.report.status.restore_members(&self.core, now);
         self.network.cluster.expected_nodes.left.clone_from(&state.left);
         self.network.cluster.expected_nodes.edits.clone_from(&state.edits);
-        for (vip, cause) in &state.failed_notify {
-            if let Some(transition) = health::repeated_transition(*vip, cause, &self.core, now) {
-                self.health.notify(&transition, &self.node, &mut self.report);
-            }
-        }
+        let owed =
+            state.failed_notify.iter().map(|(vip, cause)| (*vip, cause.parse().unwrap_or(Cause::Ready)));
+        self.health.notify.restore(&owed.collect(), &self.core, now);
         for (vip, since) in &state.changed_at {
             self.report.failovers.restore(*vip, *since, self.core.holder(*vip, now));
         }

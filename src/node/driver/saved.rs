@@ -31,7 +31,7 @@ pub(super) struct State {
     pub(super) fence_missing: Option<String>,
     pub(super) changed_at: BTreeMap<VipId, Timestamp>,
     pub(super) draining_since: BTreeMap<VipId, Time>,
-    /// The cause of the transition whose `notify` has failed.
+    /// The VIPs whose `notify` has to run again, each with the cause.
     pub(super) failed_notify: BTreeMap<VipId, String>,
     /// The addresses of the nodes that were stopped.
     pub(super) left: BTreeSet<IpAddr>,

@@ -205,6 +205,8 @@ impl Explainer<'_> {
             format!("an operator has moved the VIP to `{name}`")
         } else if pinned_to == Some(view.id) {
             return None;
+        } else if view.advertised.path_failure.is_some() {
+            "other nodes could not reach the services through it; `chinthe move` tries it again".to_owned()
         } else if view.priority() < priority {
             format!("its priority is lower than that of `{name}`, {priority}")
         } else if view.priority() == priority {
@@ -277,6 +279,7 @@ impl Explainer<'_> {
             | Cause::Resignation
             | Cause::Priority
             | Cause::Moved
+            | Cause::PathFailed
             | Cause::HoldExpired => format!("it can't hold the VIP now ({})", cause.as_str()),
         }
     }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use chinthe_config::Config;
-use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, Transition, VipId};
-use chinthe_health::{CommandFailure, HealthCheckFailure};
+use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, VipId, VipInstance};
+use chinthe_health::{CommandFailure, HealthCheckFailure, NotifyFailure};
 use chinthe_proxy::{Counters, Source};
 use chinthe_report::status::{Mismatch, Peer, Problem};
 use chinthe_wire::seal::Reject;
@@ -33,7 +33,7 @@ pub(crate) struct Incidents {
     /// The latest failure of each `[[check]]`.
     checks: BTreeMap<CheckId, CommandFailure>,
     /// The VIPs whose `notify` has failed for their latest transition, with the reason.
-    pub(crate) notify_failures: BTreeMap<VipId, (Transition, String)>,
+    pub(crate) notify_failures: BTreeMap<VipId, NotifyFailure>,
     refused: BTreeMap<IpAddr, Refused>,
     /// For each service that has reached a limit of connections: the source of most of them, if there was one.
     main_sources: BTreeMap<ServiceId, Option<Source>>,
@@ -139,6 +139,7 @@ impl Incidents {
             .retain(|(id, address), _| core.backend(*id).is_some_and(|(_, one)| one.has_endpoint(*address)));
         self.lookups.retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
         self.checks.retain(|id, _| core.checks().contains_key(id));
+        self.notify_failures.retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources.retain(|id, _| core.service(*id).is_some());

@@ -260,7 +260,10 @@ fn of_vip<'a>(
             .or_else(|| of_obstacle(vip, interface, obstacle?)),
         guard.foreign_address(id).map(|address| Problem::VipAddressAdded { vip, address }),
         (!guard.knows_subnet(id)).then_some(Problem::SubnetUnknown { vip, interface }),
-        incidents.notify_failures.get(&id).map(|(_, reason)| Problem::NotifyFailed { vip, reason }),
+        incidents
+            .notify_failures
+            .get(&id)
+            .map(|failure| Problem::NotifyFailed { vip, reason: &failure.reason }),
         (obstacle == Some(Cause::ClientsUnreachable)).then_some(Problem::ClientsUnreachable {
             vip,
             interface,

@@ -29,7 +29,7 @@ use chinthe_report::status::{
     self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
 };
 use chinthe_report::telemetry::{self, Metrics, Totals};
-use chinthe_wire::{backend_id, member_id, service_id};
+use chinthe_wire::{backend_id, member_id, service_id, vip_id};
 
 /// What the driver publishes. Readers on other threads get it without waiting for the driver.
 #[derive(Debug, Clone)]
@@ -237,6 +237,12 @@ impl StatusSource<'_> {
             Some((member.name().to_owned(), until.since(now).as_secs() + 1))
         });
         let holder = core.holder(election.id(), now);
+        let own_path_checks = self
+            .services
+            .paths
+            .results(vip.id)
+            .into_iter()
+            .filter_map(|(service, works)| Some((core.service(service)?.name().to_owned(), works)));
         status::Vip {
             name: vip.name.clone(),
             addresses: vip.addresses.iter().map(address).collect(),
@@ -253,11 +259,24 @@ impl StatusSource<'_> {
             grants,
             damped: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
+            path_checks: self.path_checks(vip),
+            own_path_checks: own_path_checks.collect(),
             candidates: self.explainer().candidates(index),
             draining_connections: self.services.draining.connections(election.id()),
             address_present: self.guard.supervisor.is_present(election.id()),
             tracks: self.tracks(vip, election.id()),
         }
+    }
+
+    /// The VIPs of a group have one result together.
+    fn path_checks(&self, vip: &config::Vip) -> BTreeMap<String, Verdict> {
+        let Self { core, node: Node { identity, .. }, now, .. } = *self;
+        let leader = vip_id(vip.elected_as());
+        let others = core.members().alive_or_suspect(now);
+        let others = others.filter_map(|(_, member)| Some((member.name(), member.advertised(leader)?.path)));
+        let own = core.advertised(leader, now).map(|own| (identity.name.as_str(), own.path));
+        let results = others.chain(own).filter(|(_, verdict)| *verdict != Verdict::Unknown);
+        results.map(|(name, verdict)| (name.to_owned(), verdict)).collect()
     }
 
     fn tracks(&self, vip: &config::Vip, id: VipId) -> Vec<status::Track> {

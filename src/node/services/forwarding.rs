@@ -12,6 +12,7 @@ use crate::services::pools::pools;
 use crate::setup::vip_addresses;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{Config, Forward, Service, Transport};
+use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Task};
 use chinthe_privileged::guard::SpareOwner;
@@ -33,6 +34,7 @@ pub(crate) struct Forwarding {
     pub(crate) spare_owner: Option<SpareOwner>,
     /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
     stopping: Option<(Forwarder, Time)>,
+    pub(crate) watch: Watch,
     /// When the next forwarder can be started.
     start_at: Time,
     /// What the forwarder has to do.
@@ -62,6 +64,7 @@ impl Forwarding {
             forwarder: None,
             spare_owner: None,
             stopping: None,
+            watch: Watch::default(),
             start_at: Time::ZERO,
             task: Task { instance, ..Task::default() },
             configured: 0,
@@ -190,7 +193,13 @@ impl Forwarding {
         let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
+        if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, now) {
+            // Fails if the launcher is dead. Then this process dies, too.
+            let _ = self.launcher.kill(Role::Forwarder);
+            self.lose("the process hangs");
+        }
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
+            self.watch.reset(now);
             self.start_at = now + RESTART_INTERVAL;
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
             match Forwarder::start(&self.launcher, self.spare_owner.as_ref()) {
@@ -218,16 +227,25 @@ impl Forwarding {
     }
 
     /// The next reports, if some have arrived.
-    pub(crate) fn receive(&mut self) -> Vec<ForwarderReport> {
+    pub(crate) fn receive(&mut self, now: Time) -> Vec<ForwarderReport> {
         let Some(forwarder) = &mut self.forwarder else { return Vec::new() };
         let reason = match forwarder.receive() {
-            Ok(Some(reports)) => return reports,
+            Ok(Some(reports)) => {
+                if !reports.is_empty() {
+                    self.watch.reset(now);
+                }
+                return reports;
+            }
             Ok(None) => "the process has ended".to_owned(),
             Err(error) => error.to_string(),
         };
-        Event::ForwarderLost { error: &reason }.emit();
-        (self.forwarder, self.sent) = (None, None);
+        self.lose(&reason);
         Vec::new()
+    }
+
+    fn lose(&mut self, error: &str) {
+        Event::ForwarderLost { error }.emit();
+        (self.forwarder, self.sent) = (None, None);
     }
 
     /// Stores a new state.

@@ -4,6 +4,7 @@ pub(crate) mod connection_log;
 pub(crate) mod draining;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;
+mod paths;
 pub(crate) mod pools;
 mod worker_watch;
 
@@ -15,6 +16,7 @@ use std::time::Duration;
 use self::draining::Draining;
 use self::forwarding::Forwarding;
 use self::listeners::ProxyListeners;
+use self::paths::Paths;
 use self::pools::pools;
 use self::worker_watch::WorkerWatch;
 use crate::setup::Node;
@@ -39,6 +41,7 @@ pub(crate) struct Services {
     pub(crate) workers: WorkerWatch,
     pub(crate) forwarding: Forwarding,
     pub(crate) draining: Draining,
+    pub(crate) paths: Paths,
     pub(crate) old_daemons: OldDaemons,
     overlap_until: Option<Time>,
     /// The limits of connections that agents have named. 0 for no limit.
@@ -53,6 +56,7 @@ impl Services {
             workers: WorkerWatch::default(),
             forwarding,
             draining: Draining::default(),
+            paths: Paths::default(),
             old_daemons: OldDaemons::default(),
             overlap_until: None,
             agent_limits: BTreeMap::new(),
@@ -179,7 +183,7 @@ impl Services {
                 hint: hint.as_deref().unwrap_or_default(),
             })
         });
-        missing.chain(self.forwarding.problems(core))
+        missing.chain(self.forwarding.problems(core)).chain(self.paths.problems(core))
     }
 }
 

@@ -33,7 +33,8 @@ use crate::netlink::SpareOwner;
 
 use self::protocol::Order;
 
-pub use self::settings::{dropping_chains, has_flowtables, missing_for};
+pub use self::settings::{has_flowtables, missing_for};
+pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
 pub use self::protocol::{ForwarderReport, ForwarderState, Frontend, Missing, Task};
 

@@ -17,7 +17,7 @@ use crate::launcher::channel::{Channel, Received, decode, encode};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
-use crate::netlink::{MAX_PACKET, adopt_socket, messages, open_socket, port, request};
+use crate::netlink::{MAX_PACKET, adopt_socket, drops, messages, open_socket, port, request};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
@@ -25,7 +25,7 @@ use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Message, Missing, Order, Task};
 use super::reconcile::{ANSWER_TIME, Expected, Repair};
 use super::replica::{KernelChange, Replica};
-use super::settings::{dropping_chains, has_flowtables, missing_setting};
+use super::settings::{has_flowtables, missing_setting};
 use super::table::{FAMILY, Table};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
@@ -45,6 +45,8 @@ const MAX_CHANGES: usize = 200;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest time between two reports that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
+/// The time between two signs of life.
+const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry for 60 s.
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
@@ -128,6 +130,8 @@ struct Forwarder {
     /// When to check whether the kernel still forwards.
     check_at: Instant,
     last_state: Option<(ForwarderState, Instant)>,
+    /// When the next sign of life is due.
+    alive_at: Instant,
     is_stopped: bool,
 }
 
@@ -160,9 +164,10 @@ impl Forwarder {
             task: Task::default(),
             replica: Replica::default(),
             missing: Some(Missing::starting()),
-            dropping_chains: dropping_chains().unwrap_or_default(),
+            dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
             check_at: Instant::now(),
             last_state: None,
+            alive_at: Instant::now(),
             is_stopped: false,
         })
     }
@@ -511,6 +516,9 @@ impl Forwarder {
         });
         if is_due && self.channel.add(&ForwarderReport::State(state.clone())).is_ok() {
             self.last_state = Some((state, now));
+        }
+        if now >= self.alive_at && self.channel.add(&ForwarderReport::Alive).is_ok() {
+            self.alive_at = now + ALIVE_INTERVAL;
         }
         let _ = self.channel.flush();
     }

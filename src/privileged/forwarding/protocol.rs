@@ -72,6 +72,8 @@ pub enum ForwarderReport {
     },
     /// The state: after each change, and every second while connections come and go.
     State(ForwarderState),
+    /// A sign of life, once a second.
+    Alive,
 }
 
 /// The state of a forwarder.

@@ -7,16 +7,12 @@ use std::net::SocketAddr;
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::nf_tables::{TableName, list_chains};
-use crate::netlink::{attributes, open_socket, request};
+use crate::netlink::nf_tables::TableName;
+use crate::netlink::{open_socket, request};
 use chinthe_config::{Config, Forward, interface_setting};
 
 use super::protocol::Missing;
 use super::table::Table;
-
-/// The number of the hook where forwarded packets pass the firewall.
-const NF_INET_FORWARD: u32 = 2;
-const NF_DROP: u32 = 0;
 
 /// What keeps the kernel of `node` from forwarding the services with `forward = "kernel"`.
 pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
@@ -51,13 +47,6 @@ pub(super) fn missing_setting<'a>(
     })
 }
 
-/// The firewall's chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has such a chain.
-pub fn dropping_chains() -> io::Result<Vec<String>> {
-    let socket = open_socket(Some(NETFILTER), 0)?;
-    let chains = request(&socket, &list_chains())?.accepted()?;
-    Ok(chains.iter().filter_map(|chain| dropping_chain(chain)).collect())
-}
-
 /// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
 pub fn has_flowtables() -> io::Result<bool> {
     let socket = open_socket(Some(NETFILTER), 0)?;
@@ -65,17 +54,4 @@ pub fn has_flowtables() -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
         result => Ok(result.is_ok()),
     }
-}
-
-fn dropping_chain(chain: &[u8]) -> Option<String> {
-    let chain = chain.get(4..)?;
-    let number = |bytes: &[u8]| Some(u32::from_be_bytes(*bytes.first_chunk()?));
-    let name = |kind| {
-        Some(String::from_utf8_lossy(attributes(chain, kind).next()?).trim_end_matches('\0').to_owned())
-    };
-    let hook = attributes(attributes(chain, 4).next()?, 1).next().and_then(number)?;
-    let policy = attributes(chain, 5).next().and_then(number)?;
-    let drops = (hook, policy) == (NF_INET_FORWARD, NF_DROP);
-    // Only chains of the firewall decide about packets.
-    (drops && name(7)? == "filter").then(|| Some(format!("`{} {}`", name(1)?, name(3)?)))?
 }

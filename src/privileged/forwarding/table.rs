@@ -32,6 +32,7 @@ use crate::netlink::nf_tables::{
 use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, Meta, Rule, Tracked, Translate, Verdict};
 use crate::netlink::{Attributes, octets};
 use chinthe_config::Transport;
+use chinthe_wire::path_check;
 
 use super::protocol::Frontend;
 use super::reconcile::MAX_TIMEOUT;
@@ -80,6 +81,11 @@ const FIRST_TRANSLATION: i32 = -199;
 /// After connection tracking, and before the host's firewall.
 const AFTER_TRACKING: i32 = -150;
 
+/// So many routers can be between two nodes.
+const MAX_HOPS: u8 = 7;
+/// The bit that all hop limits above that of a path check have.
+const HIGHER_HOP_LIMITS: u8 = 0x20;
+
 const FLOWTABLE: &str = "busy";
 /// One packet of so many adds its connection to the flowtable. For a short connection that would cost more than it saves.
 const PACKETS_PER_OFFLOAD: u32 = 101;
@@ -103,6 +109,7 @@ struct Version {
     address_length: u32,
     source_offset: u32,
     target_offset: u32,
+    hop_limit_offset: u32,
     target: Tracked,
     /// The ICMP protocol, and its message with which a router tells a machine another way.
     redirect: [u8; 2],
@@ -116,6 +123,7 @@ const VERSIONS: [Version; 2] = [
         address_length: 4,
         source_offset: 12,
         target_offset: 16,
+        hop_limit_offset: 8,
         target: Tracked::Target4,
         redirect: [1, 5],
     },
@@ -126,6 +134,7 @@ const VERSIONS: [Version; 2] = [
         address_length: 16,
         source_offset: 8,
         target_offset: 24,
+        hop_limit_offset: 7,
         target: Tracked::Target6,
         redirect: [58, 137],
     },
@@ -317,7 +326,13 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
     // For a client on this machine, the VIP can be on another node.
-    for (chain, rule) in [("to_backend", to.clone()), ("to_backend_from_here", to.only_to_this_host())] {
+    // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
+    let hop_limit = |rule: Rule| rule.load(Header::Network, version.hop_limit_offset, 1, 0);
+    let is_path_check = hop_limit(hop_limit(to.clone()).at_least(&[path_check::HOP_LIMIT - MAX_HOPS]))
+        .has_none(&[HIGHER_HOP_LIMITS]);
+    let path_checks = (frontend.transport == Transport::Tcp).then_some(("to_backend", is_path_check));
+    let clients = [("to_backend", to.clone()), ("to_backend_from_here", to.only_to_this_host())];
+    for (chain, rule) in path_checks.into_iter().chain(clients) {
         if !turns.is_empty() {
             let backends = batch.add_anonymous_map(Key::Number, value, &turns);
             let rule = rule.report_only(start | EVENT_REMOVED);

@@ -51,6 +51,10 @@ pub enum Order {
     SetForwarding(bool),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
+    /// Answer `Waiting`, as a sign of life.
+    Answer,
+    /// Answer `DroppingChains`.
+    ListDroppingChains,
     /// An order for one VIP.
     Vip(VipId, VipOrder),
 }

@@ -5,6 +5,7 @@
 //! ```
 
 mod attributes;
+pub(crate) mod drops;
 pub(crate) mod nf_tables;
 pub(crate) mod rule;
 

@@ -25,6 +25,7 @@ const NFNL_MSG_BATCH_END: u16 = 17;
 /// The multicast group that reports all changes of `nf_tables`, as a bit mask.
 const NFNLGRP_NFTABLES: u32 = 1 << 6;
 const NFT_MSG_GETCHAIN: u16 = 4;
+const NFT_MSG_GETRULE: u16 = 7;
 const NFT_MSG_GETSETELEM: u16 = 13;
 /// The type of the report that ends each batch. All others are about one table.
 const NFT_MSG_NEWGEN: u16 = 15;
@@ -357,6 +358,12 @@ pub(crate) fn list_elements(family: Family, table: &TableName, set: &str) -> Vec
 /// A request for all chains of all tables.
 pub(crate) fn list_chains() -> Vec<u8> {
     message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
+}
+
+/// A request for the rules of a chain. `family` is the kernel's number.
+pub(crate) fn list_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
+    let chain = Attributes::new().name(1, table).name(2, chain);
+    message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE, NLM_F_DUMP, 0, [family, 0, 0, 0], &chain)
 }
 
 /// The keys in a part of the answer to [`list_elements`].

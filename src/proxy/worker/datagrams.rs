@@ -11,6 +11,7 @@ use super::super::session::{Client, DATAGRAMS_PER_TURN, Session};
 use super::super::{Rejection, datagram};
 use super::{End, EventSource, Listener, ProxyReport, ReportLimiter, ServiceIndex, WorkerContext};
 use chinthe_core::Time;
+use chinthe_wire::path_check;
 
 /// No datagram is longer.
 const LONGEST: usize = 65_536;
@@ -93,6 +94,10 @@ impl Sessions {
         buffer.resize(LONGEST, 0);
         for _ in 0..DATAGRAMS_PER_TURN {
             match datagram::receive(&listener.socket, &mut buffer) {
+                Ok((length, address, target)) if buffer[..length] == *path_check::QUESTION => {
+                    // The other node repeats its question.
+                    let _ = datagram::send(&listener.socket, path_check::ANSWER, target, address);
+                }
                 Ok((length, address, target)) => {
                     let client =
                         Client { address, frontend: (target, port).into(), listener: listener.number };

@@ -25,6 +25,9 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     }
     let mut text = String::new();
     table.write(&mut text, width);
+    if let Some(results) = vip.path_text() {
+        writeln!(text, "\nThe path check {}.", clean(&results)).expect("a String takes all");
+    }
     text
 }
 

@@ -30,7 +30,7 @@ pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 pub use self::backend::{Backend, Endpoint};
 pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
 pub use self::problems::{
-    InterfaceFault, Mismatch, Problem, ProblemKind, ProblemText, describe_silent_network, list,
+    InterfaceFault, Mismatch, PathFault, Problem, ProblemKind, ProblemText, describe_silent_network, list,
 };
 
 /// A node's view of the cluster.
@@ -222,6 +222,12 @@ pub struct Vip {
     /// Open connections that continue on this node although another one holds the VIP; absent if it isn't draining here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining_connections: Option<u64>,
+    /// The nodes that check its path, by name, each with whether it reaches the services through the VIP.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub path_checks: BTreeMap<String, Verdict>,
+    /// The results of this node's path checks, by the name of the service.
+    #[serde(skip)]
+    pub own_path_checks: Vec<(String, bool)>,
     /// All members that are configured for it, by descending priority.
     pub candidates: Vec<Candidate>,
     /// Whether the kernel has all of its addresses on this node.
@@ -230,6 +236,16 @@ pub struct Vip {
     /// What the VIP tracks, with the effect on this node's priority.
     #[serde(skip)]
     pub tracks: Vec<Track>,
+}
+
+impl Vip {
+    /// The results of the path checks, such as `succeeds from ha2, fails from ha3`. `None` without a result.
+    pub fn path_text(&self) -> Option<String> {
+        let results = self.path_checks.iter().map(|(node, verdict)| {
+            format!("{} from {node}", if *verdict == Verdict::Up { "succeeds" } else { "fails" })
+        });
+        Some(list("", results, ", ")).filter(|text| !text.is_empty())
+    }
 }
 
 /// Which members agree that a node holds a VIP.

@@ -5,7 +5,7 @@
 //! nodes send each other the kinds that only one node can see.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,22 @@ pub enum InterfaceFault {
     AddressRefused,
     /// The interface can have only the IPv4 or only the IPv6 addresses.
     Partial,
+}
+
+/// What the path checks have found. A `reason` says how the attempts to connect to `address` end.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the description of a variant covers its obvious fields")]
+pub enum PathFault<'a> {
+    /// This node doesn't reach a service through a VIP.
+    Vip { service: &'a str, address: SocketAddr, vip: &'a str, holder: &'a str, reason: &'a str },
+    /// This node doesn't reach a service at the address of another one.
+    Node { service: &'a str, address: SocketAddr, member: &'a str, reason: &'a str },
+    /// This holder doesn't reach a backend from the address of a VIP.
+    Backend { service: &'a str, address: SocketAddr, source: IpAddr, reason: &'a str },
+    /// This node has handed a VIP over, and no check has succeeded since.
+    Unresolved { vip: &'a str },
+    /// A check from or to this node fails, and these chains of its firewall drop packets.
+    Firewall(&'a [String]),
 }
 
 /// How much a problem matters.
@@ -144,6 +160,10 @@ problems! {
         "A machine outside the cluster uses the address of a VIP.";
     ClientsUnreachable(vip: &'a str, interface: &'a str, is_alone: bool) "clients_unreachable" Degraded Node after 1 s:
         "A node does not reach the network of a VIP. Another node does, or the node has lost all others at the same time.";
+    ConnectionTableFull(size: u64) "connection_table_full" Degraded Node after 0 s:
+        "The kernel's table of tracked connections is full, so it drops the packets of new ones.";
+    PathFails(fault: PathFault<'a>) "path_fails" Degraded Node after 0 s:
+        "A node can't connect to a service as a client does: through a VIP, at another node, or from a VIP to a backend.";
     VipAddressAdded(vip: &'a str, address: &'a str) "vip_address_added" Degraded Node after 0 s:
         "Another program adds the address of a VIP to a node.";
     ServiceWithoutBackend(service: &'a Service, full: Vec<&'a str>) "service_without_backend" Degraded Node after 0 s:
@@ -179,7 +199,7 @@ problems! {
     ConnectionLimit(service: &'a str, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
         "A service or a node has as many connections as it may have.";
     NotifyFailed(vip: &'a str, reason: &'a str) "notify_failed" Degraded Node after 0 s:
-        "A command of `notify` has failed at the latest transition of its VIP.";
+        "A command of `notify` has failed for the present state of its VIP, and has not succeeded since.";
     CheckFails(check: &'a Check, kind: &'a CheckKind) "check_fails" Degraded Node after 0 s:
         "A `[[check]]` fails.";
     BackendDown(service: &'a str, backend: &'a Backend, has_command: bool) "backend_down" Degraded Node after 0 s:
@@ -202,6 +222,8 @@ problems! {
         "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`.";
     SecretChanges(used: u32, others: &'a [u32]) "secret_changes" Note Node after 0 s:
         "A node accepts two secrets, because the cluster's secret is being changed.";
+    PathAvoided(vip: &'a str) "path_avoided" Note Node after 0 s:
+        "A node doesn't take a VIP back, because other nodes could not reach the services through it.";
     HandBackDelayed(vip: &'a str, member: &'a str) "hand_back_delayed" Note Node after 1 s:
         "A VIP does not return to its usual node yet, because that node has lost it repeatedly.";
 }
@@ -261,6 +283,26 @@ impl Problem<'_> {
                 let hint = "look at the switch port, the VLAN and the cable of this interface";
                 text(vip, format!("`{node}` can't hold `{vip}`: {reason}"), hint)
             }
+            Self::ConnectionTableFull { size } => text(
+                node,
+                format!(
+                    "the kernel of `{node}` drops new connections: its table of tracked connections (conntrack) has its limit of {size} entries"
+                ),
+                "raise `net.netfilter.nf_conntrack_max`; `conntrack -L` shows what fills the table",
+            ),
+            Self::PathFails { fault } => {
+                let (subject, message, hint) = describe_path(fault, node);
+                text(subject, message, hint)
+            }
+            Self::PathAvoided { vip } => text(
+                vip,
+                format!(
+                    "`{vip}` does not return to `{node}`: other nodes could not reach its services there"
+                ),
+                &format!(
+                    "the log has the failed checks; after the repair, `chinthe move {vip} {node}` tries the node again"
+                ),
+            ),
             Self::VipAddressAdded { vip, address } => {
                 let hint = "remove the address from the configuration of keepalived, netplan or systemd-networkd there";
                 text(
@@ -395,7 +437,9 @@ impl Problem<'_> {
                 text(service, message, &hint)
             }
             Self::NotifyFailed { vip, reason } => {
-                let hint = format!("`chinthe reload` there runs it again; {RESTRICTIONS}");
+                let hint = format!(
+                    "it runs again until it succeeds, at once after `chinthe reload`; {RESTRICTIONS}"
+                );
                 text(vip, format!("`notify` of `{vip}` has failed on `{node}`: {reason}"), &hint)
             }
             Self::CheckFails { check: Check { name, reason, .. }, kind } => {
@@ -471,6 +515,42 @@ impl Problem<'_> {
                 text(vip, message, &format!("`chinthe move {vip} {member}` moves it at once"))
             }
         }
+    }
+}
+
+/// The subject, the message and the hint of a fault that `node` sees.
+fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &'static str) {
+    match fault {
+        PathFault::Vip { service, address, vip, holder, reason } => (
+            service,
+            format!("`{node}` can't reach `{service}` through `{vip}` ({address}) on `{holder}`: {reason}"),
+            "look at the holder's firewall and routes; if they admit clients but not nodes, set `path_check = false` for the service",
+        ),
+        PathFault::Node { service, address, member, reason } => (
+            service,
+            format!("`{node}` can't reach `{service}` on `{member}` ({address}): {reason}"),
+            "open the port in that node's firewall before a failover; if it admits clients but not nodes, set `path_check = false` for the service",
+        ),
+        PathFault::Backend { service, address, source, reason } => (
+            service,
+            format!("`{node}` can't reach the backend {address} of `{service}` from {source}: {reason}"),
+            "with `forward = \"kernel\"` a backend sees the VIP as its client: it needs a route to that address, and its firewall has to admit it",
+        ),
+        PathFault::Unresolved { vip } => (
+            vip,
+            format!(
+                "`{node}` has handed `{vip}` over because its services could not be reached, and no path check has succeeded since"
+            ),
+            "try the VIP as a client; a node can't check a VIP while connections from before the move continue on it",
+        ),
+        PathFault::Firewall(chains) => (
+            node,
+            format!(
+                "a path check fails, and the firewall of `{node}` drops packets{}",
+                list(" in ", chains, ", ")
+            ),
+            "`nft list ruleset` shows the rules; a proxied service needs `input` and `output`, one in the kernel needs `forward`",
+        ),
     }
 }
 

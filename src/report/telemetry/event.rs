@@ -222,8 +222,8 @@ events! {
         "A chain of the host's firewall drops forwarded packets unless a rule accepts them. `chinthe doctor` shows such a rule."
         => "The firewall drops forwarded packets in {chain}, unless a rule accepts them.";
     WARN "forwarder.lost" ForwarderLost(error: &'a str)
-        "The forwarder has died. The kernel continues to forward, and the daemon starts another forwarder."
-        => "The forwarder has died: {error}.";
+        "The forwarder has died or hangs. The kernel continues to forward, and the daemon starts another forwarder."
+        => "The forwarder is replaced: {error}.";
     ERROR "worker.stuck" WorkerStuck()
         "A worker of the proxy hangs. This node can't serve."
         => "A worker of the proxy hangs.";

@@ -119,6 +119,10 @@ fn add_vip(families: &mut Families, vip: &Vip) {
         families.add("chinthe_vip_holder_info", &[name, ("holder", holder)], 1,
             "The VIP's holder, as far as this node knows; always 1, and no series while there is no holder.");
     }
+    for (service, works) in &vip.own_path_checks {
+        families.add("chinthe_vip_path_up", &[name, ("service", service)], *works,
+            "Whether this node reaches the service through the VIP. Only the nodes that check the VIP have a series.");
+    }
     families.add("chinthe_vip_term", &[name], vip.term, "Number of the VIP's latest election that this node knows of.");
     families.add("chinthe_vip_last_transition_timestamp_seconds", &[name], vip.since,
         "When the VIP's state on this node last changed, or the daemon started.");

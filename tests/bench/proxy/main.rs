@@ -14,6 +14,7 @@ mod costs;
 mod instructions;
 mod kernel;
 mod load;
+mod paths;
 mod picture;
 mod process;
 mod report;
@@ -77,6 +78,9 @@ struct Options {
     /// Only compare `forward = "kernel"` with haproxy, in network namespaces.
     #[arg(long)]
     kernel: bool,
+    /// Only measure what path checks cost at rest, in network namespaces. A measurement lasts ten times `--seconds`.
+    #[arg(long)]
+    paths: bool,
     /// Only measure what `leastconn` and the connection log cost, in about a minute.
     #[arg(long)]
     costs: bool,
@@ -106,6 +110,11 @@ fn main() -> Result<()> {
     if options.kernel {
         let (rounds, seconds) = if options.smoke { (1, 0.2) } else { (options.rounds, options.seconds) };
         return kernel::main(rounds, Duration::from_secs_f64(seconds));
+    }
+    if options.paths {
+        let (rounds, seconds) =
+            if options.smoke { (1, 1.0) } else { (options.rounds, 10.0 * options.seconds) };
+        return paths::main(rounds, Duration::from_secs_f64(seconds));
     }
     if options.instructions || options.record_instructions {
         return instructions::main(options.record_instructions, tempdir::Folder::new()?.path());

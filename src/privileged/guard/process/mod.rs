@@ -22,6 +22,7 @@ use futures_util::{Stream, StreamExt};
 use tokio::io::unix::AsyncFd;
 
 use crate::launcher::channel::{Channel, Received};
+use crate::netlink::drops;
 use chinthe_core::guard::{Action, Event, Guard, Report};
 
 use super::address::Change;
@@ -143,6 +144,11 @@ impl GuardProcess {
                     if let Some(vip) = self.interfaces.vips.iter().find(|vip| vip.config.id == id) {
                         self.reachability.try_neighbour(vip.interface, address);
                     }
+                }
+                Order::Answer => self.reporter.add(&Report::Waiting),
+                // A kernel without a firewall has none.
+                Order::ListDroppingChains => {
+                    self.reporter.add(&Report::DroppingChains(drops::dropping().unwrap_or_default()));
                 }
                 Order::Vip(id, order) => for_vips.push((id, order)),
             }

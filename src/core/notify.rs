@@ -1,0 +1,190 @@
+//! When the commands of `notify` run. They can move an address at a provider or start a program, so the last run has to be the
+//! one for the present state, and has to succeed.
+//!
+//! | reason | the commands run |
+//! |---|---|
+//! | a transition | at once |
+//! | they have failed | again after 1 s, 2 s, 4 s and so on, up to a minute |
+//! | another node has held the VIP, too | again on the holder, when the commands of that node have ended |
+//! | the path checks of the holder fail | again at once, then with pauses that grow up to an hour |
+//! | the node is no candidate after its start | for FAULT, as in keepalived |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::{Cause, Core, Time, Transition, VipId, VipInstance, VipState};
+
+/// How long a command may continue after the next transition of its VIP.
+pub const OUTDATED_TIME: Duration = Duration::from_secs(2);
+/// From the last sign of another holder until its commands have surely ended.
+const AFTER_CONFLICT: Duration = OUTDATED_TIME.saturating_add(Duration::from_millis(500));
+/// The first and the longest pause after a failure.
+const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The same while the path checks fail. The commands may only send mail, and a firewall may be the cause.
+const PATH_PAUSES: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(3600));
+/// A node that is ready has this time to become a candidate: the first results of its checks may be missing.
+const FIRST_RESULTS: Duration = Duration::from_secs(2);
+/// The start of a node is over after this time, even if it isn't ready.
+const LONGEST_START: Duration = Duration::from_secs(10);
+
+/// The runs of `notify` for all VIPs that have such commands.
+#[derive(Debug, Default)]
+pub struct Schedule(BTreeMap<VipId, Runs>);
+
+/// A run that is due without a transition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Repetition {
+    /// A transition to the present state.
+    pub transition: Transition,
+    /// Only the commands that have failed need to run.
+    pub is_after_failure: bool,
+}
+
+#[derive(Debug, Default)]
+struct Runs {
+    /// The time of the transition whose commands still run.
+    running: Option<Time>,
+    /// The cause that the latest run has got.
+    cause: Option<Cause>,
+    /// When FAULT is due, as long as the VIP has had no transition.
+    fault_at: Option<Time>,
+    after_failure: Retry,
+    for_path: Retry,
+    after_conflict: Option<Time>,
+    /// The highest term that is known. A higher one shows another holder, even if its hold is over.
+    term: u32,
+}
+
+/// Attempts with pauses that double.
+#[derive(Debug, Default)]
+struct Retry {
+    due_at: Option<Time>,
+    pause: Duration,
+}
+
+impl Retry {
+    fn postpone(&mut self, (first, longest): (Duration, Duration), now: Time) {
+        self.pause = (self.pause * 2).clamp(first, longest);
+        self.due_at = Some(now + self.pause);
+    }
+}
+
+impl Schedule {
+    /// Records that the commands for a transition have begun.
+    pub fn record_transition(&mut self, transition: &Transition) {
+        let Transition { vip, at, cause, term, .. } = *transition;
+        self.0.insert(vip, Runs { running: Some(at), cause: Some(cause), term, ..Runs::default() });
+    }
+
+    /// Records that commands have ended. False if later ones have replaced them.
+    pub fn record_result(&mut self, transition: &Transition, has_failed: bool, now: Time) -> bool {
+        let is_latest =
+            |runs: &&mut Runs| (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause));
+        let Some(runs) = self.0.get_mut(&transition.vip).filter(is_latest) else { return false };
+        runs.running = None;
+        if has_failed {
+            runs.after_failure.postpone(FAILURE_PAUSES, now);
+        } else {
+            runs.after_failure = Retry::default();
+        }
+        true
+    }
+
+    /// Records that a member advertises a VIP that this node holds.
+    pub fn record_conflict(&mut self, vip: VipId, now: Time) {
+        if let Some(runs) = self.0.get_mut(&vip) {
+            runs.after_conflict = Some(now + AFTER_CONFLICT);
+        }
+    }
+
+    /// Lets failed commands run again at once, because a reload may have corrected them.
+    pub fn retry_now(&mut self, now: Time) {
+        for runs in self.0.values_mut().filter(|runs| runs.after_failure.due_at.is_some()) {
+            runs.after_failure = Retry { due_at: Some(now), pause: Duration::ZERO };
+        }
+    }
+
+    /// Whether commands still run.
+    pub fn is_running(&self) -> bool {
+        self.0.values().any(|runs| runs.running.is_some())
+    }
+
+    /// The VIPs for which a run is still owed, with its cause. A new daemon gets them.
+    pub fn owed(&self) -> impl Iterator<Item = (VipId, Cause)> {
+        let is_owed =
+            |runs: &Runs| runs.fault_at.or(runs.after_failure.due_at).or(runs.after_conflict).is_some();
+        let owed = self.0.iter().filter(move |(_, runs)| is_owed(runs));
+        owed.map(|(vip, runs)| (*vip, runs.cause.unwrap_or(Cause::Ineligible)))
+    }
+
+    /// Continues the work of an old daemon, which has run all commands except the [`owed`](Self::owed) ones.
+    pub fn restore(&mut self, owed: &BTreeMap<VipId, Cause>, core: &Core, now: Time) {
+        for vip in core.vips() {
+            let cause = owed.get(&vip.id()).copied();
+            let after_failure = Retry { due_at: cause.map(|_| now), pause: Duration::ZERO };
+            let term = vip.term().max(core.members().highest_term(vip.id()));
+            self.0.insert(vip.id(), Runs { cause, after_failure, term, ..Runs::default() });
+        }
+    }
+
+    /// The runs that are due. They count as begun.
+    pub fn take_due(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
+        let vips = || core.vips().iter().filter(|vip| vip.has_notify() && !core.node.settings.witness);
+        self.0.retain(|id, runs| runs.running.is_some() || vips().any(|vip| vip.id() == *id));
+        let due = vips().filter_map(|vip| {
+            let first = || Runs { fault_at: Some(now + LONGEST_START), term: vip.term(), ..Runs::default() };
+            self.0.entry(vip.id()).or_insert_with(first).take_due(vip, core, now)
+        });
+        due.collect()
+    }
+}
+
+impl Runs {
+    fn take_due(&mut self, vip: &VipInstance, core: &Core, now: Time) -> Option<Repetition> {
+        let (id, state) = (vip.id(), vip.state());
+        let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
+        self.fault_at = self
+            .fault_at
+            .filter(|_| state == VipState::Initialize)
+            .map(|at| at.min(first_results_at.unwrap_or(at)));
+        let term = core.members().highest_term(id);
+        if vip.is_holding() && term > self.term {
+            (self.term, self.after_conflict) = (term, Some(now + AFTER_CONFLICT));
+        }
+        if core.fails_path_checks(id) {
+            self.for_path.due_at.get_or_insert(now);
+        } else {
+            // The pause stays, so that a path that fails again and again causes few runs.
+            self.for_path.due_at.take_if(|at| now >= *at);
+        }
+        if self.running.is_some() {
+            return None;
+        }
+        let take = |time: &mut Option<Time>| time.take_if(|at| now >= *at).is_some();
+        let (cause, is_after_failure) = if take(&mut self.fault_at) {
+            (core.obstacle_to(id, now).unwrap_or(Cause::Ineligible), false)
+        } else if take(&mut self.after_conflict) {
+            (Cause::Conflict, false)
+        } else if take(&mut self.after_failure.due_at) {
+            (self.cause.unwrap_or(Cause::Ready), true)
+        } else if self.after_failure.due_at.is_none() && take(&mut self.for_path.due_at) {
+            self.for_path.postpone(PATH_PAUSES, now);
+            (Cause::PathFailed, false)
+        } else {
+            return None;
+        };
+        (self.running, self.cause) = (Some(now), Some(cause));
+        let priority = vip.candidacy().effective_priority;
+        let transition = Transition {
+            vip: id,
+            from: state,
+            to: state,
+            cause,
+            at: now,
+            priority,
+            term: vip.term(),
+            phases: None,
+        };
+        Some(Repetition { transition, is_after_failure })
+    }
+}

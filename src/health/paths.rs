@@ -1,0 +1,169 @@
+//! Path checks: a task for each address finds out whether a client would reach it.
+//!
+//! No program behind the address notices a check. A TCP handshake is reset before it is complete, and the proxy itself answers
+//! a datagram.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{HealthCheckFailure, HealthReport, Reporter, Task, connection, datagrams};
+use chinthe_config::Transport;
+use chinthe_wire::path_check;
+
+/// A path fails after this many failed attempts in a row. At a packet loss of 20 % that happens in one of a billion rounds.
+const ATTEMPTS: u32 = 20;
+/// The number of attempts in each round after that.
+const ATTEMPTS_WHILE_FAILING: u32 = 3;
+/// The time from one attempt to the next.
+const ATTEMPT_TIME: Duration = Duration::from_millis(75);
+/// The time for the last attempt of a round, which is enough for a distant or busy machine.
+const LAST_ATTEMPT_TIME: Duration = Duration::from_millis(400);
+
+/// The check of one address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PathCheck {
+    /// Where clients connect.
+    pub address: SocketAddr,
+    /// TCP or UDP.
+    pub transport: Transport,
+    /// The address from which the check connects; `None` lets the kernel choose.
+    pub source: Option<IpAddr>,
+    /// The backends that answer in place of `address`, if the kernel forwards its connections.
+    pub backends: Vec<SocketAddr>,
+    /// The time until the first check.
+    pub delay: Duration,
+    /// The time between two checks; more than zero.
+    pub interval: Duration,
+}
+
+/// The result of a path check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PathOutcome {
+    /// The address has answered.
+    Works,
+    /// The address has not answered.
+    Fails(HealthCheckFailure),
+    /// Neither the address nor one of the backends behind it has answered, so the path may be in order.
+    NoBackend,
+    /// This node can't check: it has no route, or no file descriptor.
+    Impossible,
+}
+
+/// The running checks, by the numbers that their reports have.
+pub(super) struct PathChecks {
+    tasks: BTreeMap<u64, Task>,
+    /// All checks run at whole intervals after this time, so that the thread wakes once for all of them.
+    epoch: Instant,
+}
+
+impl PathChecks {
+    pub(super) fn new() -> Self {
+        Self { tasks: BTreeMap::new(), epoch: Instant::now() }
+    }
+
+    /// A check whose number is known continues.
+    pub(super) fn replace(&mut self, checks: BTreeMap<u64, PathCheck>, report: &Reporter) {
+        self.tasks.retain(|number, _| checks.contains_key(number));
+        for (number, check) in checks {
+            let start = || Task::spawn(check.run_repeatedly(number, self.epoch, Arc::clone(report)));
+            self.tasks.entry(number).or_insert_with(start);
+        }
+    }
+}
+
+impl PathCheck {
+    /// Reports the first outcome, and each one that differs from the last.
+    async fn run_repeatedly(self, number: u64, epoch: Instant, report: Reporter) {
+        let (mut due_at, mut last) = (Instant::now() + self.delay, None);
+        loop {
+            sleep_until(due_at).await;
+            let is_failing = matches!(last, Some(PathOutcome::Fails(_) | PathOutcome::NoBackend));
+            let outcome = self.run(if is_failing { ATTEMPTS_WHILE_FAILING } else { ATTEMPTS }).await;
+            if last.as_ref() != Some(&outcome) {
+                report(HealthReport::Path { number, outcome: last.insert(outcome).clone() });
+            }
+            let (now, interval) = (Instant::now(), self.interval.as_nanos().max(1));
+            let into_interval = now.duration_since(epoch + self.delay).as_nanos() % interval;
+            due_at = now + Duration::from_nanos((interval - into_interval) as u64);
+        }
+    }
+
+    async fn run(&self, attempts: u32) -> PathOutcome {
+        let mut failure = HealthCheckFailure::Timeout;
+        // Attempts count instead of time, so that a stall of this process is no failure.
+        for left in (0..attempts).rev() {
+            let end = Instant::now() + if left == 0 { LAST_ATTEMPT_TIME } else { ATTEMPT_TIME };
+            failure = match timeout_at(end, self.attempt(self.address)).await {
+                Ok(Ok(())) => return PathOutcome::Works,
+                Ok(Err(failure)) => failure,
+                Err(_) => HealthCheckFailure::Timeout,
+            };
+            if failure == HealthCheckFailure::Resources || !self.has_route() {
+                return PathOutcome::Impossible;
+            }
+            if left > 0 {
+                sleep_until(end).await;
+            }
+        }
+        let mut has_backend = self.backends.is_empty();
+        for backend in self.backends.iter().cycle().take(ATTEMPTS_WHILE_FAILING as usize) {
+            let attempt = timeout_at(Instant::now() + ATTEMPT_TIME, self.attempt(*backend));
+            has_backend = has_backend || attempt.await == Ok(Ok(()));
+        }
+        if has_backend { PathOutcome::Fails(failure) } else { PathOutcome::NoBackend }
+    }
+
+    async fn attempt(&self, address: SocketAddr) -> Result<(), HealthCheckFailure> {
+        if self.transport == Transport::Udp {
+            return datagrams::ask(address, path_check::QUESTION).await;
+        }
+        let socket = connection::socket_for(address)?;
+        match address {
+            SocketAddr::V4(_) => SockRef::from(&socket).set_ttl_v4(path_check::HOP_LIMIT.into())?,
+            SocketAddr::V6(_) => SockRef::from(&socket).set_unicast_hops_v6(path_check::HOP_LIMIT.into())?,
+        }
+        if let Some(source) = self.source {
+            socket.bind((source, 0).into())?;
+        }
+        connection::handshake_with(socket, address).await
+    }
+
+    /// Whether this machine can send to the address at all. A backup need not have an address in the network of a VIP.
+    fn has_route(&self) -> bool {
+        let source = self.source.unwrap_or(datagrams::any_address(self.address));
+        std::net::UdpSocket::bind((source, 0)).and_then(|socket| socket.connect(self.address)).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_closed_port_is_a_failure_of_the_path_only_if_a_backend_behind_it_answers() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        // A socket that doesn't listen keeps other programs from the port.
+        let unused = connection::socket_for(listener.local_addr().unwrap()).unwrap();
+        unused.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let (open, closed) = (listener.local_addr().unwrap(), unused.local_addr().unwrap());
+        let refused = PathOutcome::Fails(HealthCheckFailure::Refused);
+        for (address, backends, source, expected) in [
+            (open, vec![closed], None, PathOutcome::Works),
+            (closed, vec![], None, refused.clone()),
+            (closed, vec![closed, open], None, refused),
+            (closed, vec![closed], None, PathOutcome::NoBackend),
+            (open, vec![], Some([192, 0, 2, 1].into()), PathOutcome::Impossible),
+        ] {
+            let (delay, interval) = (Duration::ZERO, ATTEMPT_TIME);
+            let check = PathCheck { address, transport: Transport::Tcp, source, backends, delay, interval };
+            assert_eq!(check.run(2).await, expected, "{check:?}");
+        }
+    }
+}

@@ -1,0 +1,330 @@
+//! The path checks of this node: which addresses it checks, and what their results mean.
+//!
+//! | this node | checks |
+//! |---|---|
+//! | is one of two that the core chooses for a VIP | each service through that VIP |
+//! | holds a VIP | the backends of services with `forward = "kernel"`, from the VIP's address |
+//! | could hold a VIP | the proxy's ports on the next node of a ring |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use chinthe_config::{self as config, Config, Forward, Transport};
+use chinthe_core::{Core, Holder, Input, Member, MemberId, PathFailure, ServiceId, Time, Verdict, VipId};
+use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome};
+use chinthe_report::status::{PathFault, Problem};
+use chinthe_wire::vip_id;
+
+/// The time between two checks through a VIP, and between two other ones.
+const VIP_INTERVAL: Duration = Duration::from_secs(1);
+const OTHER_INTERVAL: Duration = Duration::from_secs(5);
+/// So many checks of one kind begin together. With more, the interval grows.
+const CHECKS_PER_SECOND: usize = 20;
+/// How often the kernel's table of connections is read.
+const TABLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the firewall's chains are read while a check of this node fails.
+const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a check finds out. Its result is valid for as long as this stays the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Path {
+    way: Way,
+    service: ServiceId,
+    address: SocketAddr,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Way {
+    /// Through a VIP, during one hold of its group's `leader`.
+    Vip { vip: VipId, leader: VipId, holder: Holder },
+    /// To a node's own address. Each failure of a VIP begins another `round`.
+    Node { member: MemberId, round: u64 },
+    /// From a VIP to a backend.
+    Backend { vip: VipId, source: IpAddr },
+}
+
+struct Entry {
+    /// Identifies the task in the thread "health".
+    number: u64,
+    check: PathCheck,
+    outcome: Option<PathOutcome>,
+}
+
+/// The checks and their results, and the causes of failures that this host shows.
+#[derive(Default)]
+pub(crate) struct Paths {
+    entries: BTreeMap<Path, Entry>,
+    last_number: u64,
+    round: u64,
+    /// The path checks of some VIP fail.
+    has_alarm: bool,
+    /// What the core has got.
+    inputs: Vec<Input>,
+    /// The size of the kernel's table of connections, while it is full.
+    full_table: Option<u64>,
+    table_due: Time,
+    /// The firewall's chains that drop packets. Empty unless a check of this node fails.
+    pub(crate) dropping_chains: Vec<String>,
+    chains_due: Time,
+}
+
+impl Paths {
+    /// Follows the core and the configuration. Returns all checks if they have changed.
+    pub(crate) fn plan(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        now: Time,
+    ) -> Option<BTreeMap<u64, PathCheck>> {
+        if now >= self.table_due {
+            (self.full_table, self.table_due) = (full_table(), now + TABLE_INTERVAL);
+        }
+        let has_alarm = core.has_failed_path();
+        self.round += u64::from(has_alarm && !self.has_alarm);
+        self.has_alarm = has_alarm;
+
+        let kinds = [
+            (through_vips(core, config, now), VIP_INTERVAL),
+            (to_next_node(core, config, self.round, now), OTHER_INTERVAL),
+            (to_backends(core, config), VIP_INTERVAL),
+        ];
+        let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
+        for (checks, interval) in kinds {
+            let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
+            let interval = interval.max(seconds(checks.len() + CHECKS_PER_SECOND - 1));
+            for (index, (path, check)) in checks.into_iter().enumerate() {
+                let check = PathCheck { delay: seconds(index), interval, ..check };
+                let entry = match before.remove(&path) {
+                    Some(entry) if entry.check == check => entry,
+                    known => {
+                        self.last_number += 1;
+                        Entry {
+                            number: self.last_number,
+                            check,
+                            outcome: known.and_then(|entry| entry.outcome),
+                        }
+                    }
+                };
+                self.entries.insert(path, entry);
+            }
+        }
+        let has_changed = !before.is_empty() || self.last_number != last_number;
+        has_changed.then(|| self.entries.values().map(|entry| (entry.number, entry.check.clone())).collect())
+    }
+
+    pub(crate) fn record(&mut self, number: u64, outcome: PathOutcome) {
+        if let Some(entry) = self.entries.values_mut().find(|entry| entry.number == number) {
+            entry.outcome = Some(outcome);
+        }
+    }
+
+    /// The results that the core doesn't have yet.
+    pub(crate) fn take_inputs(&mut self, core: &Core) -> Vec<Input> {
+        let (mut holds, mut ports) = (BTreeMap::<_, (_, Vec<_>)>::new(), BTreeMap::<_, Vec<_>>::new());
+        // With a full table this node's own kernel drops the checks.
+        for (path, entry) in self.entries.iter().filter(|_| self.full_table.is_none()) {
+            let outcome = entry.outcome.as_ref();
+            match path.way {
+                Way::Vip { leader, holder, .. } => {
+                    holds.entry(leader).or_insert((holder, Vec::new())).1.push(outcome);
+                }
+                Way::Node { member, .. } => ports.entry(member).or_default().push(outcome),
+                Way::Backend { .. } => {}
+            }
+        }
+        let views = core.vips().iter().map(|vip| {
+            let view =
+                holds.get(&vip.id()).and_then(|(holder, outcomes)| Some((*holder, verdict(outcomes)?)));
+            Input::PathChecked { vip: vip.id(), view }
+        });
+        let ports = ports.iter().find_map(|(member, outcomes)| Some((*member, verdict(outcomes)?)));
+        let inputs: Vec<Input> = views.chain([Input::PortsChecked(ports)]).collect();
+        let before = std::mem::replace(&mut self.inputs, inputs);
+        let changed = self.inputs.iter().enumerate().filter(|(at, input)| before.get(*at) != Some(input));
+        changed.map(|(_, input)| input.clone()).collect()
+    }
+
+    /// Whether the guard has to read the firewall's chains now.
+    pub(crate) fn are_chains_due(&mut self, core: &Core, now: Time) -> bool {
+        let has_own_failure =
+            self.entries.values().any(|entry| matches!(entry.outcome, Some(PathOutcome::Fails(_))));
+        if !has_own_failure && !core.is_unreachable(now) {
+            (self.dropping_chains, self.chains_due) = (Vec::new(), now);
+            return false;
+        }
+        let is_due = now >= self.chains_due;
+        if is_due {
+            self.chains_due = now + CHAINS_INTERVAL;
+        }
+        is_due
+    }
+
+    /// This node's results for the services of a VIP.
+    pub(crate) fn results(&self, id: VipId) -> BTreeMap<ServiceId, bool> {
+        let mut results = BTreeMap::new();
+        for (path, entry) in &self.entries {
+            if matches!(path.way, Way::Vip { vip, .. } if vip == id)
+                && let Some(outcome) =
+                    entry.outcome.as_ref().filter(|outcome| **outcome != PathOutcome::Impossible)
+            {
+                *results.entry(path.service).or_insert(true) &= *outcome == PathOutcome::Works;
+            }
+        }
+        results
+    }
+
+    pub(crate) fn problems<'a>(&'a self, core: &'a Core) -> Vec<Problem<'a>> {
+        let failures =
+            self.entries.iter().filter_map(|(path, entry)| fault(path, entry.outcome.as_ref()?, core));
+        let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
+        let faults = failures.chain(chains.map(PathFault::Firewall));
+        let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
+        problems.extend(core.vips().iter().filter_map(|vip| {
+            Some(match vip.path_failure()? {
+                PathFailure::Unresolved => {
+                    Problem::PathFails { fault: PathFault::Unresolved { vip: vip.name() } }
+                }
+                PathFailure::Avoided => Problem::PathAvoided { vip: vip.name() },
+            })
+        }));
+        problems.extend(self.full_table.map(|size| Problem::ConnectionTableFull { size }));
+        problems
+    }
+}
+
+/// What the results of several checks say together: `Unknown` while one is missing, `None` if none says anything.
+fn verdict(outcomes: &[Option<&PathOutcome>]) -> Option<Verdict> {
+    if outcomes.iter().any(|outcome| matches!(outcome, Some(PathOutcome::Fails(_)))) {
+        Some(Verdict::Down)
+    } else if outcomes.contains(&None) {
+        Some(Verdict::Unknown)
+    } else {
+        outcomes.contains(&Some(&PathOutcome::Works)).then_some(Verdict::Up)
+    }
+}
+
+fn fault<'a>(path: &Path, outcome: &PathOutcome, core: &'a Core) -> Option<PathFault<'a>> {
+    let reason = match outcome {
+        PathOutcome::Works | PathOutcome::Impossible => return None,
+        PathOutcome::NoBackend => "its backends accept no connections",
+        PathOutcome::Fails(HealthCheckFailure::Refused) => "the connection is refused",
+        PathOutcome::Fails(HealthCheckFailure::Unreachable) => "there is no way to it",
+        PathOutcome::Fails(_) => "there is no answer",
+    };
+    let (service, address) = (core.service(path.service)?.name(), path.address);
+    let name = |member| core.members().get(member).map(Member::name);
+    Some(match path.way {
+        Way::Vip { vip, holder, .. } => PathFault::Vip {
+            service,
+            address,
+            vip: core.vip(vip)?.name(),
+            holder: name(holder.member)?,
+            reason,
+        },
+        Way::Node { member, .. } => PathFault::Node { service, address, member: name(member)?, reason },
+        Way::Backend { source, .. } => PathFault::Backend { service, address, source, reason },
+    })
+}
+
+fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck)> {
+    let mut checks = Vec::new();
+    for vip in &config.vips {
+        let leader = vip_id(vip.elected_as());
+        let Some(holder) = core.hold_to_check(leader, now) else { continue };
+        if core.vip(vip.id).is_none_or(|own| !own.is_elsewhere()) {
+            continue;
+        }
+        for service in checked_services(config) {
+            let backends = forwarded_backends(core, service);
+            // A holder without a backend refuses the clients, and reports that itself.
+            let is_served =
+                || core.service(service.id).is_some_and(|own| own.is_reached_by(holder.member) == Some(true));
+            for address in frontends(service, vip) {
+                let backends = of_same_version(&backends, address);
+                if service.forward == Forward::Proxy || !backends.is_empty() && is_served() {
+                    let path =
+                        Path { way: Way::Vip { vip: vip.id, leader, holder }, service: service.id, address };
+                    checks.push((path, PathCheck { backends, ..check(service, address) }));
+                }
+            }
+        }
+    }
+    checks
+}
+
+fn to_next_node(core: &Core, config: &Config, round: u64, now: Time) -> Vec<(Path, PathCheck)> {
+    let Some((member, ip)) = core.ports_to_check(now) else { return Vec::new() };
+    let checks = checked_services(config).filter_map(|service| {
+        let is_open =
+            |listener: &&SocketAddr| listener.ip().is_unspecified() && listener.is_ipv4() == ip.is_ipv4();
+        let address = SocketAddr::new(ip, service.listeners().iter().find(is_open)?.port());
+        Some((
+            Path { way: Way::Node { member, round }, service: service.id, address },
+            check(service, address),
+        ))
+    });
+    checks.collect()
+}
+
+fn to_backends(core: &Core, config: &Config) -> Vec<(Path, PathCheck)> {
+    let held =
+        config.vips.iter().filter(|vip| core.vip(vip.id).is_some_and(|own| own.hold_until().is_some()));
+    let mut checks = Vec::new();
+    for service in checked_services(config) {
+        let backends = forwarded_backends(core, service);
+        for (vip, frontend) in held.clone().flat_map(|vip| frontends(service, vip).map(|at| (vip.id, at))) {
+            let source = frontend.ip();
+            checks.extend(of_same_version(&backends, frontend).into_iter().map(|address| {
+                let path = Path { way: Way::Backend { vip, source }, service: service.id, address };
+                (path, PathCheck { source: Some(source), ..check(service, address) })
+            }));
+        }
+    }
+    checks
+}
+
+/// The backend of a UDP service in the kernel would receive each check, so such a service has none.
+fn checked_services(config: &Config) -> impl Iterator<Item = &config::Service> {
+    let is_possible =
+        |service: &config::Service| service.forward == Forward::Proxy || service.transport == Transport::Tcp;
+    config.services.iter().filter(move |service| service.path_check && is_possible(service))
+}
+
+/// The usable backends of a service with `forward = "kernel"`.
+fn forwarded_backends(core: &Core, service: &config::Service) -> BTreeSet<SocketAddr> {
+    let health = core.service(service.id).filter(|_| service.forward == Forward::Kernel);
+    let backends = health.into_iter().flat_map(|health| health.backends().iter().zip(&service.backends));
+    let weighted = backends.filter(|(backend, configured)| backend.weight().unwrap_or(configured.weight) > 0);
+    weighted.flat_map(|(backend, _)| backend.targets()).map(|(address, _)| address).collect()
+}
+
+fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: SocketAddr) -> Vec<SocketAddr> {
+    addresses.iter().copied().filter(|address| address.is_ipv4() == other.is_ipv4()).collect()
+}
+
+/// The first IPv4 and the first IPv6 address at which a VIP has a service.
+fn frontends(service: &config::Service, vip: &config::Vip) -> impl Iterator<Item = SocketAddr> {
+    [true, false].into_iter().filter_map(move |is_ipv4| {
+        let mut ips = vip.addresses.iter().map(|address| address.ip).filter(|ip| ip.is_ipv4() == is_ipv4);
+        ips.find_map(|ip| {
+            let has_ip =
+                |at: &&SocketAddr| at.ip() == ip || at.ip().is_unspecified() && at.is_ipv4() == is_ipv4;
+            Some(SocketAddr::new(ip, service.listen.iter().find(has_ip)?.port()))
+        })
+    })
+}
+
+fn check(service: &config::Service, address: SocketAddr) -> PathCheck {
+    let (delay, interval) = (Duration::ZERO, VIP_INTERVAL);
+    PathCheck { address, transport: service.transport, source: None, backends: Vec::new(), delay, interval }
+}
+
+/// The size of the kernel's table of tracked connections, if it is full. Some entries expire all the time, so 99 % count as full.
+fn full_table() -> Option<u64> {
+    let read =
+        |name| fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
+    let count = read("nf_conntrack_count").filter(|count| *count > 0)?;
+    read("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
+}

@@ -1,0 +1,91 @@
+//! The chains of the host's firewall that drop packets.
+
+use std::io;
+
+use rustix::net::netlink::NETFILTER;
+
+use super::nf_tables::{list_chains, list_rules};
+use super::{attributes, open_socket, request_first};
+
+/// The numbers of the hooks, from the arrival of a packet to its output.
+const HOOKS: std::ops::RangeInclusive<u32> = 0..=3;
+const NF_INET_FORWARD: u32 = 2;
+const NF_DROP: u32 = 0;
+/// The families `inet`, `ip` and `ip6`.
+const FAMILIES: [u8; 3] = [1, 2, 10];
+/// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for long.
+const MAX_CHAINS: usize = 2000;
+const MAX_RULES: usize = 200;
+/// A problem in the status has room for few names.
+const MAX_NAMES: usize = 4;
+
+/// A chain that the kernel calls for IP packets, and that decides about them.
+struct Chain {
+    family: u8,
+    table: String,
+    name: String,
+    hook: u32,
+    drops_by_default: bool,
+}
+
+/// The chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has such a chain.
+pub fn dropping_forwarded() -> io::Result<Vec<String>> {
+    let chains =
+        chains()?.into_iter().filter(|chain| chain.hook == NF_INET_FORWARD && chain.drops_by_default);
+    Ok(chains.map(|chain| chain.text()).collect())
+}
+
+/// The first chains of other programs that drop or reject packets, by default or by one of their own rules.
+pub(crate) fn dropping() -> io::Result<Vec<String>> {
+    let chains = chains()?.into_iter().filter(|chain| !chain.table.starts_with("chinthe"));
+    let dropping =
+        chains.filter(|chain| chain.drops_by_default || chain.has_dropping_rule().unwrap_or(false));
+    Ok(dropping.take(MAX_NAMES).map(|chain| chain.text()).collect())
+}
+
+fn chains() -> io::Result<Vec<Chain>> {
+    let answer = request_first(&open_socket(Some(NETFILTER), 0)?, &list_chains(), MAX_CHAINS)?;
+    Ok(answer.accepted()?.iter().filter_map(|chain| Chain::read(chain)).collect())
+}
+
+impl Chain {
+    fn read(message: &[u8]) -> Option<Self> {
+        let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
+        let hook = number(attributes(chain, 4).next()?, 1)?;
+        let is_filter = FAMILIES.contains(&family) && HOOKS.contains(&hook) && text(chain, 7)? == "filter";
+        let drops_by_default = number(chain, 5)? == NF_DROP;
+        Some(Self { family, table: text(chain, 1)?, name: text(chain, 3)?, hook, drops_by_default })
+            .filter(|_| is_filter)
+    }
+
+    fn text(&self) -> String {
+        format!("`{} {}`", self.table, self.name)
+    }
+
+    fn has_dropping_rule(&self) -> io::Result<bool> {
+        let list = list_rules(self.family, &self.table, &self.name);
+        let rules = request_first(&open_socket(Some(NETFILTER), 0)?, &list, MAX_RULES)?.accepted()?;
+        let lists = rules.iter().flat_map(|rule| attributes(rule.get(4..).unwrap_or_default(), 4));
+        Ok(lists.flat_map(|list| attributes(list, 1)).any(|expression| drops(expression) == Some(true)))
+    }
+}
+
+/// Whether an expression of a rule ends the packet.
+fn drops(expression: &[u8]) -> Option<bool> {
+    let data = attributes(expression, 2).next()?;
+    Some(match text(expression, 1)?.as_str() {
+        "reject" => true,
+        // An extension of iptables.
+        "target" => text(data, 1)? == "REJECT",
+        "immediate" => number(attributes(attributes(data, 2).next()?, 2).next()?, 1)? == NF_DROP,
+        _ => false,
+    })
+}
+
+fn number(bytes: &[u8], kind: u16) -> Option<u32> {
+    Some(u32::from_be_bytes(*attributes(bytes, kind).next()?.first_chunk()?))
+}
+
+fn text(bytes: &[u8], kind: u16) -> Option<String> {
+    Some(String::from_utf8_lossy(attributes(bytes, kind).next()?).trim_end_matches('\0').to_owned())
+}

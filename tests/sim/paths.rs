@@ -1,0 +1,121 @@
+//! Holders that other nodes can't reach through the VIP. The cores choose who checks what, and the tests supply the results.
+
+use std::time::Duration;
+
+use chinthe_core::{Input, MemberId, PathFailure, Verdict};
+
+use crate::converged::converged;
+use crate::machine::{Common, vip_id};
+use crate::takeover::cluster_with;
+use crate::world::World;
+
+const STEP: Duration = Duration::from_millis(50);
+
+/// Which checks fail. Each list has the indexes of machines.
+#[derive(Default, Clone, Copy)]
+struct Faults<'a> {
+    /// No node reaches a VIP on these.
+    as_holder: &'a [usize],
+    /// No node reaches their own ports.
+    ports: &'a [usize],
+    /// These reach no VIP.
+    as_checker: &'a [usize],
+}
+
+/// Runs the checks for some seconds. Returns the machines that have held the VIP, in their order, and the highest number of nodes
+/// that have checked it at once.
+fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usize) {
+    let verdict = |failing: &[usize], id: MemberId| {
+        if failing.contains(&(id.0 as usize)) { Verdict::Down } else { Verdict::Up }
+    };
+    let (end, mut holders, mut most_checks) = (world.now + Duration::from_secs(seconds), Vec::new(), 0);
+    while world.now < end {
+        let mut checks = 0;
+        for index in 0..world.machines.len() {
+            let (local, core) =
+                (world.local(index), &world.machines[index].daemon.as_ref().expect("it runs").core);
+            let view = core.hold_to_check(vip_id(0), local).map(|holder| {
+                let is_blind = faults.as_checker.contains(&index);
+                (holder, if is_blind { Verdict::Down } else { verdict(faults.as_holder, holder.member) })
+            });
+            let ports = core.ports_to_check(local).map(|(member, _)| (member, verdict(faults.ports, member)));
+            checks += usize::from(view.is_some());
+            world.send_input_now(index, Input::PathChecked { vip: vip_id(0), view });
+            world.send_input_now(index, Input::PortsChecked(ports));
+        }
+        most_checks = most_checks.max(checks);
+        holders.extend(world.machines.iter().position(|machine| machine.answers(0)));
+        world.run_to(world.now + STEP);
+    }
+    assert_eq!(world.invariants.violations, []);
+    holders.dedup();
+    (holders, most_checks)
+}
+
+fn failure(world: &World, index: usize) -> Option<PathFailure> {
+    world.machines[index].daemon.as_ref()?.core.vips()[0].path_failure()
+}
+
+#[test]
+fn a_failed_path_moves_a_vip_at_most_once_and_only_to_a_node_that_may_be_better() {
+    let all = &[0, 1, 2, 3];
+    let rows: [(&str, usize, Faults<'_>, &[usize]); 8] = [
+        ("no fault", 4, Faults::default(), &[0]),
+        ("the holder", 2, Faults { as_holder: &[0], ..Faults::default() }, &[0, 1]),
+        ("the holder of a larger cluster", 4, Faults { as_holder: &[0], ..Faults::default() }, &[0, 1]),
+        ("every holder", 4, Faults { as_holder: all, ..Faults::default() }, &[0, 1]),
+        (
+            "a firewall that admits no node",
+            4,
+            Faults { as_holder: all, ports: all, ..Faults::default() },
+            &[0],
+        ),
+        (
+            "the holder and the best backup",
+            4,
+            Faults { as_holder: &[0, 1], ports: &[0, 1], ..Faults::default() },
+            &[0, 2],
+        ),
+        ("one of the nodes that check", 4, Faults { as_checker: &[1], ..Faults::default() }, &[0]),
+        ("the only backup", 2, Faults { as_checker: &[1], ports: &[1], ..Faults::default() }, &[0]),
+    ];
+    for (name, nodes, faults, expected) in rows {
+        for (seed, majority) in [(1, false), (2, true)] {
+            let mut world = cluster_with(nodes, seed, &Common::defaults(majority));
+            assert_eq!(run(&mut world, faults, 40).0, expected, "{name}, majority: {majority}");
+        }
+    }
+}
+
+#[test]
+fn two_nodes_check_a_vip_however_many_there_are() {
+    let mut world = cluster_with(16, 1, &Common::defaults(false));
+    assert_eq!(run(&mut world, Faults::default(), 2), (vec![0], 2));
+}
+
+#[test]
+fn a_vip_returns_when_the_closed_ports_are_open_again() {
+    let mut world = cluster_with(3, 1, &Common::defaults(false));
+    run(&mut world, Faults { as_holder: &[0], ports: &[0], ..Faults::default() }, 5);
+    assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
+    assert_eq!(run(&mut world, Faults::default(), 5).0, [1, 0]);
+    assert_eq!((failure(&world, 0), converged(&world)), (None, Ok(vec![Some(0)])));
+}
+
+#[test]
+fn a_fault_that_follows_the_vip_moves_it_only_a_few_times() {
+    let mut world = cluster_with(2, 1, &Common::defaults(false));
+    let moves = (0..10).filter(|_| {
+        let holder = run(&mut world, Faults::default(), 1).0;
+        run(&mut world, Faults { as_holder: &holder, ..Faults::default() }, 2).0.len() > 1
+    });
+    assert_eq!(moves.count(), 6);
+}
+
+#[test]
+fn a_command_of_notify_has_half_a_minute_to_bring_the_clients_to_a_new_holder() {
+    let mut world = cluster_with(2, 1, &Common { has_notify: true, ..Common::defaults(false) });
+    let faults = Faults { as_holder: &[0], ..Faults::default() };
+    assert_eq!(run(&mut world, faults, 29).0, [0]);
+    assert_eq!(run(&mut world, faults, 2).0, [0, 1]);
+}
