@@ -118,9 +118,8 @@ impl Daemon {
         }
     }
 
-    /// Whether the node stops, but waits for connections.
-    pub(crate) fn is_stopping_slowly(&self) -> bool {
-        self.shutdown.is_some() && self.draining_until.iter().any(Option::is_some)
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.shutdown.is_some()
     }
 
     /// The next input from another thread, or from the end of a VIP's last connection.

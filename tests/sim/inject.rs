@@ -109,7 +109,7 @@ impl World {
             self.continue_processes(machine);
             self.set_link(machine, true);
             self.set_gossip_runs(machine, true);
-            if *off || self.machines[machine].daemon.as_ref().is_some_and(Daemon::is_stopping_slowly) {
+            if *off || self.machines[machine].daemon.as_ref().is_some_and(Daemon::is_stopping) {
                 self.kill(machine, true, false);
             }
             if !*off {

@@ -325,5 +325,7 @@ fn advertisement_time(world: &World) -> Duration {
 fn relays(world: &World, a: usize, third: usize, b: usize) -> bool {
     let machine = &world.machines[third];
     let connects_both = world.network.connects(a, third) && world.network.connects(third, b);
-    third != a && third != b && connects_both && machine.daemon_runs() && machine.is_connected()
+    // The others ignore the reports of a node that leaves.
+    let stays = machine.daemon.as_ref().is_some_and(|daemon| !daemon.is_stopping());
+    third != a && third != b && connects_both && stays && machine.daemon_runs() && machine.is_connected()
 }

@@ -126,3 +126,19 @@ fn a_node_whose_guard_is_starting_gets_a_vip_only_afterwards() {
         assert_eq!(world.invariants.longest_double, Duration::ZERO, "seed {seed}");
     }
 }
+
+#[test]
+fn of_two_holders_that_stall_in_turn_one_releases_the_vip() {
+    let mut world = cluster_with(2, 1, &Common::defaults(false));
+    world.inject_for(&Fault::Partition(vec![0, 1, 0, 1]), Duration::from_secs(2));
+    assert!(world.machines.iter().all(|machine| machine.answers(0)));
+    let stop = |machine| Fault::Stop { machine, daemon: true, guard: true };
+    for fault in [stop(0), stop(1), Fault::Partition(vec![0; 4])] {
+        world.inject(&fault);
+    }
+    for machine in [0, 1] {
+        world.inject_for(&Fault::Continue(machine), milliseconds(100));
+        world.inject_for(&stop(machine), milliseconds(300));
+    }
+    assert_eq!([0, 1].map(|machine| world.machines[machine].answers(0)), [true, false]);
+}

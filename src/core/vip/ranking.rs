@@ -179,8 +179,7 @@ impl<'a> Ranking<'a> {
             members_missing: self.members.alive(self.now).count() < node.settings.expected_peers,
             holder_may_be_unknown: node
                 .stalled_at
-                .is_some_and(|at| self.now.since(at) < node.timing.longest_lease())
-                && self.members.iter().count() < node.settings.expected_peers,
+                .is_some_and(|at| self.now.since(at) < node.timing.longest_lease()),
             better_candidates: self.better_candidates(),
             acquisition_time: node.acquisition_time,
         }

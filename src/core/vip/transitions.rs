@@ -323,21 +323,33 @@ impl VipInstance {
         self.state = following(holder, context);
     }
 
-    /// The second holder, if this node is the first: `other_holder`, or one that only other members receive.
+    /// The second holder, if this node is the first: `other_holder`, a late one, or one that only other members receive.
     fn rival(&self, other_holder: Option<MemberId>, context: &ElectionContext<'_>) -> Option<MemberId> {
         let Holding { last_backup_sequence, .. } = self.state else { return None };
         let reported = || self.ranking(context).unreachable_holder(last_backup_sequence);
-        other_holder.or_else(|| if self.agreement.is_exclusive() { None } else { reported() })
+        let late = || {
+            let is_rival =
+                |id: &MemberId| context.members.get(*id).is_some_and(|member| self.is_rival(member, context));
+            context.members.holder(self.id(), context.now).filter(is_rival)
+        };
+        other_holder.or_else(late).or_else(|| if self.agreement.is_exclusive() { None } else { reported() })
+    }
+
+    /// Whether a member holds the VIP beside this node. A late one counts if it has advertised that during this node's hold: two
+    /// holders that stall in turn are never alive at the same time.
+    fn is_rival(&self, member: &Member, context: &ElectionContext<'_>) -> bool {
+        let is_late = || {
+            member.is_present(context.now)
+                && self.held_since.is_some_and(|since| member.has_advertised_since(since))
+        };
+        member.advertised(self.id()).is_some_and(|vip| vip.state == VipState::Active)
+            && (member.is_alive(context.now) || is_late())
     }
 
     /// Whether this node keeps the VIP when `other` holds it as well.
     pub(crate) fn contest(&self, other: MemberId, context: &ElectionContext<'_>) -> Contest {
         let has_lasted = |time| self.contested_since.is_some_and(|since| context.now >= since + time);
-        let is_holder = |member: &&Member| {
-            member.is_alive(context.now)
-                && member.advertised(self.id()).is_some_and(|vip| vip.state == VipState::Active)
-        };
-        let Some(member) = context.members.get(other).filter(is_holder) else {
+        let Some(member) = context.members.get(other).filter(|member| self.is_rival(member, context)) else {
             // A third node reports the other holder as the better one. After a split, its own advertisement can follow at once.
             return if has_lasted(RELAY_TIME) { Contest::Lost } else { Contest::Open };
         };

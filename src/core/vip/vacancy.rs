@@ -125,7 +125,7 @@ pub(super) struct Conditions {
     pub(super) packet_loss: u32,
     /// Fewer nodes are alive than configured. A missing one may hold the VIP, and its packet loss is unknown.
     pub(super) members_missing: bool,
-    /// This node has stalled lately, and knows fewer nodes than configured. An unknown link-layer address can be that of a node.
+    /// This node has stalled lately. An unknown link-layer address can be that of a node that has joined meanwhile.
     pub(super) holder_may_be_unknown: bool,
     /// Candidates that acquire the VIP before this node.
     pub(super) better_candidates: u32,
