@@ -88,6 +88,8 @@ pub enum Input {
     },
     /// The hold that this node's path checks of a VIP are about, and their result. `None` if it has no checks.
     PathChecked { vip: VipId, view: Option<(Holder, Verdict)> },
+    /// Whether clients wait at a limit of connections, which can also let path checks fail.
+    ProxyFull(bool),
     /// The member whose ports this node checks, and the result. `None` if it has no such checks.
     PortsChecked(Option<(MemberId, Verdict)>),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its address is in use. Ignored if a

@@ -189,6 +189,7 @@ impl Core {
             Input::PathChecked { vip, view } => {
                 self.with_vip(vip, now, |vip, _| vip.candidate.path.view = view);
             }
+            Input::ProxyFull(is_full) => node.is_proxy_full = is_full,
             Input::PortsChecked(ports) => {
                 if std::mem::replace(&mut node.checked_ports, ports) != ports {
                     effects.publish_change();

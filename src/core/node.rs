@@ -37,6 +37,8 @@ pub(crate) struct NodeState {
     pub(crate) transfers: TransferWait,
     /// The member whose ports this node checks, and the result.
     pub(crate) checked_ports: Option<(MemberId, Verdict)>,
+    /// Clients wait at a limit of connections. Only known while a path check fails.
+    pub(crate) is_proxy_full: bool,
     /// The number of the last advertisement.
     pub(crate) sequence: u64,
     /// When the fence closes for the first of the held VIPs.
@@ -73,6 +75,7 @@ impl NodeState {
             readiness: Readiness::new(settings.expected_peers, timing.interval, settings.sync_timeout, now),
             transfers: TransferWait::default(),
             checked_ports: None,
+            is_proxy_full: false,
             sequence: 0,
             fence_closes_at: now,
             guard_runs: true,

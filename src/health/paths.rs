@@ -50,7 +50,7 @@ pub enum PathOutcome {
     Fails(HealthCheckFailure),
     /// Neither the address nor one of the backends behind it has answered, so the path may be in order.
     NoBackend,
-    /// This node can't check: it has no route, or no file descriptor.
+    /// This node can't check: it has the address itself, no route, or no file descriptor.
     Impossible,
 }
 
@@ -82,8 +82,13 @@ impl PathCheck {
         let (mut due_at, mut last) = (Instant::now() + self.delay, None);
         loop {
             sleep_until(due_at).await;
-            let is_failing = matches!(last, Some(PathOutcome::Fails(_) | PathOutcome::NoBackend));
-            let outcome = self.run(if is_failing { ATTEMPTS_WHILE_FAILING } else { ATTEMPTS }).await;
+            let outcome = match last {
+                Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
+                    self.run(ATTEMPTS_WHILE_FAILING).await
+                }
+                None | Some(PathOutcome::Impossible) if !self.has_route() => PathOutcome::Impossible,
+                _ => self.run(ATTEMPTS).await,
+            };
             if last.as_ref() != Some(&outcome) {
                 report(HealthReport::Path { number, outcome: last.insert(outcome).clone() });
             }
@@ -133,10 +138,13 @@ impl PathCheck {
         connection::handshake_with(socket, address).await
     }
 
-    /// Whether this machine can send to the address at all. A backup need not have an address in the network of a VIP.
+    /// Whether packets to the address leave this machine. A backup need not have an address in the network of a VIP, and an old
+    /// holder would answer its own check until its guard has removed the VIP.
     fn has_route(&self) -> bool {
         let source = self.source.unwrap_or(datagrams::any_address(self.address));
-        std::net::UdpSocket::bind((source, 0)).and_then(|socket| socket.connect(self.address)).is_ok()
+        std::net::UdpSocket::bind((source, 0))
+            .and_then(|socket| socket.connect(self.address).and_then(|()| socket.local_addr()))
+            .is_ok_and(|own| own.ip() != self.address.ip())
     }
 }
 
@@ -148,10 +156,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_port_is_a_failure_of_the_path_only_if_a_backend_behind_it_answers() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        // Packets to this address come from 127.0.0.1, so it looks like that of another machine.
+        let ip = Ipv4Addr::new(127, 0, 0, 2);
+        let listener = TcpListener::bind((ip, 0)).unwrap();
         // A socket that doesn't listen keeps other programs from the port.
         let unused = connection::socket_for(listener.local_addr().unwrap()).unwrap();
-        unused.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        unused.bind((ip, 0).into()).unwrap();
         let (open, closed) = (listener.local_addr().unwrap(), unused.local_addr().unwrap());
         let refused = PathOutcome::Fails(HealthCheckFailure::Refused);
         for (address, backends, source, expected) in [
@@ -165,5 +175,19 @@ mod tests {
             let check = PathCheck { address, transport: Transport::Tcp, source, backends, delay, interval };
             assert_eq!(check.run(2).await, expected, "{check:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_answer_from_the_own_machine_does_not_count() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let (address, delay, interval) = (listener.local_addr().unwrap(), Duration::ZERO, ATTEMPT_TIME);
+        let check =
+            PathCheck { address, transport: Transport::Tcp, source: None, backends: vec![], delay, interval };
+        let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
+        let report: Reporter = Arc::new(move |report| drop(sender.send(report)));
+        let mut checks = PathChecks::new();
+        checks.replace([(1, check)].into(), &report);
+        let first = reports.recv().await;
+        assert!(matches!(first, Some(HealthReport::Path { outcome: PathOutcome::Impossible, .. })));
     }
 }

@@ -38,7 +38,7 @@ forward = 'kernel'
 backend = [{ name = 'web1', address = '192.168.56.11:80' }, { name = 'web2', address = '192.168.56.12:80' }]
 [[service]]
 name = 'dns'
-listen = ['0.0.0.0:53']
+listen = ['0.0.0.0:5353', '0.0.0.0:53']
 protocol = 'udp'
 check = { type = 'none' }
 backend = [{ name = 'web1', address = '192.168.56.11:53' }]

@@ -20,6 +20,8 @@ struct Faults<'a> {
     ports: &'a [usize],
     /// These reach no VIP.
     as_checker: &'a [usize],
+    /// The services listen only on the VIP, so that no node's ports are checked.
+    has_no_ports: bool,
 }
 
 /// Runs the checks for some seconds. Returns the machines that have held the VIP, in their order, and the highest number of nodes
@@ -39,6 +41,7 @@ fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usiz
                 (holder, if is_blind { Verdict::Down } else { verdict(faults.as_holder, holder.member) })
             });
             let ports = core.ports_to_check(local).map(|(member, _)| (member, verdict(faults.ports, member)));
+            let ports = ports.filter(|_| !faults.has_no_ports);
             checks += usize::from(view.is_some());
             world.send_input_now(index, Input::PathChecked { vip: vip_id(0), view });
             world.send_input_now(index, Input::PortsChecked(ports));
@@ -85,6 +88,21 @@ fn a_failed_path_moves_a_vip_at_most_once_and_only_to_a_node_that_may_be_better(
             assert_eq!(run(&mut world, faults, 40).0, expected, "{name}, majority: {majority}");
         }
     }
+}
+
+#[test]
+fn with_two_nodes_a_fault_of_the_backup_ends_with_the_vip_on_the_first_holder() {
+    let mut world = cluster_with(2, 1, &Common::defaults(false));
+    let faults = Faults { as_holder: &[1], as_checker: &[1], has_no_ports: true, ..Faults::default() };
+    assert_eq!(run(&mut world, faults, 25).0, [0, 1]);
+    assert_eq!(run(&mut world, faults, 100).0, [1, 0]);
+}
+
+#[test]
+fn a_holder_at_its_limit_of_connections_keeps_the_vip() {
+    let mut world = cluster_with(2, 1, &Common::defaults(false));
+    world.send_input_now(0, Input::ProxyFull(true));
+    assert_eq!(run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 5).0, [0]);
 }
 
 #[test]

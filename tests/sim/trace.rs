@@ -57,6 +57,7 @@ impl Trace {
             | Input::HealthViews { .. }
             | Input::Override { .. }
             | Input::Connections { .. }
+            | Input::ProxyFull(_)
             | Input::Draining { .. }
             | Input::Synced
             | Input::Transfers(_)

@@ -203,7 +203,7 @@ impl VipInstance {
             check.set_method(settings.probe_method);
         }
         self.candidate.settings = settings;
-        self.candidate.path.reload();
+        self.candidate.path.resolve();
         self
     }
 

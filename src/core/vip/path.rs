@@ -1,13 +1,16 @@
 //! Path checks: other nodes connect to a VIP as clients do, and advertise the result. A holder that fails them hands the VIP over.
 //!
 //! A firewall can admit clients and not nodes, and the fault can be on the node that checks. So a failure never leaves a VIP
-//! without a holder, and moves it only once:
+//! without a holder, and one fault moves it only once:
 //!
-//! * All nodes that check the holder have to fail.
-//! * The successor's own ports have to be open. The nodes form a ring, in which each one checks the ports of the next.
-//! * The old holder advertises its [`PathFailure`]. Until a check of its successor succeeds, no further hand-over follows.
+//! * All nodes that check the holder have to fail. A holder that has reached a limit of connections stays.
+//! * If the successor's own ports are checked, they have to be open. The nodes form a ring, in which each one checks the next.
+//! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until a check of a holder succeeds.
 //! * The old holder doesn't preempt until its closed ports are open again, or it holds the VIP for another reason.
 //! * A node with a closed port only preempts a holder that fails the checks, or whose priority has dropped.
+//!
+//! Two nodes that fail each other's checks can't tell which of them has the fault. So the VIP returns once, after [`RETURN_TIME`],
+//! and stays where it would be without path checks.
 
 use std::time::Duration;
 
@@ -30,7 +33,9 @@ const PATIENCE: Duration = Duration::from_millis(500);
 const PATIENCE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
 /// The same before the first success of a hold. A cloud provider can need this time to move an address.
 const FIRST_PATIENCE_WITH_NOTIFY: Duration = Duration::from_secs(30);
-/// A fault that follows the VIP, such as an overload, moves it from one node no more often than this.
+/// How much longer the second of two nodes has to fail before the VIP returns to the first.
+const RETURN_TIME: Duration = Duration::from_secs(30);
+/// A fault that ends with each hand-over and then follows the VIP moves it from one node no more often than this.
 const MAX_HAND_OVERS: usize = 3;
 const HAND_OVER_PERIOD: Duration = Duration::from_secs(300);
 
@@ -48,6 +53,8 @@ pub(crate) struct Path {
     pub(super) fails_since: Option<Time>,
     /// A check of this node's hold has succeeded.
     has_succeeded: bool,
+    /// No check has succeeded since this node's hand-over. Unlike `failure`, this lasts into its next hold.
+    awaits_success: bool,
     /// Another node has found a port of this one closed, after the hand-over.
     has_closed_port: bool,
     hand_overs: Vec<Time>,
@@ -58,27 +65,30 @@ impl Path {
     pub(super) fn update(&mut self, vip: VipId, term: Option<u32>, context: &ElectionContext<'_>) {
         let ElectionContext { now, me, members, .. } = *context;
         let verdict = term.map_or(Verdict::Unknown, |term| {
-            let is_relevant = !self.has_succeeded || members.has_failed_path(vip);
-            if is_relevant {
-                members.path_verdict(vip, Holder { member: me, term }, now)
-            } else {
+            // At rest, this saves a search among all members.
+            let is_unchanged = self.has_succeeded && !members.has_failed_path(vip);
+            if is_unchanged {
                 Verdict::Up
+            } else {
+                members.path_verdict(vip, Holder { member: me, term }, now)
             }
         });
         self.has_succeeded |= verdict == Verdict::Up;
-        self.fails_since = (verdict == Verdict::Down).then(|| self.fails_since.unwrap_or(now));
-        if self.failure.is_none() {
+        self.awaits_success &= verdict != Verdict::Up;
+        let fails = verdict == Verdict::Down && !context.node.is_proxy_full;
+        self.fails_since = fails.then(|| self.fails_since.unwrap_or(now));
+        if self.failure.is_none() && !self.awaits_success {
             return;
         }
         if let (Some(holder), _) = members.other_holders(vip, now)
             && (self.verdict_on(Some(holder)) == Verdict::Up
                 || members.path_verdict(vip, holder, now) == Verdict::Up)
         {
-            self.failure = Some(PathFailure::Avoided);
+            self.resolve();
         }
         match context.node.verdict_on_ports(me, now) {
             Some(Verdict::Down) => self.has_closed_port = true,
-            Some(Verdict::Up) if self.has_closed_port => self.failure = None,
+            Some(Verdict::Up) if self.has_closed_port => (self.failure, self.awaits_success) = (None, false),
             _ => {}
         }
     }
@@ -94,9 +104,9 @@ impl Path {
         (self.failure, self.has_succeeded) = (None, false);
     }
 
-    /// A reload may have switched the checks off, so that none will ever succeed.
-    pub(super) fn reload(&mut self) {
-        self.failure = self.failure.and(Some(PathFailure::Avoided));
+    /// Allows further hand-overs. A reload does that, too: it may have switched the checks off, so that none will ever succeed.
+    pub(super) fn resolve(&mut self) {
+        (self.failure, self.awaits_success) = (self.failure.and(Some(PathFailure::Avoided)), false);
     }
 
     /// When this holder may hand the VIP over, if the checks continue to fail.
@@ -113,24 +123,24 @@ impl Path {
     pub(super) fn needs_successor(&self, settings: &VipSettings, context: &ElectionContext<'_>) -> bool {
         let ElectionContext { now, members, .. } = *context;
         let recent = self.hand_overs.iter().filter(|at| now.since(**at) <= HAND_OVER_PERIOD);
-        let failures = || {
-            members
-                .alive_or_suspect(now)
-                .filter_map(|(_, member)| member.advertised(settings.id)?.path_failure)
-        };
-        self.due_at(settings).is_some_and(|at| now >= at)
-            && recent.count() < MAX_HAND_OVERS
-            && failures().all(|failure| failure == PathFailure::Avoided)
+        let Some(due_at) = self.due_at(settings).filter(|at| now >= *at) else { return false };
+        let is_first = members
+            .alive_or_suspect(now)
+            .filter_map(|(_, member)| member.advertised(settings.id)?.path_failure)
+            .all(|failure| failure == PathFailure::Avoided);
+        let returns = members.alive_or_suspect(now).count() == 1 && now >= due_at + RETURN_TIME;
+        !self.awaits_success && recent.count() < MAX_HAND_OVERS && (is_first || returns)
     }
 
-    /// Whether a port of a candidate is closed, while the checks of this holder don't fail.
+    /// Whether a port of a candidate is closed or still being checked, while the checks of this holder don't fail.
     pub(super) fn is_worse_on(&self, id: MemberId, context: &ElectionContext<'_>) -> bool {
-        self.fails_since.is_none() && context.node.verdict_on_ports(id, context.now) == Some(Verdict::Down)
+        self.fails_since.is_none() && !may_have_open_ports(id, context)
     }
 
     pub(super) fn record_hand_over(&mut self, now: Time) {
         count_recent(&mut self.hand_overs, HAND_OVER_PERIOD, now);
-        (self.failure, self.has_closed_port) = (Some(PathFailure::Unresolved), false);
+        (self.failure, self.awaits_success, self.has_closed_port) =
+            (Some(PathFailure::Unresolved), true, false);
     }
 }
 
@@ -143,7 +153,12 @@ pub(super) fn may_serve(
     context: &ElectionContext<'_>,
 ) -> bool {
     let usable_services = context.members.get(id).map_or(0, |member| member.advertisement().usable_services);
-    context.node.verdict_on_ports(id, context.now).is_none_or(|verdict| verdict == Verdict::Up)
+    may_have_open_ports(id, context)
         && usable_services >= context.node.services.count_usable()
         && (vip.neighbour.is_some() || !has_neighbour)
+}
+
+/// Nobody checks the ports of a node whose services listen only on VIPs, or are all forwarded by the kernel.
+fn may_have_open_ports(id: MemberId, context: &ElectionContext<'_>) -> bool {
+    context.node.verdict_on_ports(id, context.now).is_none_or(|verdict| verdict == Verdict::Up)
 }

@@ -614,7 +614,9 @@ impl Driver {
         if paths.are_chains_due(&self.core, now) {
             self.guard.order(&Order::ListDroppingChains);
         }
-        let inputs = paths.take_inputs(&self.core);
+        let is_full = self.core.has_failed_path()
+            && self.services.proxy.counters().services.values().any(|counters| counters.full_workers > 0);
+        let inputs = paths.take_inputs(&self.core, is_full);
         self.handle_all(inputs);
     }
 

@@ -22,6 +22,8 @@ const VIP_INTERVAL: Duration = Duration::from_secs(1);
 const OTHER_INTERVAL: Duration = Duration::from_secs(5);
 /// So many checks of one kind begin together. With more, the interval grows.
 const CHECKS_PER_SECOND: usize = 20;
+/// A range can have thousands of ports, and only its first ones are checked.
+const PORTS_PER_SERVICE: usize = 8;
 /// How often the kernel's table of connections is read.
 const TABLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the firewall's chains are read while a check of this node fails.
@@ -121,7 +123,7 @@ impl Paths {
     }
 
     /// The results that the core doesn't have yet.
-    pub(crate) fn take_inputs(&mut self, core: &Core) -> Vec<Input> {
+    pub(crate) fn take_inputs(&mut self, core: &Core, is_proxy_full: bool) -> Vec<Input> {
         let (mut holds, mut ports) = (BTreeMap::<_, (_, Vec<_>)>::new(), BTreeMap::<_, Vec<_>>::new());
         // With a full table this node's own kernel drops the checks.
         for (path, entry) in self.entries.iter().filter(|_| self.full_table.is_none()) {
@@ -140,7 +142,8 @@ impl Paths {
             Input::PathChecked { vip: vip.id(), view }
         });
         let ports = ports.iter().find_map(|(member, outcomes)| Some((*member, verdict(outcomes)?)));
-        let inputs: Vec<Input> = views.chain([Input::PortsChecked(ports)]).collect();
+        let inputs: Vec<Input> =
+            views.chain([Input::PortsChecked(ports), Input::ProxyFull(is_proxy_full)]).collect();
         let before = std::mem::replace(&mut self.inputs, inputs);
         let changed = self.inputs.iter().enumerate().filter(|(at, input)| before.get(*at) != Some(input));
         changed.map(|(_, input)| input.clone()).collect()
@@ -242,7 +245,7 @@ fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck
             let is_served =
                 || core.service(service.id).is_some_and(|own| own.is_reached_by(holder.member) == Some(true));
             for address in frontends(service, vip) {
-                let backends = of_same_version(&backends, address);
+                let backends = of_same_version(&backends, address.ip());
                 if service.forward == Forward::Proxy || !backends.is_empty() && is_served() {
                     let path =
                         Path { way: Way::Vip { vip: vip.id, leader, holder }, service: service.id, address };
@@ -256,14 +259,10 @@ fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck
 
 fn to_next_node(core: &Core, config: &Config, round: u64, now: Time) -> Vec<(Path, PathCheck)> {
     let Some((member, ip)) = core.ports_to_check(now) else { return Vec::new() };
-    let checks = checked_services(config).filter_map(|service| {
-        let is_open =
-            |listener: &&SocketAddr| listener.ip().is_unspecified() && listener.is_ipv4() == ip.is_ipv4();
-        let address = SocketAddr::new(ip, service.listeners().iter().find(is_open)?.port());
-        Some((
-            Path { way: Way::Node { member, round }, service: service.id, address },
-            check(service, address),
-        ))
+    let checks = checked_services(config).flat_map(|service| {
+        addresses_at(ip, service.listeners()).into_iter().map(move |address| {
+            (Path { way: Way::Node { member, round }, service: service.id, address }, check(service, address))
+        })
     });
     checks.collect()
 }
@@ -274,9 +273,10 @@ fn to_backends(core: &Core, config: &Config) -> Vec<(Path, PathCheck)> {
     let mut checks = Vec::new();
     for service in checked_services(config) {
         let backends = forwarded_backends(core, service);
-        for (vip, frontend) in held.clone().flat_map(|vip| frontends(service, vip).map(|at| (vip.id, at))) {
-            let source = frontend.ip();
-            checks.extend(of_same_version(&backends, frontend).into_iter().map(|address| {
+        let sources: BTreeSet<(VipId, IpAddr)> =
+            held.clone().flat_map(|vip| frontends(service, vip).map(|at| (vip.id, at.ip()))).collect();
+        for (vip, source) in sources {
+            checks.extend(of_same_version(&backends, source).into_iter().map(|address| {
                 let path = Path { way: Way::Backend { vip, source }, service: service.id, address };
                 (path, PathCheck { source: Some(source), ..check(service, address) })
             }));
@@ -300,20 +300,22 @@ fn forwarded_backends(core: &Core, service: &config::Service) -> BTreeSet<Socket
     weighted.flat_map(|(backend, _)| backend.targets()).map(|(address, _)| address).collect()
 }
 
-fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: SocketAddr) -> Vec<SocketAddr> {
+fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<SocketAddr> {
     addresses.iter().copied().filter(|address| address.is_ipv4() == other.is_ipv4()).collect()
 }
 
-/// The first IPv4 and the first IPv6 address at which a VIP has a service.
+/// The ports of a service on the first IPv4 and the first IPv6 address at which a VIP has it.
 fn frontends(service: &config::Service, vip: &config::Vip) -> impl Iterator<Item = SocketAddr> {
-    [true, false].into_iter().filter_map(move |is_ipv4| {
-        let mut ips = vip.addresses.iter().map(|address| address.ip).filter(|ip| ip.is_ipv4() == is_ipv4);
-        ips.find_map(|ip| {
-            let has_ip =
-                |at: &&SocketAddr| at.ip() == ip || at.ip().is_unspecified() && at.is_ipv4() == is_ipv4;
-            Some(SocketAddr::new(ip, service.listen.iter().find(has_ip)?.port()))
-        })
+    [true, false].into_iter().flat_map(move |is_ipv4| {
+        let ips = vip.addresses.iter().map(|address| address.ip).filter(|ip| ip.is_ipv4() == is_ipv4);
+        ips.map(|ip| addresses_at(ip, &service.listen)).find(|found| !found.is_empty()).unwrap_or_default()
     })
+}
+
+/// The ports at which `listeners` accept clients of `ip`.
+fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> Vec<SocketAddr> {
+    let has_ip = |at: &&SocketAddr| at.ip() == ip || at.ip().is_unspecified() && at.is_ipv4() == ip.is_ipv4();
+    listeners.iter().filter(has_ip).take(PORTS_PER_SERVICE).map(|at| SocketAddr::new(ip, at.port())).collect()
 }
 
 fn check(service: &config::Service, address: SocketAddr) -> PathCheck {
