@@ -94,6 +94,8 @@ impl From<io::Error> for HealthCheckFailure {
                 | Errno::NETDOWN
                 | Errno::ACCESS
                 | Errno::PERM
+                // A route of the type `blackhole`.
+                | Errno::INVAL
                 | Errno::AFNOSUPPORT,
             ) => Self::Unreachable,
             Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM | Errno::ADDRINUSE) => {

@@ -91,7 +91,11 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random, is_alo
         || are_served() || place != Place::Holder && !lab.nodes().iter().any(|node| is_well(&node));
     if !holds_within(NOTICE_LIMIT * factor, is_noticed) {
         let well: Vec<&str> = lab.nodes().iter().filter(is_well).map(Node::name).collect();
-        return Err(format!("{name}: clients are not served, and the status is 0 on {well:?}").into());
+        let explanation = lab.nodes()[0].command().args(["explain", "v1"]).succeed()?;
+        return Err(format!(
+            "{name}: clients are not served, and the status is 0 on {well:?}\n{explanation}"
+        )
+        .into());
     }
     eprintln!("{} after {:?}", if are_served() { "served" } else { "degraded" }, began.elapsed());
     holds_within((NOTICE_LIMIT * factor).saturating_sub(began.elapsed()).min(NOTICE_LIMIT), are_served);

@@ -122,6 +122,17 @@ fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
 }
 
 #[test]
+fn a_holder_of_much_higher_priority_that_alone_loses_its_backends_hands_over_after_the_proof() {
+    let common = Common { backends: 1, check_interval: Some(SECOND), ..Common::defaults(false) };
+    let mut world = nodes(2, 1, &Node { service: Some(1), ..Node::plain(0) }, &common);
+    (0..2).for_each(|machine| world.start(machine));
+    world.run_to(world.now + SECOND * 5);
+    world.inject(&Fault::Reach { machine: 0, backend: 0, reaches: false });
+    world.run_to(world.now + SECOND * 3 / 2);
+    assert_eq!(holders(&world), [1]);
+}
+
+#[test]
 fn a_move_that_replaces_another_goes_through_no_third_node() {
     for seed in 0..10 {
         let common = Common { gossip: Some(SECOND / 2), ..Common::defaults(false) };

@@ -188,7 +188,7 @@ impl Reach {
 
         let better_priority = better_connected_priority(vip, context);
         self.backends.update(better_priority.is_some(), self.delay, now);
-        self.better_priority = better_priority.filter(|_| self.backends.yields);
+        self.better_priority = better_priority.filter(|_| self.backends.yields || self.loss.others.yields);
 
         // On networks that don't answer probes, a silent neighbour shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
