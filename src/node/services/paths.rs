@@ -17,9 +17,11 @@ use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome};
 use chinthe_report::status::{PathFault, Problem};
 use chinthe_wire::vip_id;
 
-/// The time between two checks through a VIP, and between two other ones.
-const VIP_INTERVAL: Duration = Duration::from_secs(1);
-const OTHER_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two checks through a VIP. With the 1.8 s of a failure, a hand-over follows within 5 s of a fault.
+const VIP_INTERVAL: Duration = Duration::from_millis(1200);
+/// The same to a backend and to a node. They are multiples, so that the thread wakes once for all.
+const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
+const NODE_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(4);
 /// So many checks of one kind begin together. With more, the interval grows.
 const CHECKS_PER_SECOND: usize = 20;
 /// A range can have thousands of ports, and only its first ones are checked.
@@ -89,8 +91,8 @@ impl Paths {
 
         let kinds = [
             (through_vips(core, config, now), VIP_INTERVAL),
-            (to_next_node(core, config, self.round, now), OTHER_INTERVAL),
-            (to_backends(core, config), VIP_INTERVAL),
+            (to_next_node(core, config, self.round, now), NODE_INTERVAL),
+            (to_backends(core, config), BACKEND_INTERVAL),
         ];
         let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
         for (checks, interval) in kinds {
