@@ -16,6 +16,8 @@ use crate::process::Family;
 use crate::report::median;
 
 const SERVICES: u16 = 10;
+/// The most that the checks may cost a node, in percent of a core. A single round is too inexact to be held to it.
+const LIMIT: f64 = 0.2;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 pub(crate) fn main(rounds: usize, window: Duration) -> Result<()> {
@@ -41,6 +43,7 @@ fn compare(sandbox: Sandbox, rounds: usize, window: Duration) -> Result<()> {
     let measure = |path_check| sample(&lab, &with_services(&file, path_check)?, window);
     let samples = (0..rounds).map(|_| Ok([measure(false)?, measure(true)?])).collect::<Result<Vec<_>>>()?;
     println!("{:8} {:>10} {:>10} {:>12}   in % of a core", "", "without", "with", "path checks");
+    let mut highest: f64 = 0.0;
     for (at, role) in ["holder", "backup"].into_iter().enumerate() {
         let figure = |of: fn(f64, f64) -> f64| {
             median(samples.iter().map(|[without, with]| of(without[at], with[at])).collect())
@@ -48,7 +51,9 @@ fn compare(sandbox: Sandbox, rounds: usize, window: Duration) -> Result<()> {
         };
         let [without, with, checks] = [figure(|off, _| off), figure(|_, on| on), figure(|off, on| on - off)];
         println!("{role:8} {without:10.3} {with:10.3} {checks:12.3}");
+        highest = highest.max(checks);
     }
+    ensure!(rounds == 1 || highest <= LIMIT, "the checks cost more than {LIMIT} % of a core");
     Ok(())
 }
 
