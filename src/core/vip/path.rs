@@ -158,7 +158,7 @@ pub(super) fn may_serve(
         && (vip.neighbour.is_some() || !has_neighbour)
 }
 
-/// Nobody checks the ports of a node whose services listen only on VIPs, or are all forwarded by the kernel.
+/// A node's ports are not checked if its services listen only on VIPs, or are all forwarded by the kernel.
 fn may_have_open_ports(id: MemberId, context: &ElectionContext<'_>) -> bool {
     context.node.verdict_on_ports(id, context.now).is_none_or(|verdict| verdict == Verdict::Up)
 }

@@ -675,7 +675,9 @@ mod tests {
     fn a_new_forwarder_of_the_holder_gets_the_connections_back_that_were_deleted_before_its_start() {
         let mut cluster = Cluster::new(&[21, 22, 23]);
         let [deleted, ended, ends_later] = [1, 2, 3].map(|port| connection(port, 11));
-        [deleted, ended, ends_later].into_iter().for_each(|connection| cluster.report(21, open(connection)));
+        for connection in [deleted, ended, ends_later] {
+            cluster.report(21, open(connection));
+        }
         cluster.settle();
         cluster.start(21);
         cluster.hold(21, &[VIP]);
