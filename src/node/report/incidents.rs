@@ -13,6 +13,8 @@ use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
 const RECENT: Duration = Duration::from_secs(10);
+/// How long the proxy can need to learn that a backend is up, and to report the clients that it has closed until then.
+const PROXY_DELAY: Duration = Duration::from_millis(250);
 /// Dropped packets count for this long, because the clients of stalled connections repeat them less and less often.
 const STALLED: Duration = Duration::from_secs(60);
 /// A long stall counts for this long, so that an operator sees it.
@@ -39,6 +41,8 @@ pub(crate) struct Incidents {
     main_sources: BTreeMap<ServiceId, Option<Source>>,
     /// When a client of each service was last closed because no backend served it.
     turned_away: BTreeMap<ServiceId, Time>,
+    /// When a backend of each service last became up.
+    risen: BTreeMap<ServiceId, Time>,
     /// When each backend last had as many connections as it may have.
     full_backends: BTreeMap<BackendId, Time>,
     /// The last machine outside the cluster that has answered for each VIP.
@@ -144,12 +148,19 @@ impl Incidents {
         self.probed.retain(|id, _| core.vip(*id).is_some());
         self.main_sources.retain(|id, _| core.service(*id).is_some());
         self.turned_away.retain(|id, _| core.service(*id).is_some());
+        self.risen.retain(|id, _| core.service(*id).is_some());
+    }
+
+    /// Records that a backend of the service has become up.
+    pub(crate) fn record_rise(&mut self, service: ServiceId, now: Time) {
+        self.risen.insert(service, now);
     }
 
     /// Records that a client was closed because no backend served it: all of them refuse connections or are full. Returns
     /// whether it is the first one for a while.
     pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) -> bool {
-        self.turned_away.insert(service, now).is_none_or(|before| now.since(before) >= RECENT)
+        let was_down = self.risen.get(&service).is_some_and(|at| now.since(*at) < PROXY_DELAY);
+        !was_down && self.turned_away.insert(service, now).is_none_or(|before| now.since(before) >= RECENT)
     }
 
     pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
@@ -315,6 +326,17 @@ mod tests {
             incidents.was_member_mac(mac)
         });
         assert_eq!(is_known, [true, false]);
+    }
+
+    #[test]
+    fn a_client_that_was_closed_just_before_a_backend_returned_does_not_prolong_the_problem() {
+        let (service, mut incidents) = (ServiceId(1), Incidents::default());
+        incidents.record_rise(service, at(1));
+        let counts = [1, 2].map(|second| {
+            incidents.record_turned_away(service, at(second));
+            incidents.turns_clients_away(service, at(second))
+        });
+        assert_eq!(counts, [false, true]);
     }
 
     #[test]

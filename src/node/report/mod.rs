@@ -177,8 +177,11 @@ impl Reporter {
         }
     }
 
-    pub(crate) fn report_verdict(&self, id: BackendId, change: VerdictChange, core: &Core) {
+    pub(crate) fn report_verdict(&mut self, id: BackendId, change: VerdictChange, core: &Core) {
         let Some((service, backend)) = core.backend(id) else { return };
+        if (change.from, change.to) == (Verdict::Down, Verdict::Up) {
+            self.incidents.record_rise(service.id(), clock::now());
+        }
         let failure = self.incidents.backend_failure(backend);
         let (service, backend) = (service.name(), backend.name());
         self.metrics.backend_changed(service, backend, change.to);
