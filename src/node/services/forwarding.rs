@@ -193,7 +193,8 @@ impl Forwarding {
         let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
-        if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, now) {
+        let connections = self.state.copies + self.state.counts.iter().map(|count| count.open).sum::<u64>();
+        if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, connections, now) {
             // Fails if the launcher is dead. Then this process dies, too.
             let _ = self.launcher.kill(Role::Forwarder);
             self.lose("the process hangs");
