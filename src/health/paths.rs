@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use socket2::SockRef;
@@ -23,6 +24,11 @@ const ATTEMPTS_WHILE_FAILING: u32 = 3;
 const ATTEMPT_TIME: Duration = Duration::from_millis(75);
 /// The time for the last attempt of a round, which is enough for a distant or busy machine.
 const LAST_ATTEMPT_TIME: Duration = Duration::from_millis(400);
+
+/// The source ports of checks that reach a backend from the VIP's address. A forwarded connection keeps its client's port, and
+/// clients use higher ones. A check with the same port would reset such a connection while `conntrack -F` has removed its entry.
+const FIRST_PORT: u16 = 24_576;
+const PORTS: u16 = 4096;
 
 /// The check of one address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,8 +138,9 @@ impl PathCheck {
             SocketAddr::V4(_) => SockRef::from(&socket).set_ttl_v4(path_check::HOP_LIMIT.into())?,
             SocketAddr::V6(_) => SockRef::from(&socket).set_unicast_hops_v6(path_check::HOP_LIMIT.into())?,
         }
-        if let Some(source) = self.source {
-            socket.bind((source, 0).into())?;
+        if self.source.is_some() || !self.backends.is_empty() {
+            let source = self.source.unwrap_or(datagrams::any_address(address));
+            socket.bind((source, next_port()).into()).or_else(|_| socket.bind((source, 0).into()))?;
         }
         connection::handshake_with(socket, address).await
     }
@@ -146,6 +153,13 @@ impl PathCheck {
             .and_then(|socket| socket.connect(self.address).and_then(|()| socket.local_addr()))
             .is_ok_and(|own| own.ip() != self.address.ip())
     }
+}
+
+/// Each process begins at another port.
+fn next_port() -> u16 {
+    static USED: AtomicU16 = AtomicU16::new(0);
+    let start = (std::process::id() as u16).wrapping_mul(1021);
+    FIRST_PORT + USED.fetch_add(1, Ordering::Relaxed).wrapping_add(start) % PORTS
 }
 
 #[cfg(test)]
