@@ -14,7 +14,8 @@ mod tables;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
 use rtnetlink::packet_core::NetlinkPayload;
@@ -26,7 +27,7 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteType};
 use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder};
 
 use super::clock;
@@ -44,6 +45,10 @@ const LONGEST_LEASE_SECONDS: u32 = SLOWEST.lease().as_secs() as u32;
 pub(super) const LOOPBACK: u32 = 1;
 /// The protocol number of the addresses and routes. It marks them as added by this program.
 const PROTOCOL: u8 = 0xc7;
+
+/// How often, and after which pause, the kernel is asked whether a new IPv6 address receives packets.
+const ROUTE_QUERIES: u32 = 25;
+const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
 
 /// An address that no real network has, so that packets to it go to the default gateway: RFC 5737.
 const OTHER_NETWORK: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -187,6 +192,19 @@ impl Kernel {
     /// time.
     pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
         changes.apply(self.requests.clone())
+    }
+
+    /// Waits until a new IPv6 address receives packets, but only for some milliseconds. The kernel adds its local route later
+    /// than the address, in one queue for all addresses.
+    pub(super) async fn await_local_route(&self, address: Ipv6Addr) {
+        for _ in 0..ROUTE_QUERIES {
+            let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build();
+            let route = Box::pin(self.handle.route().get(query).execute()).try_next().await;
+            if route.is_ok_and(|route| route.is_some_and(|route| route.header.kind == RouteType::Local)) {
+                return;
+            }
+            tokio::time::sleep(ROUTE_QUERY_PAUSE).await;
+        }
     }
 
     /// The machines that the kernel knows behind these interfaces: its neighbour table, and the gateways. Without an answer

@@ -54,6 +54,11 @@ impl Leases {
     pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard).await;
+        // Clients that follow an earlier announcement would lose packets.
+        let added = vips.iter().flat_map(|vip| self.addresses(*vip));
+        if let Some(IpAddr::V6(last)) = added.filter(|address| address.is_ipv6()).next_back() {
+            self.reporter.wait_for(self.kernel.await_local_route(*last)).await;
+        }
     }
 
     /// Starts a renewal. The loop goes on while the kernel works.
