@@ -1,14 +1,17 @@
 //! Health checks by UDP.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 use super::HealthCheckFailure;
 use chinthe_config::{Expect, Expected, Step};
+use chinthe_wire::path_check;
 
 /// The longest part of an answer that is compared, in bytes.
 const LONGEST_ANSWER: usize = 4096;
@@ -52,9 +55,9 @@ pub(super) async fn exchange(
     }
     // No answer is expected. Silence counts as success, but a refusal by ICMP needs time to arrive.
     if answer.is_none()
-        && let Ok(Err(failure)) = timeout(REFUSAL_TIME.min(limit / 2), receive(&socket)).await
+        && let Ok(Err(error)) = timeout(REFUSAL_TIME.min(limit / 2), receive(&socket)).await
     {
-        return Err(failure);
+        return Err(error.into());
     }
     Ok(())
 }
@@ -63,14 +66,20 @@ pub(super) async fn exchange(
 pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, HealthCheckFailure> {
     let socket = connect(address).await?;
     socket.send(&[]).await?;
-    timeout(time, receive(&socket)).await.map_or(Ok(false), |answer| answer.map(|_| true))
+    timeout(time, receive(&socket)).await.map_or(Ok(false), |answer| Ok(answer.map(|_| true)?))
 }
 
-/// Sends a datagram, and waits for any answer.
-pub(super) async fn ask(address: SocketAddr, question: &[u8]) -> Result<(), HealthCheckFailure> {
+/// Sends the datagram of a path check, and waits for the answer of the proxy or of the kernel's rules.
+pub(super) async fn check_path(address: SocketAddr) -> Result<(), HealthCheckFailure> {
     let socket = connect(address).await?;
-    socket.send(question).await?;
-    receive(&socket).await.map(drop)
+    socket.send(path_check::QUESTION).await?;
+    match receive(&socket).await {
+        // See `path_check::PASSED_CODE_4` and `PASSED_CODE_6`.
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOPROTOOPT | Errno::PROTO)) => {
+            Ok(())
+        }
+        answer => Ok(answer.map(drop)?),
+    }
 }
 
 /// The source address with which the kernel chooses one for packets to `address`.
@@ -84,10 +93,10 @@ async fn connect(address: SocketAddr) -> Result<UdpSocket, HealthCheckFailure> {
     Ok(socket)
 }
 
-async fn receive(socket: &UdpSocket) -> Result<Vec<u8>, HealthCheckFailure> {
+async fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
     socket.ready(Interest::READABLE | Interest::ERROR).await?;
     if let Some(error) = socket.take_error()? {
-        return Err(error.into());
+        return Err(error);
     }
     let mut answer = Vec::with_capacity(LONGEST_ANSWER);
     socket.recv_buf(&mut answer).await?;

@@ -1,7 +1,7 @@
 //! Path checks: a task for each address finds out whether a client would reach it.
 //!
-//! No program behind the address notices a check. A TCP handshake is reset before it is complete, and the proxy itself answers
-//! a datagram.
+//! No program behind the address notices a check. A TCP handshake is reset before it is complete, and the proxy or the kernel's
+//! rules answer a datagram. A UDP backend would receive one, so its host gets a TCP handshake, and may refuse it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use socket2::SockRef;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{HealthCheckFailure, HealthReport, Reporter, Task, connection, datagrams};
 use chinthe_config::Transport;
@@ -39,7 +39,7 @@ pub struct PathCheck {
     pub transport: Transport,
     /// The address from which the check connects; `None` lets the kernel choose.
     pub source: Option<IpAddr>,
-    /// The backends that answer in place of `address`, if the kernel forwards its connections.
+    /// The backends behind `address`, if the kernel forwards its connections.
     pub backends: Vec<SocketAddr>,
     /// The time until the first check.
     pub delay: Duration,
@@ -56,7 +56,7 @@ pub enum PathOutcome {
     Fails(HealthCheckFailure),
     /// Neither the address nor one of the backends behind it has answered, so the path may be in order.
     NoBackend,
-    /// This node can't check: it has the address itself, no route, or no file descriptor.
+    /// This node can't check: it has the address itself, no route or no file descriptor, or a UDP backend's host ignores TCP.
     Impossible,
 }
 
@@ -92,7 +92,9 @@ impl PathCheck {
                 Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
                     self.run(ATTEMPTS_WHILE_FAILING).await
                 }
-                None | Some(PathOutcome::Impossible) if !self.has_route() => PathOutcome::Impossible,
+                None | Some(PathOutcome::Impossible) if !self.has_route() || self.is_ignored().await => {
+                    PathOutcome::Impossible
+                }
                 _ => self.run(ATTEMPTS).await,
             };
             if last.as_ref() != Some(&outcome) {
@@ -109,7 +111,7 @@ impl PathCheck {
         // Attempts count instead of time, so that a stall of this process is no failure.
         for left in (0..attempts).rev() {
             let end = Instant::now() + if left == 0 { LAST_ATTEMPT_TIME } else { ATTEMPT_TIME };
-            failure = match timeout_at(end, self.attempt(self.address)).await {
+            failure = match timeout_at(end, self.attempt()).await {
                 Ok(Ok(())) => return PathOutcome::Works,
                 Ok(Err(failure)) => failure,
                 Err(_) => HealthCheckFailure::Timeout,
@@ -121,25 +123,48 @@ impl PathCheck {
                 sleep_until(end).await;
             }
         }
-        let mut has_backend = self.backends.is_empty();
+        if self.is_ignored().await {
+            return PathOutcome::Impossible;
+        }
+        // The answer to a datagram needs no backend.
+        let mut has_backend = self.backends.is_empty() || self.transport == Transport::Udp;
         for backend in self.backends.iter().cycle().take(ATTEMPTS_WHILE_FAILING as usize) {
-            let attempt = timeout_at(Instant::now() + ATTEMPT_TIME, self.attempt(*backend));
+            let attempt = timeout(ATTEMPT_TIME, self.handshake(*backend, None));
             has_backend = has_backend || attempt.await == Ok(Ok(()));
         }
         if has_backend { PathOutcome::Fails(failure) } else { PathOutcome::NoBackend }
     }
 
-    async fn attempt(&self, address: SocketAddr) -> Result<(), HealthCheckFailure> {
-        if self.transport == Transport::Udp {
-            return datagrams::ask(address, path_check::QUESTION).await;
+    async fn attempt(&self) -> Result<(), HealthCheckFailure> {
+        match (self.transport, self.source) {
+            (Transport::Tcp, _) => self.handshake(self.address, self.source).await,
+            (Transport::Udp, None) => datagrams::check_path(self.address).await,
+            (Transport::Udp, source) => self.ask_host(source).await,
         }
+    }
+
+    async fn ask_host(&self, source: Option<IpAddr>) -> Result<(), HealthCheckFailure> {
+        match self.handshake(self.address, source).await {
+            Err(HealthCheckFailure::Refused) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Whether the host of a UDP backend doesn't answer TCP from the node's own address either. Then its silence says nothing.
+    async fn is_ignored(&self) -> bool {
+        self.transport == Transport::Udp
+            && self.source.is_some()
+            && timeout(LAST_ATTEMPT_TIME, self.ask_host(None)).await != Ok(Ok(()))
+    }
+
+    async fn handshake(&self, address: SocketAddr, source: Option<IpAddr>) -> Result<(), HealthCheckFailure> {
         let socket = connection::socket_for(address)?;
         match address {
             SocketAddr::V4(_) => SockRef::from(&socket).set_ttl_v4(path_check::HOP_LIMIT.into())?,
             SocketAddr::V6(_) => SockRef::from(&socket).set_unicast_hops_v6(path_check::HOP_LIMIT.into())?,
         }
-        if self.source.is_some() || !self.backends.is_empty() {
-            let source = self.source.unwrap_or(datagrams::any_address(address));
+        if source.is_some() || !self.backends.is_empty() {
+            let source = source.unwrap_or(datagrams::any_address(address));
             socket.bind((source, next_port()).into()).or_else(|_| socket.bind((source, 0).into()))?;
         }
         connection::handshake_with(socket, address).await

@@ -2,11 +2,14 @@
 
 use std::error::Error;
 use std::fs;
+use std::io::ErrorKind;
+use std::net::{Ipv6Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, Machine, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
+use crate::firewall;
 use crate::harness::{Outcome, Test};
 use crate::problems::{await_listed, await_none, await_problem};
 use crate::program::Program;
@@ -22,6 +25,10 @@ pub(crate) const TESTS: &[Test] = &[
         all_nodes,
     ),
     Test::inside("paths::a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named", others),
+    Test::inside(
+        "paths::a_forwarded_udp_service_is_checked_without_a_datagram_to_its_backend",
+        forwarded_datagrams,
+    ),
     Test::inside("paths::no_counter_and_no_order_of_backends_shows_the_checks", unnoticed),
     Test::inside(
         "paths::a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup",
@@ -137,6 +144,43 @@ fn others(sandbox: Sandbox) -> Outcome {
     assert_eq!(scene::holder(lab.node("ha2")?).as_deref(), Some("ha1"));
     ["ha2", "web2"].into_iter().try_for_each(|name| accept_packets(lab.machine(name)?))?;
     await_none(&lab, &["ha1", "ha2"])
+}
+
+fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
+    let service = "[[service]]\nname = 'logs'\nlisten = ['0.0.0.0:514', '[::]:514']\nprotocol = 'udp'\nforward = 'kernel'\n\
+                   check = { type = 'none' }\nbackend = [{ name = 'a', address = '192.168.56.11:514' }, \
+                   { name = 'b', address = '[fd56::11]:514' }, { name = 'c', address = '192.168.56.12:514' }]\n";
+    let lab = scene::post(sandbox).config(ConfigSource::Kernel).without_daemons().start()?;
+    let backend =
+        lab.machine("web1")?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 514)))?;
+    // A backend that ignores TCP can't be checked, which is no failure.
+    drop_packets(lab.machine("web2")?, "input", "tcp dport 514")?;
+    for node in lab.nodes() {
+        fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let (lab, ha2) = (&scene.lab, scene.node("ha2")?);
+    lab.wait_for("the path check", PATIENCE, || {
+        sum(ha2, "chinthe_vip_path_up", &["service=\"logs\""]).is_ok_and(|up| up > 0.5)
+    })?;
+    await_none(lab, &["ha1", "ha2"])?;
+    firewall::save_rules(lab, scene.node("ha1")?)?;
+
+    drop_packets(lab.machine("web1")?, "input", &format!("ip saddr {VIP} th dport 514"))?;
+    await_problem(lab, "ha2", "path_fails", &["backend 192.168.56.11:514 of `logs` from 192.168.56.69"])?;
+    accept_packets(lab.machine("web1")?)?;
+    await_none(lab, &["ha1", "ha2"])?;
+    assert_eq!(scene::holder(ha2).as_deref(), Some("ha1"));
+
+    drop_packets(lab.machine("ha1")?, "forward", "meta nfproto ipv6 udp dport 514")?;
+    scene.await_holder("ha2", PATIENCE)?;
+    let log = ha2.log_text();
+    assert!(log.contains("can't reach `logs` through `vi_1` ([fd56::69]:514) on `ha1`"));
+    assert!(!log.contains("(192.168.56.69:514)") && !log.contains("192.168.56.12:514"));
+    backend.set_nonblocking(true)?;
+    assert_eq!(backend.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    Ok(())
 }
 
 fn unnoticed(sandbox: Sandbox) -> Outcome {

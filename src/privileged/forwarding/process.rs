@@ -409,8 +409,7 @@ impl Forwarder {
         self.is_flowtable_due = self.has_rules;
         self.check_settings();
         if let Err(error) = installed {
-            let hint =
-                "it needs nf_tables with address translation (Linux 5.2, the modules nft_nat and nft_numgen)";
+            let hint = "it needs nf_tables with address translation (Linux 5.2, the modules nft_nat, nft_numgen and nft_reject_inet)";
             let reason = format!("the kernel refused the rules: {error}");
             self.missing = Some(Missing { reason, hint: hint.into() });
         }

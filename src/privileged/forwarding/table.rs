@@ -81,6 +81,11 @@ const FIRST_TRANSLATION: i32 = -199;
 /// After connection tracking, and before the host's firewall.
 const AFTER_TRACKING: i32 = -150;
 
+/// After the host's firewall, whose drops have to count.
+const AFTER_FIREWALL: i32 = 1000;
+
+/// The length of a UDP header in bytes.
+const UDP_HEADER: u32 = 8;
 /// So many routers can be between two nodes.
 const MAX_HOPS: u8 = 7;
 /// The bit that all hop limits above that of a path check have.
@@ -113,6 +118,8 @@ struct Version {
     target: Tracked,
     /// The ICMP protocol, and its message with which a router tells a machine another way.
     redirect: [u8; 2],
+    /// The code of "destination unreachable" that answers the path check of a UDP service.
+    passed_code: u8,
 }
 
 const VERSIONS: [Version; 2] = [
@@ -126,6 +133,7 @@ const VERSIONS: [Version; 2] = [
         hop_limit_offset: 8,
         target: Tracked::Target4,
         redirect: [1, 5],
+        passed_code: path_check::PASSED_CODE_4,
     },
     Version {
         name: "6",
@@ -137,6 +145,7 @@ const VERSIONS: [Version; 2] = [
         hop_limit_offset: 7,
         target: Tracked::Target6,
         redirect: [58, 137],
+        passed_code: path_check::PASSED_CODE_6,
     },
 ];
 
@@ -175,6 +184,17 @@ impl Traffic {
         let Version { source_offset, address_length, .. } = self.version;
         let address = rule.load(Header::Network, source_offset, address_length, 0);
         address.load(Header::Transport, 0, 2, address_length / 4)
+    }
+
+    /// Continues `rule` for a path check. A client's TCP packet can pass for one, which does it no harm.
+    fn path_check(self, rule: Rule) -> Rule {
+        let hop_limit = |rule: Rule| rule.load(Header::Network, self.version.hop_limit_offset, 1, 0);
+        match self.transport {
+            Transport::Tcp => hop_limit(hop_limit(rule).at_least(&[path_check::HOP_LIMIT - MAX_HOPS]))
+                .has_none(&[HIGHER_HOP_LIMITS]),
+            // A rule compares at most 16 bytes at once.
+            Transport::Udp => rule.bytes_are(Header::Transport, UDP_HEADER, &path_check::QUESTION[..16]),
+        }
     }
 
     fn name(self, what: &str) -> String {
@@ -228,6 +248,9 @@ impl Table {
         for name in ["unmatched", "ending", "own_ending"].into_iter().filter(|name| self.has_chain(name)) {
             batch.add_chain(name);
         }
+        if frontends.iter().any(|frontend| frontend.transport == Transport::Udp) {
+            batch.add_base_chain("path_checks", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
+        }
         batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
         let mut rules = tracking_rules();
         for version in VERSIONS {
@@ -257,8 +280,7 @@ impl Table {
     pub(super) fn add_flowtable(&self, interfaces: &BTreeSet<String>) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.0);
         batch.add_flowtable(FLOWTABLE, interfaces);
-        // After the host's firewall, whose drops have to count.
-        batch.add_base_chain("offload", "filter", &Attributes::new().number(1, FORWARD).number(2, 1000));
+        batch.add_base_chain("offload", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
         for version in VERSIONS {
             let traffic = Traffic { version, transport: Transport::Tcp };
             let connection = translated(traffic, traffic.packet());
@@ -325,14 +347,14 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         .collect();
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
-    // For a client on this machine, the VIP can be on another node.
-    // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
-    let hop_limit = |rule: Rule| rule.load(Header::Network, version.hop_limit_offset, 1, 0);
-    let is_path_check = hop_limit(hop_limit(to.clone()).at_least(&[path_check::HOP_LIMIT - MAX_HOPS]))
-        .has_none(&[HIGHER_HOP_LIMITS]);
-    let path_checks = (frontend.transport == Transport::Tcp).then_some(("to_backend", is_path_check));
-    let clients = [("to_backend", to.clone()), ("to_backend_from_here", to.only_to_this_host())];
-    for (chain, rule) in path_checks.into_iter().chain(clients) {
+    let rules = [
+        // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
+        ("to_backend", Traffic { version, transport: frontend.transport }.path_check(to.clone())),
+        ("to_backend", to.clone()),
+        // For a client on this machine, the VIP can be on another node.
+        ("to_backend_from_here", to.only_to_this_host()),
+    ];
+    for (chain, rule) in rules {
         if !turns.is_empty() {
             let backends = batch.add_anonymous_map(Key::Number, value, &turns);
             let rule = rule.report_only(start | EVENT_REMOVED);
@@ -413,6 +435,10 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
             ("ending", translated(traffic, traffic.packet()).verdict(Verdict::Jump("own_ending"))),
             ("from_vip", from_vip(was_reset, true)),
         ]);
+    } else {
+        // The datagram has come as far as a client's does on this host. The backend must not get it.
+        let check = translated(traffic, traffic.path_check(traffic.packet()));
+        rules.push(("path_checks", check.reject(traffic.version.passed_code)));
     }
     rules.extend([
         ("unmatched", stray.clone().mark_as_unknown()),

@@ -125,6 +125,7 @@ const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const IPV4_CHECKSUM: u32 = 10;
 /// Where the UDP header has its checksum.
 const UDP_CHECKSUM: u32 = 6;
+const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
@@ -419,6 +420,11 @@ impl Rule {
             .number(4, NFT_REG32_00)
             .duration(6, lifetime);
         self.expression("dynset", &update)
+    }
+
+    /// Drops the packet, and answers with ICMP's "destination unreachable" and this code.
+    pub(crate) fn reject(self, code: u8) -> Self {
+        self.expression("reject", &Attributes::new().number(1, NFT_REJECT_ICMP_UNREACH).bytes(2, &[code]))
     }
 
     pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {
