@@ -2,15 +2,17 @@
 
 use std::env;
 use std::fs;
-use std::io::{self, Read};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET};
-use socket2::{Domain, Socket, Type};
+use rustix::process::{Signal, kill_process};
+use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::harness::{Outcome, Test, is_installed};
 use crate::host;
@@ -57,6 +59,7 @@ pub(crate) const TESTS: &[Test] = &[
         beside_the_proxy,
     ),
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
+    Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
 ];
 
@@ -524,6 +527,62 @@ fn time_wait(sandbox: Sandbox) -> Outcome {
             socket.set_read_timeout(Some(PATIENCE))?;
             assert_eq!(TcpStream::from(socket).read(&mut [0])?, 0, "the backend closes first");
         }
+    }
+    Ok(())
+}
+
+/// Until the entries are back, the kernel does not know which source ports the backends' connections have.
+fn same_ports(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
+                   backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
+    let listener =
+        lab.machine("web1")?.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    type Connect = fn(&Socket, &SockAddr) -> io::Result<()>;
+    let open =
+        |host: u8, ports: Range<u16>, connect: Connect| -> Result<Vec<_>, Box<dyn std::error::Error>> {
+            let address = Ipv4Addr::new(192, 168, 56, host);
+            client.add_address(address, 24)?;
+            let from_port = |port| {
+                let socket = client.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+                socket.bind(&SocketAddr::from((address, port)).into())?;
+                socket.set_read_timeout(Some(PATIENCE))?;
+                connect(&socket, &SocketAddr::from((VIP, 81)).into())?;
+                Ok(TcpStream::from(socket))
+            };
+            ports.map(from_port).collect()
+        };
+    let waits: Connect = |socket, vip| socket.connect_timeout(vip, PATIENCE);
+    let gives_up: Connect = |socket, vip| {
+        socket.set_nonblocking(true)?;
+        let _in_progress = socket.connect(vip);
+        socket.shutdown(Shutdown::Both).or(Ok(()))
+    };
+    // The connections of the second client get other source ports.
+    let (first, second) = (open(151, 20_000..20_030, waits)?, open(152, 20_000..20_010, waits)?);
+    await_copies(lab, "ha2", first.len() + second.len())?;
+    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
+    kill_process(forwarder, Signal::STOP)?;
+    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    second.iter().try_for_each(|mut stream| stream.write_all(b"a"))?;
+    let third = open(153, 20_010..20_020, waits)?;
+    open(154, 20_020..20_030, gives_up)?;
+    kill_process(forwarder, Signal::CONT)?;
+    for (number, mut stream) in first.iter().chain(&second).chain(&third).enumerate() {
+        let mut echo = || -> io::Result<()> {
+            stream.write_all(b"b")?;
+            stream.read_exact(&mut [0])
+        };
+        echo().map_err(|error| format!("connection {number}: {error}"))?;
     }
     Ok(())
 }

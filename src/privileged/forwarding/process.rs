@@ -467,15 +467,19 @@ impl Forwarder {
             // Only `EEXIST` matters. With any other refusal the connection has ended meanwhile.
             let mut refused = request(&self.requests, &conntrack::encode(changes))?.refused;
             refused.retain(|_, error| *error == libc::EEXIST);
-            // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
-            let mut replacements = Vec::new();
+            if refused.is_empty() {
+                continue;
+            }
+            // The kernel has the entry of an earlier connection of this client, or another entry with this source port.
+            let (mut replacements, shared) = (Vec::new(), self.replica.shared_source_ports());
             for index in refused.into_keys() {
                 if let Some([add, later @ ..]) = changes.get(index as usize..)
                     && !later.contains(&KernelChange::Remove(add.key()))
                 {
-                    // Before the rules existed, a host that forwards may have taken a backend's packet for a new connection.
+                    // A new client may have got the port while the entry was missing. Only one whose handshake the backend has
+                    // completed keeps it. Before the rules existed, a backend's packet may have begun an entry, too.
                     if let KernelChange::Add(connection) = add
-                        && self.is_held_elsewhere(connection)
+                        && (self.is_held_elsewhere(connection) || !shared.contains(&connection.reply_key()))
                     {
                         replacements.push(KernelChange::Remove(connection.reply_key()));
                     }

@@ -176,7 +176,7 @@ impl Replica {
             EntryState::Open => {
                 self.begin(Known { connection, began: Some(now), is_young: is_held }, true);
             }
-            // The kernel has guessed a backend for a packet that came before the copy.
+            // Another entry of the same client port has ended: an attempt, or a UDP session that began before the copy came.
             _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
@@ -219,6 +219,16 @@ impl Replica {
     /// Whether this connection is open.
     pub(super) fn has(&self, connection: &Connection) -> bool {
         self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
+    }
+
+    /// The [reply keys](Connection::reply_key) that several open connections have. Only one of them can still exist at the backend.
+    pub(super) fn shared_source_ports(&self) -> HashSet<Key> {
+        let mut seen = HashSet::new();
+        self.open
+            .values()
+            .map(|known| known.connection.reply_key())
+            .filter(|key| !seen.insert(*key))
+            .collect()
     }
 
     /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted it yet.
@@ -757,9 +767,9 @@ mod tests {
         let one = connection(1, 11);
         cluster.report(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        // The report is lost, and the kernel has guessed a backend for the client's next packet.
-        let guessed = Entry { connection: connection(1, 12), state: EntryState::Opening };
-        assert_eq!(cluster.node(21).handle_list(&[guessed], Instant::now()), [one]);
+        // The report is lost, and the kernel has an attempt from the same port.
+        let attempt = Entry { connection: connection(1, 12), state: EntryState::Opening };
+        assert_eq!(cluster.node(21).handle_list(&[attempt], Instant::now()), [one]);
         cluster.report(21, Entry { state: EntryState::Deleted, ..open(one) });
         assert!(cluster.kernel_changes(21).contains(&KernelChange::Add(one)));
         assert_eq!(cluster.kernel_changes(22), []);
@@ -794,13 +804,13 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_entry_with_a_guessed_backend_does_not_end_the_connection() {
+    fn the_end_of_an_entry_with_another_backend_does_not_end_the_connection() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (real, guessed) = (connection(1, 11), connection(1, 12));
+        let (real, other) = (connection(1, 11), connection(1, 12));
         cluster.report(22, open(real));
         assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
         for state in [EntryState::Ended, EntryState::Expired] {
-            cluster.report(21, Entry { connection: guessed, state });
+            cluster.report(21, Entry { connection: other, state });
         }
         assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(real.key())]);
     }

@@ -346,7 +346,10 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
+    let (start, to) = match frontend.transport {
+        Transport::Tcp => (EVENT_ASSURED, tcp_flags(to).has_any(&[SYN])),
+        Transport::Udp => (EVENT_NEW, to),
+    };
     let rules = [
         // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
         ("to_backend", Traffic { version, transport: frontend.transport }.path_check(to.clone())),
@@ -403,9 +406,10 @@ fn tracking_rules() -> Vec<(&'static str, Rule)> {
         ("unmatched", tcp_flags(with(SYN)).has_none(&[ACK]).verdict(Verdict::Accept)),
         // A backend refuses a new connection. The client tries again after a second, and gets the next backend.
         ("own_ending", from(&FROM_BACKEND, early_reset()).verdict(Verdict::Drop)),
-        // The backend may have the port in TIME_WAIT from an earlier holder. Then it answers a SYN with an ACK, and the client answers
-        // that with a reset and another SYN.
+        // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a connection whose entry is missing. Then it
+        // answers a SYN with an ACK, and the client answers that with a reset and another SYN. The reset would end that connection.
         ("own_ending", client_port.renew_in(RESET_PORTS, RESET_PORT_LIFETIME)),
+        ("own_ending", tcp_flags(from(&FROM_CLIENT, early_reset())).has_none(&[ACK]).verdict(Verdict::Drop)),
         ("own_ending", with(RST).mark(ENDED)),
         ("own_ending", from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED)),
         ("own_ending", from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED)),
@@ -428,10 +432,13 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let stray = stray.load(Header::Transport, 2, 2, 0).at_least(&FIRST_SOURCE_PORT.to_be_bytes());
     let mut rules = Vec::new();
     if traffic.transport == Transport::Tcp {
-        let continues = traffic.to(tcp_flags(traffic.packet()).has_none(&[SYN])).in_set(&traffic.frontends());
+        let continues =
+            || traffic.to(tcp_flags(traffic.packet()).has_none(&[SYN])).in_set(&traffic.frontends());
         let was_reset = traffic.packet().load(Header::Transport, 0, 2, 0).in_set(RESET_PORTS);
         rules.extend([
-            ("unmatched", continues.mark_as_unknown()),
+            ("unmatched", continues().mark_as_unknown()),
+            // Its entry may still come. A new one could get the source port of another connection whose entry is missing.
+            ("unknown", unknown(continues()).verdict(Verdict::Drop)),
             ("ending", translated(traffic, traffic.packet()).verdict(Verdict::Jump("own_ending"))),
             ("from_vip", from_vip(was_reset, true)),
         ]);
