@@ -60,6 +60,8 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
+    Test::inside("survive::a_udp_session_gets_its_port_back_after_a_flush", same_udp_port),
+    Test::inside("survive::connections_that_no_node_knows_find_their_backend", unknown_connections),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
 ];
 
@@ -585,6 +587,53 @@ fn same_ports(sandbox: Sandbox) -> Outcome {
         echo().map_err(|error| format!("connection {number}: {error}"))?;
     }
     Ok(())
+}
+
+fn same_udp_port(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let service = "[[service]]\nname = 'push'\nlisten = ['0.0.0.0:81']\nprotocol = 'udp'\nforward = 'kernel'\n\
+                   check = { type = 'none' }\nbackend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
+    let backend = lab.machine("web1")?.namespace().within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    backend.set_read_timeout(Some(PATIENCE))?;
+    // A client, and its address as the backend sees it.
+    let open = |host: u8| -> Result<_, Box<dyn std::error::Error>> {
+        let address = Ipv4Addr::new(192, 168, 56, host);
+        client.add_address(address, 24)?;
+        let socket = client.namespace().within(|| UdpSocket::bind((address, 20_000)))?;
+        socket.set_nonblocking(true)?;
+        socket.send_to(b"a", (VIP, 81))?;
+        Ok((socket, backend.recv_from(&mut [0])?.1))
+    };
+    let (first, first_source) = open(151)?;
+    await_copies(lab, "ha2", 1)?;
+    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
+    kill_process(forwarder, Signal::STOP)?;
+    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    let (second, second_source) = open(152)?;
+    assert_eq!(first_source, second_source);
+    kill_process(forwarder, Signal::CONT)?;
+    lab.wait_for("the first client to get its datagrams", PATIENCE, || {
+        backend.send_to(b"b", first_source).is_ok() && first.recv(&mut [0]).is_ok()
+    })?;
+    second.send_to(b"a", (VIP, 81))?;
+    assert_ne!(backend.recv_from(&mut [0])?.1, first_source);
+    Ok(())
+}
+
+/// The same holds for connections that were too young for a copy.
+fn unknown_connections(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, 2)?;
+    let sessions = scene.lab.sessions(2)?;
+    scene.lab.nodes().iter().try_for_each(Node::power_off)?;
+    scene.node("ha1")?.power_on()?;
+    let since = Instant::now();
+    Ok(scene
+        .lab
+        .wait_for("the connections to continue", PATIENCE * 2, || sessions.have_progressed_since(since))?)
 }
 
 /// The backup gets copies of its own connections, which must not replace the entries of its firewall.

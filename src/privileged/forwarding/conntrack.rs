@@ -13,7 +13,7 @@ use chinthe_wire::to_ipv6;
 
 use super::protocol::{Connection, Key};
 use super::replica::KernelChange;
-use super::table::{CLIENT_ENDED, ENDED};
+use super::table::{CLIENT_ENDED, ENDED, GUESSED};
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
 const IPCTNL_MSG_CT_NEW: u16 = 0;
@@ -86,6 +86,8 @@ pub(super) struct KernelEntry {
     pub(super) state: EntryState,
     /// The target has sent a packet.
     pub(super) is_answered: bool,
+    /// The first packet that the kernel saw was no SYN.
+    pub(super) is_guessed: bool,
     /// One side has ended its direction, and the other one has acknowledged that. Only lists have this.
     pub(super) is_half_closed: bool,
     /// The time until the entry expires without a packet.
@@ -118,10 +120,10 @@ impl KernelEntry {
             let value = attributes(entry, kind).next()?.first_chunk()?;
             Some(u32::from_be_bytes(*value))
         };
-        let status = number(CTA_STATUS).unwrap_or(0);
+        let (status, mark) = (number(CTA_STATUS).unwrap_or(0), number(CTA_MARK).unwrap_or(0));
         let state = if transport == Transport::Udp {
             EntryState::Open
-        } else if number(CTA_MARK).unwrap_or(0) & ENDED == ENDED {
+        } else if mark & ENDED == ENDED {
             EntryState::Ended
         } else if status & IPS_ASSURED != 0 {
             EntryState::Open
@@ -134,6 +136,7 @@ impl KernelEntry {
             source,
             state,
             is_answered: status & IPS_SEEN_REPLY != 0,
+            is_guessed: mark & GUESSED != 0,
             is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
             time_left: number(CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),
         })

@@ -299,7 +299,15 @@ impl Forwarder {
         }
     }
 
+    /// Whether the kernel has guessed other addresses than those of the known connection, whose entry will replace this one.
+    fn is_wrong_guess(&self, entry: &KernelEntry) -> bool {
+        entry.is_guessed && entry.forwarded().is_some_and(|entry| self.replica.has_other(&entry.connection))
+    }
+
     fn handle_report(&mut self, reported: &KernelEntry, now: Instant) {
+        if self.is_wrong_guess(reported) {
+            return;
+        }
         let Some(entry) = reported.forwarded() else {
             if self.expected.is_overridden(reported) {
                 self.findings.overridden = Some(reported.key.frontend);
@@ -333,6 +341,7 @@ impl Forwarder {
             let answer = request(&self.requests, &list)?.accepted()?;
             entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
         }
+        entries.retain(|entry| !self.is_wrong_guess(entry));
         let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
         let mut has_postponed = false;
@@ -470,16 +479,16 @@ impl Forwarder {
             if refused.is_empty() {
                 continue;
             }
-            // The kernel has the entry of an earlier connection of this client, or another entry with this source port.
-            let (mut replacements, shared) = (Vec::new(), self.replica.shared_source_ports());
+            // The kernel has the entry of an earlier connection, has guessed a backend, or has given the source port to another client.
+            let (mut replacements, owners) = (Vec::new(), self.replica.port_owners());
             for index in refused.into_keys() {
                 if let Some([add, later @ ..]) = changes.get(index as usize..)
                     && !later.contains(&KernelChange::Remove(add.key()))
                 {
-                    // A new client may have got the port while the entry was missing. Only one whose handshake the backend has
-                    // completed keeps it. Before the rules existed, a backend's packet may have begun an entry, too.
+                    // Before the rules existed, a backend's packet may have begun an entry, too.
                     if let KernelChange::Add(connection) = add
-                        && (self.is_held_elsewhere(connection) || !shared.contains(&connection.reply_key()))
+                        && (self.is_held_elsewhere(connection)
+                            || owners.get(&connection.reply_key()) == Some(&connection.key()))
                     {
                         replacements.push(KernelChange::Remove(connection.reply_key()));
                     }

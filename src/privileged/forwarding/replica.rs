@@ -176,7 +176,7 @@ impl Replica {
             EntryState::Open => {
                 self.begin(Known { connection, began: Some(now), is_young: is_held }, true);
             }
-            // Another entry of the same client port has ended: an attempt, or a UDP session that began before the copy came.
+            // The kernel has guessed a backend for a packet that came before the copy.
             _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
@@ -221,14 +221,24 @@ impl Replica {
         self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
     }
 
-    /// The [reply keys](Connection::reply_key) that several open connections have. Only one of them can still exist at the backend.
-    pub(super) fn shared_source_ports(&self) -> HashSet<Key> {
-        let mut seen = HashSet::new();
-        self.open
-            .values()
-            .map(|known| known.connection.reply_key())
-            .filter(|key| !seen.insert(*key))
-            .collect()
+    /// Whether a connection of the same client port is open, but with another backend or source port.
+    pub(super) fn has_other(&self, connection: &Connection) -> bool {
+        self.open.get(&connection.key()).is_some_and(|known| known.connection != *connection)
+    }
+
+    /// The connection that may use each [source port](Connection::reply_key). While an entry is missing, a new client can get its port.
+    /// A TCP backend accepts that only if the older connection has ended. A UDP backend can't tell, and continues the older session.
+    pub(super) fn port_owners(&self) -> HashMap<Key, Key> {
+        let mut all: Vec<&Known> = self.open.values().collect();
+        all.sort_unstable_by_key(|known| (known.began, known.connection));
+        let mut owners = HashMap::new();
+        for Known { connection, .. } in all {
+            let owner = owners.entry(connection.reply_key()).or_insert(connection.key());
+            if connection.transport == Transport::Tcp {
+                *owner = connection.key();
+            }
+        }
+        owners
     }
 
     /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted it yet.
@@ -767,9 +777,9 @@ mod tests {
         let one = connection(1, 11);
         cluster.report(21, open(one));
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
-        // The report is lost, and the kernel has an attempt from the same port.
-        let attempt = Entry { connection: connection(1, 12), state: EntryState::Opening };
-        assert_eq!(cluster.node(21).handle_list(&[attempt], Instant::now()), [one]);
+        // The report is lost, and the kernel has guessed a backend for the client's next packet.
+        let guessed = Entry { connection: connection(1, 12), state: EntryState::Opening };
+        assert_eq!(cluster.node(21).handle_list(&[guessed], Instant::now()), [one]);
         cluster.report(21, Entry { state: EntryState::Deleted, ..open(one) });
         assert!(cluster.kernel_changes(21).contains(&KernelChange::Add(one)));
         assert_eq!(cluster.kernel_changes(22), []);
@@ -804,13 +814,13 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_entry_with_another_backend_does_not_end_the_connection() {
+    fn the_end_of_an_entry_with_a_guessed_backend_does_not_end_the_connection() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let (real, other) = (connection(1, 11), connection(1, 12));
+        let (real, guessed) = (connection(1, 11), connection(1, 12));
         cluster.report(22, open(real));
         assert_eq!(cluster.kernel_changes(21), [KernelChange::Add(real)]);
         for state in [EntryState::Ended, EntryState::Expired] {
-            cluster.report(21, Entry { connection: other, state });
+            cluster.report(21, Entry { connection: guessed, state });
         }
         assert_eq!(cluster.kernel_changes(22), [KernelChange::AcceptAnySequence(real.key())]);
     }

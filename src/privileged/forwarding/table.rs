@@ -47,6 +47,9 @@ const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
+/// The entry has begun in the middle of a connection, so its backend and its source port may be wrong.
+pub(super) const GUESSED: u32 = 1 << 28;
+
 /// Bits of [`Tracked::Events`]. Each report costs about as much as a packet, so a short TCP connection has only two: its completed
 /// handshake, and the mark of its end.
 const EVENT_NEW: u32 = 1;
@@ -346,10 +349,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
     let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
-    let (start, to) = match frontend.transport {
-        Transport::Tcp => (EVENT_ASSURED, tcp_flags(to).has_any(&[SYN])),
-        Transport::Udp => (EVENT_NEW, to),
-    };
+    let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
     let rules = [
         // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
         ("to_backend", Traffic { version, transport: frontend.transport }.path_check(to.clone())),
@@ -437,8 +437,8 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
         let was_reset = traffic.packet().load(Header::Transport, 0, 2, 0).in_set(RESET_PORTS);
         rules.extend([
             ("unmatched", continues().mark_as_unknown()),
-            // Its entry may still come. A new one could get the source port of another connection whose entry is missing.
-            ("unknown", unknown(continues()).verdict(Verdict::Drop)),
+            // A wrong backend's reset is dropped, so the client repeats its packet until it meets the right one.
+            ("unmatched", continues().mark(GUESSED)),
             ("ending", translated(traffic, traffic.packet()).verdict(Verdict::Jump("own_ending"))),
             ("from_vip", from_vip(was_reset, true)),
         ]);
