@@ -74,10 +74,8 @@ pub(super) async fn check_path(address: SocketAddr) -> Result<(), HealthCheckFai
     let socket = connect(address).await?;
     socket.send(path_check::QUESTION).await?;
     match receive(&socket).await {
-        // See `path_check::PASSED_CODE_4` and `PASSED_CODE_6`.
-        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOPROTOOPT | Errno::PROTO)) => {
-            Ok(())
-        }
+        // See `path_check::PASSED_CODE`.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOPROTOOPT) => Ok(()),
         answer => Ok(answer.map(drop)?),
     }
 }

@@ -20,6 +20,8 @@ use chinthe_wire::path_check;
 const ATTEMPTS: u32 = 20;
 /// The number of attempts in each round after that.
 const ATTEMPTS_WHILE_FAILING: u32 = 3;
+/// The number of direct attempts at the backends behind a path that has failed.
+const BACKEND_ATTEMPTS: usize = 3;
 /// The time from one attempt to the next.
 const ATTEMPT_TIME: Duration = Duration::from_millis(75);
 /// The time for the last attempt of a round, which is enough for a distant or busy machine.
@@ -31,6 +33,12 @@ const FIRST_PORT: u16 = 24_576;
 const PORTS: u16 = 4096;
 
 /// The check of one address.
+///
+/// | `address` | `source` | `backends` |
+/// |---|---|---|
+/// | a port of the proxy | `None` | empty |
+/// | a port that the kernel forwards | `None` | those of the service |
+/// | a backend behind such a port | the VIP | empty |
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathCheck {
     /// Where clients connect.
@@ -92,7 +100,9 @@ impl PathCheck {
                 Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
                     self.run(ATTEMPTS_WHILE_FAILING).await
                 }
-                None | Some(PathOutcome::Impossible) if !self.has_route() || self.is_ignored().await => {
+                None | Some(PathOutcome::Impossible)
+                    if !self.has_route() || self.finds_host_silent().await =>
+                {
                     PathOutcome::Impossible
                 }
                 _ => self.run(ATTEMPTS).await,
@@ -123,16 +133,19 @@ impl PathCheck {
                 sleep_until(end).await;
             }
         }
-        if self.is_ignored().await {
+        if self.finds_host_silent().await {
             return PathOutcome::Impossible;
         }
         // The answer to a datagram needs no backend.
-        let mut has_backend = self.backends.is_empty() || self.transport == Transport::Udp;
-        for backend in self.backends.iter().cycle().take(ATTEMPTS_WHILE_FAILING as usize) {
-            let attempt = timeout(ATTEMPT_TIME, self.handshake(*backend, None));
-            has_backend = has_backend || attempt.await == Ok(Ok(()));
+        if self.backends.is_empty() || self.transport == Transport::Udp {
+            return PathOutcome::Fails(failure);
         }
-        if has_backend { PathOutcome::Fails(failure) } else { PathOutcome::NoBackend }
+        for backend in self.backends.iter().cycle().take(BACKEND_ATTEMPTS) {
+            if timeout(ATTEMPT_TIME, self.handshake(*backend, None)).await == Ok(Ok(())) {
+                return PathOutcome::Fails(failure);
+            }
+        }
+        PathOutcome::NoBackend
     }
 
     async fn attempt(&self) -> Result<(), HealthCheckFailure> {
@@ -151,7 +164,7 @@ impl PathCheck {
     }
 
     /// Whether the host of a UDP backend doesn't answer TCP from the node's own address either. Then its silence says nothing.
-    async fn is_ignored(&self) -> bool {
+    async fn finds_host_silent(&self) -> bool {
         self.transport == Transport::Udp
             && self.source.is_some()
             && timeout(LAST_ATTEMPT_TIME, self.ask_host(None)).await != Ok(Ok(()))

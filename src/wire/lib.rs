@@ -47,12 +47,9 @@ pub mod path_check {
     /// The proxy's answer. It is no longer than the question, so a forged sender gains nothing.
     pub const ANSWER: &[u8] = b"chinthe path check!";
 
-    /// The kernel's answer if it would have forwarded the datagram: a code of ICMP's "destination unreachable" that firewalls don't
-    /// use. This is "protocol unreachable" (RFC 792), which a socket reports as `ENOPROTOOPT`.
-    pub const PASSED_CODE_4: u8 = 2;
-
-    /// The same for IPv6: "error in source routing header" (RFC 6550, section 20.18), which a socket reports as `EPROTO`.
-    pub const PASSED_CODE_6: u8 = 7;
+    /// The kernel's answer if it would have forwarded the datagram: ICMP's "protocol unreachable" (RFC 792), which a socket reports as
+    /// `ENOPROTOOPT`. IPv6 has no answer, because Linux would limit its rate.
+    pub const PASSED_CODE: u8 = 2;
 }
 
 /// Random bytes from the kernel, for incarnations and cookies.

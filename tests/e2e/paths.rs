@@ -11,6 +11,7 @@ use rustix::process::{Signal, kill_process};
 
 use crate::firewall;
 use crate::harness::{Outcome, Test};
+use crate::host;
 use crate::problems::{await_listed, await_none, await_problem};
 use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene, VIP, sum};
@@ -156,6 +157,8 @@ fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
     // A backend that ignores TCP can't be checked, which is no failure.
     drop_packets(lab.machine("web2")?, "input", "tcp dport 514")?;
     for node in lab.nodes() {
+        // One limited ICMP message per minute.
+        host::set(node.machine(), "ipv4/icmp_ratelimit", "60000")?;
         fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
         node.start()?;
     }
@@ -166,6 +169,8 @@ fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
     })?;
     await_none(lab, &["ha1", "ha2"])?;
     firewall::save_rules(lab, scene.node("ha1")?)?;
+    let route = ha2.machine().command("ip").args(["route", "get", &VIP.to_string()]).succeed()?;
+    assert!(!route.contains("mtu"), "{route}");
 
     drop_packets(lab.machine("web1")?, "input", &format!("ip saddr {VIP} th dport 514"))?;
     await_problem(lab, "ha2", "path_fails", &["backend 192.168.56.11:514 of `logs` from 192.168.56.69"])?;
@@ -173,11 +178,11 @@ fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
     await_none(lab, &["ha1", "ha2"])?;
     assert_eq!(scene::holder(ha2).as_deref(), Some("ha1"));
 
-    drop_packets(lab.machine("ha1")?, "forward", "meta nfproto ipv6 udp dport 514")?;
+    drop_packets(lab.machine("ha1")?, "forward", "udp dport 514")?;
     scene.await_holder("ha2", PATIENCE)?;
     let log = ha2.log_text();
-    assert!(log.contains("can't reach `logs` through `vi_1` ([fd56::69]:514) on `ha1`"));
-    assert!(!log.contains("(192.168.56.69:514)") && !log.contains("192.168.56.12:514"));
+    assert!(log.contains("can't reach `logs` through `vi_1` (192.168.56.69:514) on `ha1`"));
+    assert!(!log.contains("[fd56::69]:514") && !log.contains("192.168.56.12:514"));
     backend.set_nonblocking(true)?;
     assert_eq!(backend.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
     Ok(())

@@ -22,10 +22,8 @@ const VIP_INTERVAL: Duration = Duration::from_millis(1200);
 /// The same to a backend and to a node. They are multiples, so that the thread wakes once for all.
 const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
 const NODE_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(4);
-/// So many checks of one kind begin together, and the next ones after this time. With more, the interval grows.
-const PACE: (usize, Duration) = (20, Duration::from_secs(1));
-/// The same for UDP services that the kernel forwards. It answers by ICMP, and sends each node only one such message per second.
-const ICMP_PACE: (usize, Duration) = (1, VIP_INTERVAL);
+/// So many checks of one kind begin together. With more, the interval grows.
+const CHECKS_PER_SECOND: usize = 20;
 /// A range can have thousands of ports, and only its first ones are checked.
 const PORTS_PER_SERVICE: usize = 8;
 /// How often the kernel's table of connections is read.
@@ -91,21 +89,17 @@ impl Paths {
         self.round += u64::from(has_alarm && !self.has_alarm);
         self.has_alarm = has_alarm;
 
-        let (by_icmp, others) = through_vips(core, config, now)
-            .into_iter()
-            .partition(|(_, check)| check.transport == Transport::Udp && !check.backends.is_empty());
         let kinds = [
-            (others, VIP_INTERVAL, PACE),
-            (by_icmp, VIP_INTERVAL, ICMP_PACE),
-            (to_next_node(core, config, self.round, now), NODE_INTERVAL, PACE),
-            (to_backends(core, config), BACKEND_INTERVAL, PACE),
+            (through_vips(core, config, now), VIP_INTERVAL),
+            (to_next_node(core, config, self.round, now), NODE_INTERVAL),
+            (to_backends(core, config), BACKEND_INTERVAL),
         ];
         let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
-        for (checks, interval, (together, pause)) in kinds {
-            let delay = |index: usize| pause * (index / together) as u32;
-            let interval = interval.max(delay(checks.len() + together - 1));
+        for (checks, interval) in kinds {
+            let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
+            let interval = interval.max(seconds(checks.len() + CHECKS_PER_SECOND - 1));
             for (index, (path, check)) in checks.into_iter().enumerate() {
-                let check = PathCheck { delay: delay(index), interval, ..check };
+                let check = PathCheck { delay: seconds(index), interval, ..check };
                 let entry = match before.remove(&path) {
                     Some(entry) if entry.check == check => entry,
                     known => {
@@ -254,7 +248,9 @@ fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck
                 || core.service(service.id).is_some_and(|own| own.is_reached_by(holder.member) == Some(true));
             for address in frontends(service, vip) {
                 let backends = of_same_version(&backends, address.ip());
-                if service.forward == Forward::Proxy || !backends.is_empty() && is_served() {
+                // See `path_check::PASSED_CODE`.
+                let has_answer = service.transport == Transport::Tcp || address.is_ipv4();
+                if service.forward == Forward::Proxy || has_answer && !backends.is_empty() && is_served() {
                     let path =
                         Path { way: Way::Vip { vip: vip.id, leader, holder }, service: service.id, address };
                     checks.push((path, PathCheck { backends, ..check(service, address) }));

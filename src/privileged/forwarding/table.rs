@@ -87,6 +87,11 @@ const AFTER_TRACKING: i32 = -150;
 /// After the host's firewall, whose drops have to count.
 const AFTER_FIREWALL: i32 = 1000;
 
+const ICMP: u8 = 1;
+/// ICMP's type "destination unreachable", one of its codes, and the place of that code's MTU: RFC 792 and RFC 1191, section 4.
+const UNREACHABLE: u8 = 3;
+const FRAGMENTATION_NEEDED: u8 = 4;
+const ICMP_MTU: u32 = 6;
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
 /// So many routers can be between two nodes.
@@ -121,8 +126,6 @@ struct Version {
     target: Tracked,
     /// The ICMP protocol, and its message with which a router tells a machine another way.
     redirect: [u8; 2],
-    /// The code of "destination unreachable" that answers the path check of a UDP service.
-    passed_code: u8,
 }
 
 const VERSIONS: [Version; 2] = [
@@ -135,8 +138,7 @@ const VERSIONS: [Version; 2] = [
         target_offset: 16,
         hop_limit_offset: 8,
         target: Tracked::Target4,
-        redirect: [1, 5],
-        passed_code: path_check::PASSED_CODE_4,
+        redirect: [ICMP, 5],
     },
     Version {
         name: "6",
@@ -148,7 +150,6 @@ const VERSIONS: [Version; 2] = [
         hop_limit_offset: 7,
         target: Tracked::Target6,
         redirect: [58, 137],
-        passed_code: path_check::PASSED_CODE_6,
     },
 ];
 
@@ -243,7 +244,7 @@ impl Table {
             ("to_backend_from_here", "nat", OUTPUT, FIRST_TRANSLATION),
             ("from_vip", "nat", DEPARTURE, FIRST_TRANSLATION),
             ("unknown", "filter", INPUT, AFTER_TRACKING),
-            ("redirects", "filter", OUTPUT, 0),
+            ("own_icmp", "filter", OUTPUT, 0),
         ];
         for (name, kind, hook, priority) in chains.into_iter().filter(|(name, ..)| self.has_chain(name)) {
             batch.add_base_chain(name, kind, &batch.hook(hook, priority));
@@ -263,7 +264,7 @@ impl Table {
             // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
             let [icmp, redirect] = version.redirect;
             let redirect = version.packet(icmp).bytes_are(Header::Transport, 0, &[redirect]);
-            rules.push(("redirects", redirect.verdict(Verdict::Drop)));
+            rules.push(("own_icmp", redirect.verdict(Verdict::Drop)));
         }
         for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
             batch.add_rule(chain, rule);
@@ -442,10 +443,17 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
             ("ending", translated(traffic, traffic.packet()).verdict(Verdict::Jump("own_ending"))),
             ("from_vip", from_vip(was_reset, true)),
         ]);
-    } else {
+    } else if family == 2 {
         // The datagram has come as far as a client's does on this host. The backend must not get it.
         let check = translated(traffic, traffic.path_check(traffic.packet()));
-        rules.push(("path_checks", check.reject(traffic.version.passed_code)));
+        // Linux limits the rate of all codes but one, so the answer begins with that one. Only here it has no MTU.
+        let answer = traffic.version.packet(ICMP).bytes_are(Header::Transport, 0, &[UNREACHABLE]);
+        let answer = answer.bytes_are(Header::Transport, 1, &[FRAGMENTATION_NEEDED]);
+        let answer = answer.bytes_are(Header::Transport, ICMP_MTU, &[0, 0]);
+        rules.extend([
+            ("path_checks", check.reject(FRAGMENTATION_NEEDED)),
+            ("own_icmp", answer.set_icmp_kind(UNREACHABLE, path_check::PASSED_CODE)),
+        ]);
     }
     rules.extend([
         ("unmatched", stray.clone().mark_as_unknown()),

@@ -125,6 +125,8 @@ const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 const IPV4_CHECKSUM: u32 = 10;
 /// Where the UDP header has its checksum.
 const UDP_CHECKSUM: u32 = 6;
+/// Where the ICMP header has its checksum.
+const ICMP_CHECKSUM: u32 = 2;
 const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
@@ -223,9 +225,19 @@ impl Rule {
 
     /// Replaces the source port of a UDP packet, and corrects the checksum.
     pub(crate) fn set_udp_source_port(self, port: u16) -> Self {
+        self.set_first_bytes(port.to_be_bytes(), UDP_CHECKSUM)
+    }
+
+    /// Replaces the type and the code of an ICMP message, and corrects the checksum.
+    pub(crate) fn set_icmp_kind(self, kind: u8, code: u8) -> Self {
+        self.set_first_bytes([kind, code], ICMP_CHECKSUM)
+    }
+
+    /// Replaces the first bytes of the transport header, which has its checksum at `checksum`.
+    fn set_first_bytes(self, bytes: [u8; 2], checksum: u32) -> Self {
         let store = Attributes::new().number(2, Header::Transport as u32).number(3, 0).number(4, 2);
-        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, UDP_CHECKSUM);
-        self.load_bytes(&port.to_be_bytes()).expression("payload", &store)
+        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, checksum);
+        self.load_bytes(&bytes).expression("payload", &store)
     }
 
     /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.
