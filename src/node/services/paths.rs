@@ -129,7 +129,7 @@ impl Paths {
         let (mut holds, mut ports) = (BTreeMap::<_, (_, Vec<_>)>::new(), BTreeMap::<_, Vec<_>>::new());
         // With a full table this node's own kernel drops the checks.
         for (path, entry) in self.entries.iter().filter(|_| self.full_table.is_none()) {
-            let outcome = entry.outcome.as_ref();
+            let outcome = (path.address.ip(), entry.outcome.as_ref());
             match path.way {
                 Way::Vip { leader, holder, .. } => {
                     holds.entry(leader).or_insert((holder, Vec::new())).1.push(outcome);
@@ -200,13 +200,17 @@ impl Paths {
 }
 
 /// What the results of several checks say together: `Unknown` while one is missing, `None` if none says anything.
-fn verdict(outcomes: &[Option<&PathOutcome>]) -> Option<Verdict> {
-    if outcomes.iter().any(|outcome| matches!(outcome, Some(PathOutcome::Fails(_)))) {
+fn verdict(outcomes: &[(IpAddr, Option<&PathOutcome>)]) -> Option<Verdict> {
+    let with = |wanted| outcomes.iter().filter(move |(_, outcome)| *outcome == wanted).map(|(ip, _)| *ip);
+    let working: BTreeSet<IpAddr> = with(Some(&PathOutcome::Works)).collect();
+    // An old holder's address can go while its checks begin. Those that came too early are repeated.
+    let is_partial = with(Some(&PathOutcome::Impossible)).any(|ip| working.contains(&ip));
+    if outcomes.iter().any(|(_, outcome)| matches!(outcome, Some(PathOutcome::Fails(_)))) {
         Some(Verdict::Down)
-    } else if outcomes.contains(&None) {
+    } else if is_partial || with(None).next().is_some() {
         Some(Verdict::Unknown)
     } else {
-        outcomes.contains(&Some(&PathOutcome::Works)).then_some(Verdict::Up)
+        (!working.is_empty()).then_some(Verdict::Up)
     }
 }
 
@@ -330,4 +334,26 @@ fn full_table() -> Option<u64> {
         |name| fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
     let count = read("nf_conntrack_count").filter(|count| *count > 0)?;
     read("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use PathOutcome::{Fails, Impossible, Works};
+
+    #[test]
+    fn a_holder_passes_only_when_all_checks_of_a_reachable_address_have_run() {
+        let [one, other] = [69, 70].map(|host| IpAddr::from([192, 0, 2, host]));
+        let fails = Fails(HealthCheckFailure::Timeout);
+        for (outcomes, expected) in [
+            ([(one, Some(&Works)), (one, Some(&Works))], Some(Verdict::Up)),
+            ([(one, Some(&Works)), (other, Some(&Impossible))], Some(Verdict::Up)),
+            ([(one, Some(&Works)), (one, Some(&Impossible))], Some(Verdict::Unknown)),
+            ([(one, Some(&Works)), (one, None)], Some(Verdict::Unknown)),
+            ([(one, Some(&fails)), (one, None)], Some(Verdict::Down)),
+            ([(one, Some(&Impossible)), (one, Some(&Impossible))], None),
+        ] {
+            assert_eq!(verdict(&outcomes), expected, "{outcomes:?}");
+        }
+    }
 }
