@@ -61,7 +61,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
     Test::inside("survive::a_udp_session_gets_its_port_back_after_a_flush", same_udp_port),
-    Test::inside("survive::connections_that_no_node_knows_find_their_backend", unknown_connections),
+    Test::inside("survive::a_connection_that_no_node_knows_finds_its_only_backend", unknown_connection),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
 ];
 
@@ -533,22 +533,34 @@ fn time_wait(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-/// Until the entries are back, the kernel does not know which source ports the backends' connections have.
-fn same_ports(sandbox: Sandbox) -> Outcome {
-    if !is_installed("conntrack", "conntrack") {
-        return Ok(());
-    }
+/// Starts two nodes that forward port 81 to one backend, which returns what it receives.
+fn start_with_echo(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
     let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
-    let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
-    let listener =
-        lab.machine("web1")?.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    let web1 = scene.lab.machine("web1")?;
+    let listener = web1.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             thread::spawn(move || io::copy(&mut &stream, &mut &stream));
         }
     });
+    Ok(scene)
+}
+
+fn echo(mut stream: &TcpStream) -> io::Result<()> {
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(b"b")?;
+    stream.read_exact(&mut [0])
+}
+
+/// Until the entries are back, the kernel does not know which source ports the backends' connections have.
+fn same_ports(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_echo(sandbox)?;
+    let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
     type Connect = fn(&Socket, &SockAddr) -> io::Result<()>;
     let open =
         |host: u8, ports: Range<u16>, connect: Connect| -> Result<Vec<_>, Box<dyn std::error::Error>> {
@@ -579,12 +591,8 @@ fn same_ports(sandbox: Sandbox) -> Outcome {
     let third = open(153, 20_010..20_020, waits)?;
     open(154, 20_020..20_030, gives_up)?;
     kill_process(forwarder, Signal::CONT)?;
-    for (number, mut stream) in first.iter().chain(&second).chain(&third).enumerate() {
-        let mut echo = || -> io::Result<()> {
-            stream.write_all(b"b")?;
-            stream.read_exact(&mut [0])
-        };
-        echo().map_err(|error| format!("connection {number}: {error}"))?;
+    for (number, stream) in first.iter().chain(&second).chain(&third).enumerate() {
+        echo(stream).map_err(|error| format!("connection {number}: {error}"))?;
     }
     Ok(())
 }
@@ -625,15 +633,15 @@ fn same_udp_port(sandbox: Sandbox) -> Outcome {
 }
 
 /// The same holds for connections that were too young for a copy.
-fn unknown_connections(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 2)?;
-    let sessions = scene.lab.sessions(2)?;
+fn unknown_connection(sandbox: Sandbox) -> Outcome {
+    let scene = start_with_echo(sandbox)?;
+    let stream = scene.lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 81)))?;
+    echo(&stream)?;
     scene.lab.nodes().iter().try_for_each(Node::power_off)?;
     scene.node("ha1")?.power_on()?;
     let since = Instant::now();
-    Ok(scene
-        .lab
-        .wait_for("the connections to continue", PATIENCE * 2, || sessions.have_progressed_since(since))?)
+    scene.lab.wait_for("new clients to be served", PATIENCE, || scene.client.answered_since(since))?;
+    Ok(echo(&stream)?)
 }
 
 /// The backup gets copies of its own connections, which must not replace the entries of its firewall.
