@@ -22,7 +22,7 @@ use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
-use super::protocol::{Connection, ForwarderReport, ForwarderState, Message, Missing, Order, Task};
+use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Task};
 use super::reconcile::{ANSWER_TIME, Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, missing_setting};
@@ -67,6 +67,16 @@ pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
 fn write(socket: &OwnedFd, table: Batch) -> io::Result<()> {
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
     send(&table).or_else(|_| send(&table.after_removal()))
+}
+
+/// The changes that add each connection after the removal of the entries with these keys.
+fn replacements(connections: &[Connection], keys: &[fn(&Connection) -> Key]) -> Vec<KernelChange> {
+    let mut changes = Vec::new();
+    for connection in connections {
+        changes.extend(keys.iter().map(|key| KernelChange::Remove(key(connection))));
+        changes.push(KernelChange::Add(*connection));
+    }
+    changes
 }
 
 /// Waits until a socket is readable, for less than a second.
@@ -472,34 +482,43 @@ impl Forwarder {
             !self.is_held_elsewhere(connection)
                 || !*is_local.entry(client).or_insert_with(|| ThisHost.is_local(client))
         });
+        let mut without_port = Vec::new();
         for changes in changes.chunks(MAX_CHANGES) {
-            // Only `EEXIST` matters. With any other refusal the connection has ended meanwhile.
-            let mut refused = request(&self.requests, &conntrack::encode(changes))?.refused;
-            refused.retain(|_, error| *error == libc::EEXIST);
-            if refused.is_empty() {
-                continue;
-            }
-            // The kernel has the entry of an earlier connection, has guessed a backend, or has given the source port to another client.
-            let (mut replacements, owners) = (Vec::new(), self.replica.port_owners());
-            for index in refused.into_keys() {
-                if let Some([add, later @ ..]) = changes.get(index as usize..)
-                    && !later.contains(&KernelChange::Remove(add.key()))
-                {
-                    // Before the rules existed, a backend's packet may have begun an entry, too.
-                    if let KernelChange::Add(connection) = add
-                        && (self.is_held_elsewhere(connection)
-                            || owners.get(&connection.reply_key()) == Some(&connection.key()))
-                    {
-                        replacements.push(KernelChange::Remove(connection.reply_key()));
-                    }
-                    replacements.extend([KernelChange::Remove(add.key()), *add]);
-                }
-            }
-            if !replacements.is_empty() {
-                request(&self.requests, &conntrack::encode(&replacements))?;
-            }
+            // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
+            let replacements = replacements(&self.apply(changes)?, &[Connection::key]);
+            without_port.extend(self.apply(&replacements)?);
+        }
+        if without_port.is_empty() {
+            return Ok(());
+        }
+        // Another client has got the source port. Or a backend's packet has begun an entry, before the rules existed.
+        let owners = self.replica.port_owners();
+        without_port.retain(|connection| {
+            let owner = owners.get(&connection.reply_key());
+            owner == Some(&connection.key())
+                || self.is_held_elsewhere(connection) && self.replica.has(connection)
+        });
+        for connections in without_port.chunks(MAX_CHANGES) {
+            self.apply(&replacements(connections, &[Connection::reply_key, Connection::key]))?;
         }
         Ok(())
+    }
+
+    /// Sends changes to the kernel. Returns the connections that it has not added because another entry is in the way.
+    fn apply(&self, changes: &[KernelChange]) -> io::Result<Vec<Connection>> {
+        if changes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let refused = request(&self.requests, &conntrack::encode(changes))?.refused;
+        // With any other refusal the connection has ended meanwhile.
+        let existing = refused.into_iter().filter(|(_, error)| *error == libc::EEXIST);
+        let connections = existing.filter_map(|(index, _)| match changes.get(index as usize..)? {
+            [KernelChange::Add(connection), later @ ..] => {
+                (!later.contains(&KernelChange::Remove(connection.key()))).then_some(*connection)
+            }
+            _ => None,
+        });
+        Ok(connections.collect())
     }
 
     /// Sends the messages for other nodes, and the state if it has changed.
