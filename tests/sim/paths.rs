@@ -96,6 +96,9 @@ fn with_two_nodes_a_fault_of_the_backup_ends_with_the_vip_on_the_first_holder() 
     let faults = Faults { as_holder: &[1], as_checker: &[1], has_no_ports: true, ..Faults::default() };
     assert_eq!(run(&mut world, faults, 25).0, [0, 1]);
     assert_eq!(run(&mut world, faults, 100).0, [1, 0]);
+    assert_eq!(failure(&world, 0), Some(PathFailure::Unresolved), "no check of the new hold has succeeded");
+    run(&mut world, Faults::default(), 2);
+    assert_eq!(failure(&world, 0), None);
 }
 
 #[test]

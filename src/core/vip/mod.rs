@@ -297,8 +297,10 @@ impl VipInstance {
     }
 
     /// Set if this node has handed the VIP over because it failed the path checks. It then doesn't take the VIP back by itself.
+    /// If it has to hold the VIP again, the failure stays unresolved until a check succeeds.
     pub fn path_failure(&self) -> Option<PathFailure> {
-        self.candidate.path.failure
+        let path = &self.candidate.path;
+        path.failure.or(path.awaits_success.then_some(PathFailure::Unresolved))
     }
 
     /// Whether this node holds the VIP, and all path checks of it fail.

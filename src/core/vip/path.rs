@@ -54,7 +54,7 @@ pub(crate) struct Path {
     /// A check of this node's hold has succeeded.
     has_succeeded: bool,
     /// No check has succeeded since this node's hand-over. Unlike `failure`, this lasts into its next hold.
-    awaits_success: bool,
+    pub(super) awaits_success: bool,
     /// Another node has found a port of this one closed, after the hand-over.
     has_closed_port: bool,
     hand_overs: Vec<Time>,
