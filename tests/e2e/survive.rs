@@ -556,12 +556,12 @@ fn echo(mut stream: &TcpStream) -> io::Result<()> {
 
 /// Until the entries are back, the kernel does not know which source ports the backends' connections have.
 fn same_ports(sandbox: Sandbox) -> Outcome {
+    type Connect = fn(&Socket, &SockAddr) -> io::Result<()>;
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
     let scene = start_with_echo(sandbox)?;
     let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
-    type Connect = fn(&Socket, &SockAddr) -> io::Result<()>;
     let open =
         |host: u8, ports: Range<u16>, connect: Connect| -> Result<Vec<_>, Box<dyn std::error::Error>> {
             let address = Ipv4Addr::new(192, 168, 56, host);

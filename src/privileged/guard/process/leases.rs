@@ -55,8 +55,8 @@ impl Leases {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard).await;
         // Clients that follow an earlier announcement would lose packets.
-        let added = vips.iter().flat_map(|vip| self.addresses(*vip));
-        if let Some(IpAddr::V6(last)) = added.filter(|address| address.is_ipv6()).next_back() {
+        let mut added = vips.iter().flat_map(|vip| self.addresses(*vip));
+        if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
             self.reporter.wait_for(self.kernel.await_local_route(*last)).await;
         }
     }
