@@ -128,25 +128,27 @@ fn abandoned(sandbox: Sandbox) -> Outcome {
         ("GET /api/v1/forecast?vip=vi_1&if=ha1+down", "", 10),
         ("GET /api/v1/events", "", 10),
     ];
-    for (line, body, times) in requests {
+    let abandon = |line: &str, body: &str, yields: usize| -> io::Result<()> {
         let head = "HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json";
         let request = format!("{line} {head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        for attempt in 0..times {
-            let mut client = UnixStream::connect(ha1.machine().run_folder().join("admin.sock"))?;
-            client.write_all(request.as_bytes())?;
-            // The clients leave at different moments of their requests.
-            for _ in 0..attempt % 50 {
-                std::thread::yield_now();
-            }
-        }
+        let mut client = UnixStream::connect(ha1.machine().run_folder().join("admin.sock"))?;
+        client.write_all(request.as_bytes())?;
+        (0..yields).for_each(|_| std::thread::yield_now());
+        Ok(())
+    };
+    for (line, body, times) in requests {
+        // The clients leave at different moments of their requests.
+        (0..times).try_for_each(|attempt| abandon(line, body, attempt % 50))?;
     }
+    // On a busy machine all of them can have left before the daemon reads. Then further ones stay longer.
+    let mut yields = 50;
+    scene.lab.wait_for("an abandoned request to arrive", PATIENCE, || {
+        yields = (yields * 2).min(1_000_000);
+        abandon(requests[0].0, ready, yields).is_ok() && ha1.log_text().contains("operator.said")
+    })?;
     scene.lab.wait_for("a command to work", PATIENCE, || {
         ha1.command().args(["ready", "myweb/web1"]).succeed().is_ok()
     })?;
-    assert!(
-        ha1.command().arg("events").succeed()?.matches("myweb/web1").count() > 1,
-        "no request has arrived"
-    );
     assert_eq!(processes()?, before);
     assert!(!ha1.log_text().contains("panicked"));
     Ok(scene.await_home()?)
