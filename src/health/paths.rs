@@ -28,7 +28,7 @@ const ATTEMPT_TIME: Duration = Duration::from_millis(75);
 const LAST_ATTEMPT_TIME: Duration = Duration::from_millis(400);
 
 /// The source ports of checks that reach a backend from the VIP's address. A forwarded connection keeps its client's port, and
-/// clients use higher ones. A check with the same port would reset such a connection while `conntrack -F` has removed its entry.
+/// clients use higher ones. So a check doesn't take the port of a connection whose entry `conntrack -F` has removed.
 const FIRST_PORT: u16 = 24_576;
 const PORTS: u16 = 4096;
 

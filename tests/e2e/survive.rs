@@ -632,7 +632,7 @@ fn same_udp_port(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-/// The same holds for connections that were too young for a copy.
+/// The kernel guesses the backend, as it does for a connection that was too young for a copy when its holder died.
 fn unknown_connection(sandbox: Sandbox) -> Outcome {
     let scene = start_with_echo(sandbox)?;
     let stream = scene.lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 81)))?;

@@ -446,7 +446,8 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     } else if family == 2 {
         // The datagram has come as far as a client's does on this host. The backend must not get it.
         let check = translated(traffic, traffic.path_check(traffic.packet()));
-        // Linux limits the rate of all codes but one, so the answer begins with that one. Only here it has no MTU.
+        // Linux limits the rate of all codes except "fragmentation needed". So the answer is made with that code, and gets its own
+        // when it leaves. Its MTU is 0, unlike that of a real report.
         let answer = traffic.version.packet(ICMP).bytes_are(Header::Transport, 0, &[UNREACHABLE]);
         let answer = answer.bytes_are(Header::Transport, 1, &[FRAGMENTATION_NEEDED]);
         let answer = answer.bytes_are(Header::Transport, ICMP_MTU, &[0, 0]);

@@ -54,7 +54,7 @@ impl Leases {
     pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard).await;
-        // Clients that follow an earlier announcement would lose packets.
+        // If the VIP were announced before it receives packets, clients would lose their first ones.
         let mut added = vips.iter().flat_map(|vip| self.addresses(*vip));
         if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
             self.reporter.wait_for(self.kernel.await_local_route(*last)).await;
