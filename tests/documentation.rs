@@ -15,20 +15,35 @@ use chinthe_report::status::{
 use chinthe_report::telemetry::{Metrics, MetricsFormat, VOCABULARY};
 
 const README: &str = include_str!("../README.md");
-const GUIDE: &str = include_str!("../config/README.md");
+const REFERENCE: &str = include_str!("../config/guide/reference.md");
 const DASHBOARDS: &str = include_str!("../dashboards/README.md");
 
-/// All documentation, by its path from the top folder.
-const FILES: [(&str, &str); 8] = [
-    ("README.md", README),
-    ("config/README.md", GUIDE),
-    ("dashboards/README.md", DASHBOARDS),
-    ("dashboards/RUNBOOK.md", include_str!("../dashboards/RUNBOOK.md")),
-    ("src/README.md", include_str!("../src/README.md")),
-    ("tests/README.md", include_str!("README.md")),
-    ("tests/bench/proxy/README.md", include_str!("bench/proxy/README.md")),
-    (".github/CONTRIBUTING.md", include_str!("../.github/CONTRIBUTING.md")),
-];
+fn top() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// The text of all Markdown files, by their path from the top folder. Folders of builds and of other programs are left out.
+fn pages() -> BTreeMap<String, String> {
+    let mut pages = BTreeMap::new();
+    let mut folders = vec![top().to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(folder).expect("the folder is readable") {
+            let entry = entry.expect("the folder is readable");
+            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                let is_hidden = name.starts_with('.') && name != ".github";
+                let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
+                if !is_hidden && !is_built && name != "node_modules" {
+                    folders.push(path);
+                }
+            } else if path.extension().is_some_and(|ending| ending == "md") {
+                let name = path.strip_prefix(top()).expect("it is below the top").display().to_string();
+                pages.insert(name, std::fs::read_to_string(&path).expect("the page is text"));
+            }
+        }
+    }
+    pages
+}
 
 /// The code blocks in this language, without their indentation.
 fn blocks(text: &str, language: &str) -> Vec<String> {
@@ -92,7 +107,7 @@ fn the_first_page_is_short_and_begins_with_the_two_commands() {
 #[test]
 fn every_command_in_the_documentation_exists_with_its_options() {
     let mut count = 0;
-    for (path, text) in FILES {
+    for (path, text) in &pages() {
         let blocks = blocks(text, "sh").join("\n");
         let commands = blocks
             .lines()
@@ -118,7 +133,7 @@ fn the_operating_guide_has_the_exit_status_of_every_command() {
     let commands =
         listed.take_while(|line| !line.is_empty()).filter_map(|line| line.split_whitespace().next());
     let commands: BTreeSet<String> = commands.map(|command| format!("chinthe {command}")).collect();
-    assert_eq!(first_column(GUIDE, "| command | exit status"), commands);
+    assert_eq!(first_column(REFERENCE, "| command | exit status"), commands);
 }
 
 #[test]
@@ -133,7 +148,7 @@ fn the_first_page_shows_the_configuration_that_the_import_writes() {
 
 #[test]
 fn the_operating_guide_has_all_options() {
-    assert_generated("config/README.md", GUIDE, "options", &config::reference());
+    assert_generated("config/guide/reference.md", REFERENCE, "options", &config::reference());
 }
 
 #[test]
@@ -223,12 +238,11 @@ fn the_list_of_causes_is_complete() {
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut headings: BTreeMap<PathBuf, String> = BTreeMap::new();
-    for (path, text) in FILES {
+    for (path, text) in &pages() {
         headings.insert(path.into(), text.lines().filter(|line| line.starts_with('#')).map(anchor).collect());
     }
-    for (path, text) in FILES {
+    for (path, text) in &pages() {
         let folder = Path::new(path).parent().expect("a file is in a folder");
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             if link.starts_with("http") {
@@ -236,7 +250,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
             }
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { path.into() } else { normalized(&folder.join(file)) };
-            assert!(top.join(&target).exists(), "{path}: {link}");
+            assert!(top().join(&target).exists(), "{path}: {link}");
             if let (false, Some(known)) = (heading.is_empty(), headings.get(&target)) {
                 assert!(known.contains(&format!("#{heading}\n")), "{path}: {link} has no such heading");
             }

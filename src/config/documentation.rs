@@ -1,4 +1,4 @@
-//! Documentation made from the table of options: `config/example.toml` and the reference in `config/README.md`.
+//! Documentation made from the table of options: `config/example.toml` and the reference in `config/guide/reference.md`.
 
 use super::options::{Absent, Change, Kind, SETTINGS, Setting};
 use super::values::expects;
@@ -29,7 +29,7 @@ pub fn example() -> String {
     out
 }
 
-/// The table of all options in Markdown, for `config/README.md`.
+/// The table of all options in Markdown, for `config/guide/reference.md`.
 pub fn reference() -> String {
     let mut out = String::from("| option | value | default | reload | meaning |\n|---|---|---|---|---|\n");
     for setting in SETTINGS {

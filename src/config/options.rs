@@ -1,4 +1,4 @@
-//! The table of options. The parser, `config/example.toml`, the reference in `config/README.md`, the configuration
+//! The table of options. The parser, `config/example.toml`, `config/guide/reference.md`, the configuration
 //! digest and the report of a reload are all made from it. Code names an option by its constant, a [`Key`].
 
 use std::fmt;
