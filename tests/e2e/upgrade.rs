@@ -352,7 +352,7 @@ fn long_interval(sandbox: Sandbox) -> Outcome {
 fn previous_release(sandbox: Sandbox) -> Outcome {
     let Some(previous) = env::var_os("CHINTHE_PREVIOUS") else {
         println!(
-            "skipped: CHINTHE_PREVIOUS names no program; `tests/run --long` sets it if there is an earlier release tag"
+            "skipped: CHINTHE_PREVIOUS names no program; `tests/run --long` sets it if there is an earlier version"
         );
         return Ok(());
     };
