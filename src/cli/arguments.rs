@@ -12,6 +12,13 @@ const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
 /// Virtual IPs, failover and TCP load balancing in one daemon, in place of keepalived and haproxy
 #[derive(Debug, Parser)]
 #[command(name = "chinthe", version, disable_help_subcommand = true, max_term_width = 80)]
+#[command(after_help = "\
+Examples:
+  chinthe lab --script demo     # a failover on this machine, without root
+  chinthe doctor                # is this host ready?
+  chinthe status                # the whole cluster, and what is wrong
+  chinthe drain --node ha1      # move all VIPs away from a node
+  chinthe drain --help          # more about one command")]
 pub(super) struct Arguments {
     #[command(subcommand)]
     pub(super) command: Command,
@@ -20,28 +27,58 @@ pub(super) struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Run the daemon
-    #[command(
-        after_help = "SIGHUP reloads the configuration. SIGTERM hands the VIPs over and stops the daemon."
-    )]
+    #[command(after_help = "\
+SIGHUP reloads the configuration. SIGTERM hands the VIPs over and stops the daemon.
+
+Examples:
+  chinthe run
+  chinthe run --config ./chinthe.toml --node ha1 --log json")]
     Run(RunArguments),
     /// Check a configuration file, without looking at this host or the secret
+    #[command(after_help = "\
+Exit status: 0 valid, 1 there are mistakes.
+
+Examples:
+  chinthe check /etc/chinthe/chinthe.toml")]
     Check(CheckArguments),
     /// Compare this host and the cluster with the configuration, before the first start or later
     #[command(after_help = "\
 It changes nothing. As root it can check more.
-Exit status: 0 no errors, 1 there are errors.")]
+Exit status: 0 no errors, 1 there are errors.
+
+Examples:
+  sudo chinthe doctor
+  sudo chinthe doctor --config ./chinthe.toml --node ha2")]
     Doctor(DoctorArguments),
     /// Convert configuration files of keepalived and haproxy
     #[command(after_help = "\
 A report on standard error lists all lines that were repaired or left out.
-Exit status: 0 everything was converted, 1 parts were left out, 2 nothing was written.")]
+Exit status: 0 everything was converted, 1 parts were left out, 2 nothing was written.
+
+Examples:
+  chinthe import --keepalived ha1.conf ha2.conf --output chinthe.toml
+  chinthe import --keepalived keepalived.conf --haproxy haproxy.cfg")]
     Import(ImportArguments),
     /// Take a VIP over from running keepalived nodes
+    #[command(after_help = "\
+Examples:
+  chinthe adopt vi_1            # this node takes the VIP
+  chinthe adopt vi_1 --undo     # keepalived gets it back")]
     Adopt(super::adopt::AdoptArguments),
     /// Run a test cluster on this machine, without root
+    #[command(after_help = "\
+Examples:
+  chinthe lab --script demo             # watch two failovers
+  chinthe lab --nodes 3 --backends 4    # type commands; `quit` ends it")]
     Lab(LabArguments),
     /// Show nodes, VIPs, backends, overrides and problems
-    #[command(after_help = "Exit status: 0 no problems, 1 no answer, 3 there are problems.")]
+    #[command(after_help = "\
+Exit status: 0 no problems, 1 no answer, 3 there are problems.
+
+Examples:
+  chinthe status
+  chinthe status --watch
+  chinthe status --json --admin http://192.168.56.22:7781")]
     Status(StatusArguments),
     /// Show for each node why it holds a VIP or doesn't
     #[command(after_help = "\
@@ -56,6 +93,10 @@ Examples:
   chinthe explain vi_1 --if \"myweb fails on ha1 and chk_disk fails on ha2\"")]
     Explain(ExplainArguments),
     /// Show the latest events of a node
+    #[command(after_help = "\
+Examples:
+  chinthe events --follow
+  chinthe events --since 1h --json")]
     Events(EventsArguments),
     /// Send no new connections to a backend, or move all VIPs away from a node
     #[command(after_help = "\
@@ -110,30 +151,48 @@ Examples:
     )]
     Move(MoveArguments),
     /// Apply the configuration file again, without closing connections
+    #[command(after_help = "\
+It copies no file: each node reads its own. If a file has mistakes, nothing changes.
+
+Examples:
+  chinthe reload                # this node
+  chinthe reload --cluster      # all nodes, or none")]
     Reload(ReloadArguments),
     /// Switch to the installed program, without closing connections or moving VIPs
+    #[command(after_help = "\
+Install the new program in the place of the old one first. Upgrade one node after the other.
+
+Examples:
+  sudo install -m 755 chinthe /usr/local/bin/ && sudo chinthe upgrade")]
     Upgrade(UpgradeArguments),
     /// Print a new secret for the nodes of a cluster, or change to it
+    #[command(after_help = "\
+Examples:
+  (umask 077; chinthe secret > new.secret)    # once
+  chinthe secret rotate new.secret            # on all nodes, to change to it")]
     Secret {
         #[command(subcommand)]
         command: Option<SecretCommand>,
     },
     /// Print a scrape configuration for Prometheus that finds all nodes
     #[command(after_help = "\
-The nodes need `admin.node_port` in their configuration. Add the output to the configuration of Prometheus:
+The nodes need `admin.node_port` in their configuration. Add the output to the configuration of Prometheus.
+
+Examples:
   chinthe prometheus-config >> prometheus.yml")]
     PrometheusConfig(PrometheusArguments),
     /// Print the completions for a shell
     #[command(after_help = "\
-Example:
-  source <(chinthe completions bash)")]
+Examples:
+  source <(chinthe completions bash)
+  chinthe completions fish > ~/.config/fish/completions/chinthe.fish")]
     Completions {
         /// The shell
         shell: clap_complete::Shell,
     },
     /// Write the manual pages into a folder
     #[command(after_help = "\
-Example:
+Examples:
   chinthe man /usr/local/share/man")]
     Man {
         /// The folder in which `man1` and `man5` are created
@@ -142,7 +201,10 @@ Example:
     /// Print the JSON schema of the configuration file, for editors
     #[command(after_help = "\
 Save it as chinthe.schema.json, and begin the configuration file with this line:
-  #:schema ./chinthe.schema.json")]
+  #:schema ./chinthe.schema.json
+
+Examples:
+  chinthe schema > chinthe.schema.json")]
     Schema,
     /// The process that does what `run` is for, without privileges. The launcher starts it.
     #[command(hide = true)]
@@ -346,7 +408,11 @@ pub(super) enum SecretCommand {
     /// Change the cluster's secret without an interruption
     #[command(after_help = "\
 Start it on all nodes with the same secret. Each waits for the others.
-After an interruption, start it again.")]
+After an interruption, start it again.
+
+Examples:
+  chinthe secret rotate /root/new.secret
+  ssh ha1 chinthe secret rotate - < new.secret")]
     Rotate(RotateArguments),
 }
 

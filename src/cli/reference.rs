@@ -5,12 +5,43 @@ use std::{fs, io};
 
 use clap::{Command, CommandFactory};
 use clap_complete::Shell;
+use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 
 use super::arguments::Arguments;
 use super::output::print;
 use chinthe_config::options::{Absent, Kind, SETTINGS};
 use chinthe_config::{self as config, ErrorReport, Failure};
+
+const EXAMPLE_FILE: &str = r#"# Two nodes share a VIP, and pass its clients on to two web servers.
+[cluster]
+name = "myweb"
+seeds = ["192.168.56.21", "192.168.56.22"]
+
+[cluster.nodes]
+ha1 = "192.168.56.21"
+ha2 = "192.168.56.22"
+
+[[vip]]
+name = "vi_1"
+address = "192.168.56.69"
+interface = "eth1"
+priority = { ha1 = 101, ha2 = 100 }
+track = [{ service = "myweb", weight = 2 }]
+
+[[service]]
+name = "myweb"
+listen = ["0.0.0.0:80"]
+check = { type = "http", path = "/healthz" }
+
+[[service.backend]]
+name = "web1"
+address = "192.168.56.11:80"
+
+[[service.backend]]
+name = "web2"
+address = "192.168.56.12:80"
+"#;
 
 pub(super) fn print_completions(shell: Shell) -> Result<(), ErrorReport> {
     // The library would also offer the hidden commands.
@@ -43,9 +74,46 @@ fn write_pages(folder: &Path) -> io::Result<()> {
     let (commands, files) = (folder.join("man1"), folder.join("man5"));
     fs::create_dir_all(&commands)?;
     fs::create_dir_all(&files)?;
-    let command = Arguments::command().after_help("chinthe.toml(5) describes the configuration file.");
-    clap_mangen::generate_to(command, commands)?;
+    let mut program = Arguments::command();
+    program.build();
+    write_command_pages(&program, &commands)?;
     fs::write(files.join("chinthe.toml.5"), configuration_page())
+}
+
+/// Writes the pages of a command and of those below it. The end of its help becomes the description and the examples.
+fn write_command_pages(command: &Command, folder: &Path) -> io::Result<()> {
+    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
+        write_command_pages(below, folder)?;
+    }
+    let [about, help] = [command.get_about(), command.get_after_help()]
+        .map(|text| text.map(ToString::to_string).unwrap_or_default());
+    let (details, examples) = help.split_once("Examples:\n").unwrap_or((&help, ""));
+    // Each line of the help is a paragraph, or an indented item below one.
+    let lines = details.lines().filter(|line| !line.is_empty());
+    let details: String =
+        lines.map(|line| format!("{}{line}", if line.starts_with(' ') { "\n" } else { "\n\n" })).collect();
+    let start = Man::new(command.clone().long_about(format!("{about}.{details}")).after_help(None))
+        .source(concat!("chinthe ", env!("CARGO_PKG_VERSION")));
+    let mut end = Roff::new();
+    add_examples(&mut end, examples);
+    end.control("SH", ["SEE ALSO"]).text([
+        bold("chinthe"),
+        roman("(1), "),
+        bold("chinthe.toml"),
+        roman("(5)"),
+    ]);
+    let mut file = fs::File::create(folder.join(start.get_filename()))?;
+    start.render(&mut file)?;
+    end.to_writer(&mut file)
+}
+
+fn add_examples(page: &mut Roff, examples: &str) {
+    // Between `nf` and `fi` the lines stay as they are.
+    page.control("SH", ["EXAMPLES"]).control("nf", []);
+    for line in examples.lines() {
+        page.text([roman(line.strip_prefix("  ").unwrap_or(line))]);
+    }
+    page.control("fi", []);
 }
 
 fn configuration_page() -> String {
@@ -73,6 +141,7 @@ fn configuration_page() -> String {
         };
         page.text([roman(setting.meaning)]);
     }
+    add_examples(&mut page, EXAMPLE_FILE);
     page.control("SH", ["SEE ALSO"]).text([bold("chinthe"), roman("(1)")]);
     page.render()
 }
