@@ -173,7 +173,7 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
 }
 
 fn check_fence(case: &Case) -> Finding {
-    let hint = "without it a VIP can answer for up to 3.25 s after daemon and guard were killed together";
+    let hint = "without it a VIP can answer for some seconds after daemon and guard were killed together";
     if let Some(vip) = case.status.as_ref().and_then(|status| status.vips.first()) {
         return match (vip.fence, &vip.fence_missing) {
             (Fence::On, _) => Finding::ok("the fence is on"),
