@@ -1,12 +1,16 @@
 //! The Markdown files: every command, configuration and link in them works, and their generated tables are up to date.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
-use std::process::{Command, Stdio};
+mod markdown;
 
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use strum::VariantArray;
 
-use chinthe_config as config;
+use chinthe_config::{self as config, options::SETTINGS};
 use chinthe_core::Cause;
 use chinthe_report::status::{
     Backend, BackendTraffic, Check, DaemonCounters, Member, MemberState, ProblemKind, Service,
@@ -14,51 +18,13 @@ use chinthe_report::status::{
 };
 use chinthe_report::telemetry::{Metrics, MetricsFormat, VOCABULARY};
 
+use self::markdown::{Page, shell};
+
 const README: &str = include_str!("../README.md");
 const REFERENCE: &str = include_str!("../config/guide/reference.md");
 const DASHBOARDS: &str = include_str!("../dashboards/README.md");
 
-fn top() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// The text of all Markdown files, by their path from the top folder. Folders of builds and of other programs are left out.
-fn pages() -> BTreeMap<String, String> {
-    let mut pages = BTreeMap::new();
-    let mut folders = vec![top().to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).expect("the folder is readable") {
-            let entry = entry.expect("the folder is readable");
-            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                let is_hidden = name.starts_with('.') && name != ".github";
-                let is_built = name == "target" || path.join("CACHEDIR.TAG").exists();
-                if !is_hidden && !is_built && name != "node_modules" {
-                    folders.push(path);
-                }
-            } else if path.extension().is_some_and(|ending| ending == "md") {
-                let name = path.strip_prefix(top()).expect("it is below the top").display().to_string();
-                pages.insert(name, std::fs::read_to_string(&path).expect("the page is text"));
-            }
-        }
-    }
-    pages
-}
-
-/// The code blocks in this language, without their indentation.
-fn blocks(text: &str, language: &str) -> Vec<String> {
-    let mut blocks = Vec::new();
-    let mut lines = text.lines();
-    while let Some(line) = lines.next() {
-        if let Some(found) = line.trim_start().strip_prefix("```") {
-            let block: Vec<&str> = lines.by_ref().map(str::trim).take_while(|line| *line != "```").collect();
-            if found == language {
-                blocks.push(block.join("\n"));
-            }
-        }
-    }
-    blocks
-}
+const SHELLS: [&str; 3] = ["sh", "bash", "shell"];
 
 /// The first cells of the table with this header, without quotes.
 fn first_column(text: &str, header: &str) -> BTreeSet<String> {
@@ -70,15 +36,52 @@ fn first_column(text: &str, header: &str) -> BTreeSet<String> {
     cells
 }
 
-fn help(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_chinthe"))
-        .args(arguments)
-        .arg("--help")
-        .stdin(Stdio::null())
-        .output()
-        .expect("the program starts");
-    assert!(output.status.success(), "`chinthe {}` doesn't exist", arguments.join(" "));
-    String::from_utf8(output.stdout).expect("help is text")
+/// The program and all commands that its help lists, each with the words that call it.
+fn public_commands() -> Vec<(Vec<String>, clap::Command)> {
+    fn collect(before: &[String], command: &clap::Command) -> Vec<(Vec<String>, clap::Command)> {
+        let words = [before, &[command.get_name().to_owned()]].concat();
+        let public = command.get_subcommands().filter(|below| !below.is_hide_set());
+        let below = public.flat_map(|below| collect(&words, below));
+        [(words.clone(), command.clone())].into_iter().chain(below).collect()
+    }
+    collect(&[], &chinthe::cli::definition())
+}
+
+/// The arguments of chinthe in a command, also behind programs such as `docker exec NAME`.
+fn chinthe_arguments(words: &[String]) -> Option<&[String]> {
+    let is_chinthe = |word: &str| word == "chinthe" || word.ends_with("/chinthe");
+    if is_chinthe(&words[0]) {
+        return Some(&words[1..]);
+    }
+    if words.starts_with(&["cargo", "run"].map(String::from)) {
+        return words.splitn(2, |word| word == "--").nth(1);
+    }
+    let at = words.windows(2).position(|pair| {
+        is_chinthe(&pair[0]) && chinthe::cli::definition().find_subcommand(&pair[1]).is_some()
+    })?;
+    Some(&words[at + 1..])
+}
+
+/// Gives the arguments to the program's own parser. A sentence may name a command or an option without the values that it needs.
+fn parse(arguments: &[String], is_in_sentence: bool) -> Result<(), String> {
+    let words = std::iter::once("chinthe").chain(arguments.iter().map(String::as_str));
+    let Err(error) = chinthe::cli::definition().try_get_matches_from(words) else { return Ok(()) };
+    let lacks_value = error.get(ContextKind::InvalidValue) == Some(&ContextValue::String(String::new()));
+    match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ok(()),
+        ErrorKind::MissingRequiredArgument if is_in_sentence => Ok(()),
+        _ if is_in_sentence && (lacks_value || arguments.is_empty()) => Ok(()),
+        _ => Err(format!("`chinthe {}`: {error}", arguments.join(" "))),
+    }
+}
+
+/// Fails with the mistakes that `find` returns for all pages.
+fn assert_no_mistakes(mut find: impl FnMut(&Page) -> Vec<String>) {
+    let mut mistakes = String::new();
+    for page in Page::all() {
+        mistakes.extend(find(&page).iter().map(|mistake| format!("\n{}: {mistake}", page.path.display())));
+    }
+    assert!(mistakes.is_empty(), "{mistakes}");
 }
 
 /// Compares the generated part `name` of a file. If it is out of date, writes the new file beside the build.
@@ -90,7 +93,7 @@ fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
     if text[start..stop] != *expected {
         let fresh = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(path.replace('/', "-"));
         let new = format!("{}{expected}{}", &text[..start], &text[stop..]);
-        std::fs::write(&fresh, new).expect("the build's folder is writable");
+        fs::write(&fresh, new).expect("the build's folder is writable");
         panic!("the {name} in {path} are out of date: cp {} {path}", fresh.display());
     }
 }
@@ -105,40 +108,100 @@ fn the_first_page_is_short_and_begins_with_the_two_commands() {
 }
 
 #[test]
-fn every_command_in_the_documentation_exists_with_its_options() {
+fn the_parser_accepts_every_command_of_chinthe_in_the_documentation() {
     let mut count = 0;
-    for (path, text) in &pages() {
-        let blocks = blocks(text, "sh").join("\n");
-        let commands = blocks
-            .lines()
-            .filter_map(|line| line.strip_prefix("chinthe ").or_else(|| line.strip_prefix("cargo run -- ")));
-        for command in commands {
-            let words: Vec<&str> = command.split_whitespace().take_while(|word| *word != "#").collect();
-            let help = help(&words[..1]);
-            for option in words.iter().filter(|word| word.starts_with("--")) {
-                assert!(help.contains(option), "{path}: `chinthe {command}`: no `{option}`");
+    assert_no_mistakes(|page| {
+        let outputs = page.blocks(&["text", "console"]).into_iter().flat_map(str::lines);
+        let prompts = outputs.filter_map(|line| line.strip_prefix("$ "));
+        let scripts =
+            page.blocks(&SHELLS).into_iter().chain(prompts).map(|script| (script.to_owned(), false));
+        let mut mistakes = Vec::new();
+        for (script, is_in_sentence) in scripts.chain(page.inline_code().map(|code| (code, true))) {
+            for words in shell::commands(&script.replace('…', "")) {
+                if let Some(arguments) = chinthe_arguments(&words) {
+                    count += 1;
+                    mistakes.extend(parse(arguments, is_in_sentence).err());
+                }
             }
-            count += 1;
+        }
+        mistakes
+    });
+    assert!(count > 100, "only {count} found");
+}
+
+#[test]
+fn every_block_of_commands_is_a_valid_script_and_its_programs_from_this_repository_exist() {
+    assert_no_mistakes(|page| {
+        let mut mistakes = Vec::new();
+        for script in page.blocks(&SHELLS) {
+            let syntax = Command::new("bash").args(["-n", "-c", script]).output().expect("bash starts");
+            if !syntax.status.success() {
+                mistakes.push(String::from_utf8_lossy(&syntax.stderr).into_owned());
+            }
+            for words in shell::commands(script) {
+                let program = Path::new(&words[0]);
+                let is_ours = [".ci", "config", "tests"].iter().any(|folder| program.starts_with(folder));
+                if is_ours && !program.exists() {
+                    mistakes.push(format!("there is no `{}`", words[0]));
+                }
+            }
+        }
+        mistakes
+    });
+}
+
+#[test]
+fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
+    assert_no_mistakes(|page| {
+        let mut mistakes = Vec::new();
+        for text in page.blocks(&["toml"]) {
+            if text.contains("[cluster]") && text.contains("\nseeds = ") {
+                mistakes.extend(config::parse(text, "block").err().map(|errors| format!("{errors:?}")));
+                continue;
+            }
+            // The keys below `[cluster.nodes]` are names of nodes.
+            let lines = text.lines().take_while(|line| !line.starts_with("[cluster.nodes]"));
+            let keys = lines.filter_map(|line| Some(line.split_once(" = ")?.0));
+            let keys = keys.filter(|key| key.chars().all(|c| c.is_alphanumeric() || c == '_'));
+            let unknown = keys.filter(|key| !SETTINGS.iter().any(|setting| setting.key() == *key));
+            mistakes.extend(unknown.map(|key| format!("there is no option `{key}`")));
+        }
+        mistakes
+    });
+}
+
+#[test]
+fn every_manual_page_has_examples_that_the_parser_accepts() {
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("manual");
+    let written = Command::new(env!("CARGO_BIN_EXE_chinthe")).arg("man").arg(&folder).status();
+    assert!(written.expect("the program starts").success());
+    let examples = |file: &str| {
+        let page = fs::read_to_string(folder.join(file)).expect("the page exists");
+        let section = page.split_once(".SH EXAMPLES\n.nf\n").and_then(|(_, rest)| rest.split_once(".fi\n"));
+        let (section, _) = section.unwrap_or_else(|| panic!("{file} has no examples"));
+        section.replace("\\-", "-").replace("\\*(Aq", "'").replace("\\\\", "\\")
+    };
+    for (words, _) in public_commands() {
+        let commands = shell::commands(&examples(&format!("man1/{}.1", words.join("-"))));
+        assert!(commands.iter().any(|command| command.starts_with(&words)), "{words:?}: {commands:?}");
+        for arguments in commands.iter().filter_map(|command| chinthe_arguments(command)) {
+            assert_eq!(parse(arguments, false), Ok(()));
         }
     }
-    assert!(count > 20, "only {count} found");
+    config::parse(&examples("man5/chinthe.toml.5"), "example").expect("the example is valid");
 }
 
 #[test]
 fn the_operating_guide_has_the_exit_status_of_every_command() {
-    let help = help(&[]);
-    let listed = help.lines().skip_while(|line| !line.starts_with("Commands:")).skip(1);
-    // A long description continues in lines with more indentation.
-    let listed = listed.filter(|line| !line.starts_with("   "));
-    let commands =
-        listed.take_while(|line| !line.is_empty()).filter_map(|line| line.split_whitespace().next());
-    let commands: BTreeSet<String> = commands.map(|command| format!("chinthe {command}")).collect();
+    let commands = public_commands().into_iter().filter(|(words, _)| words.len() == 2);
+    let commands: BTreeSet<String> = commands.map(|(words, _)| words.join(" ")).collect();
     assert_eq!(first_column(REFERENCE, "| command | exit status"), commands);
 }
 
 #[test]
 fn the_first_page_shows_the_configuration_that_the_import_writes() {
-    let [shown] = &blocks(README, "toml")[..] else { panic!("the first page has one configuration") };
+    let page = Page::new(Path::new("README.md"), README);
+    let [shown] = page.blocks(&["toml"])[..] else { panic!("the first page has one configuration") };
     let digest = |text: &str| {
         let (config, _) = config::parse(text, "it").expect("the configuration is valid");
         config::digest(&config)
@@ -153,6 +216,15 @@ fn the_operating_guide_has_all_options() {
 
 #[test]
 fn the_list_of_metrics_is_complete() {
+    let scrape = example_scrape();
+    let rows = metrics(&scrape).into_iter();
+    let rows = rows.map(|(name, help, labels)| format!("| `{name}` | {} | {help} |\n", labels.join(", ")));
+    let table = format!("| metric | labels | meaning |\n|---|---|---|\n{}", rows.collect::<String>());
+    assert_generated("dashboards/README.md", DASHBOARDS, "metrics", &table);
+}
+
+/// A scrape with a series of each metric.
+fn example_scrape() -> String {
     let text = "[cluster]\nname = 'a'\nseeds = []\n\
         [[vip]]\nname = 'b'\naddress = '192.0.2.1'\ninterface = 'eth1'\n\
         [[service]]\nname = 'c'\nlisten = ['*:80']\n[[service.backend]]\nname = 'd'\naddress = '192.0.2.2:80'\n";
@@ -185,12 +257,11 @@ fn the_list_of_metrics_is_complete() {
         daemon: DaemonCounters { admin_requests: vec![("/", 200, 0)], ..DaemonCounters::default() },
         ..Status::default()
     };
-    let scrape = Metrics::new(&config, "").render(MetricsFormat::Text, &status);
-    assert_generated("dashboards/README.md", DASHBOARDS, "metrics", &metrics_table(&scrape));
+    Metrics::new(&config, "").render(MetricsFormat::Text, &status)
 }
 
-/// A table of the metrics in a scrape: name, labels and help.
-fn metrics_table(scrape: &str) -> String {
+/// The metrics in a scrape: name, help and labels.
+fn metrics(scrape: &str) -> Vec<(&str, &str, Vec<&str>)> {
     let mut metrics: Vec<(&str, &str, Vec<&str>)> = Vec::new();
     for line in scrape.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|rest| rest.split_once(' ')) {
@@ -204,9 +275,7 @@ fn metrics_table(scrape: &str) -> String {
             }
         }
     }
-    let rows =
-        metrics.iter().map(|(name, help, labels)| format!("| `{name}` | {} | {help} |\n", labels.join(", ")));
-    format!("| metric | labels | meaning |\n|---|---|---|\n{}", rows.collect::<String>())
+    metrics
 }
 
 #[test]
@@ -238,42 +307,28 @@ fn the_list_of_causes_is_complete() {
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let mut headings: BTreeMap<PathBuf, String> = BTreeMap::new();
-    for (path, text) in &pages() {
-        headings.insert(path.into(), text.lines().filter(|line| line.starts_with('#')).map(anchor).collect());
-    }
-    for (path, text) in &pages() {
-        let folder = Path::new(path).parent().expect("a file is in a folder");
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            if link.starts_with("http") {
-                continue;
-            }
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.into() } else { normalized(&folder.join(file)) };
-            assert!(top().join(&target).exists(), "{path}: {link}");
-            if let (false, Some(known)) = (heading.is_empty(), headings.get(&target)) {
-                assert!(known.contains(&format!("#{heading}\n")), "{path}: {link} has no such heading");
-            }
-        }
-    }
+    let pages = Page::all();
+    assert_no_mistakes(|page| {
+        let is_valid = |link: &str| {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.path.clone() } else { page.path.with_file_name(file) };
+            // GitHub shows the README.md of a folder.
+            let shown = if target.is_dir() { target.join("README.md") } else { target.clone() };
+            let shown = shown.canonicalize().ok();
+            let mut same = pages.iter().filter(|other| other.path.canonicalize().ok() == shown);
+            target.exists() && (anchor.is_empty() || same.any(|other| other.anchors().contains(anchor)))
+        };
+        let links = page.links().into_iter().filter(|link| !link.contains("://"));
+        links.filter(|link| !is_valid(link)).map(|link| format!("{link} leads nowhere")).collect()
+    });
 }
 
-/// The anchor of a heading, as GitHub makes it.
-fn anchor(heading: &str) -> String {
-    let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    let text: String = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect();
-    format!("#{text}\n")
-}
-
-/// A path without `..`.
-fn normalized(path: &Path) -> PathBuf {
-    let mut normalized = PathBuf::new();
-    for part in path.components() {
-        if part == Component::ParentDir {
-            normalized.pop();
-        } else {
-            normalized.push(part);
-        }
-    }
-    normalized
+#[test]
+fn the_index_links_every_page_of_the_operating_guide() {
+    let links = Page::new(Path::new("config/README.md"), include_str!("../config/README.md")).links();
+    assert_no_mistakes(|page| {
+        let Ok(name) = page.path.strip_prefix("config") else { return Vec::new() };
+        let is_missing = name.starts_with("guide") && !links.iter().any(|link| Path::new(link) == name);
+        Vec::from_iter(is_missing.then(|| "config/README.md has no link to it".to_owned()))
+    });
 }

@@ -20,7 +20,7 @@ mod vip_move;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
 use self::arguments::{Arguments, Command, LabArguments, RunArguments, SecretCommand};
 use self::output::{FAILED, fail};
@@ -50,6 +50,11 @@ pub fn main() -> ExitCode {
         }
     };
     run(arguments.command).unwrap_or_else(|report| fail(FAILED, report))
+}
+
+/// The commands with their options and help texts. The tests compare the documentation with them.
+pub fn definition() -> clap::Command {
+    Arguments::command()
 }
 
 /// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static program. Since glibc 2.34, files
