@@ -37,6 +37,7 @@ mod schema;
 pub mod secret;
 mod services;
 mod shared_ports;
+mod spreading;
 mod steps;
 mod syntax;
 mod values;
@@ -65,11 +66,12 @@ pub use secret::{SECRET_FILE_VARIABLE, Secret, new_secret, next_secret_path, rea
 pub use secret::{read_secret_from, read_secrets};
 pub use services::{Balance, ConnectionLog, Forward, ProxyHeader, Service, Timeouts, Transport};
 pub use shared_ports::{MAX_SHARED_PORTS, SharedPort};
+pub use spreading::{MAX_SPREAD_PORTS, SpreadPorts, TUNNEL};
 pub use steps::{Expect, Expected, Step};
 pub use values::{duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen};
 pub use vips::{Notify, Track, Vip, VipAddress};
 pub use vrrp::Vrrp;
-pub use words::{Facility, MysqlLogin};
+pub use words::{Active, Announce, Facility, MysqlLogin};
 
 /// The priority of the node whose own address the VIP is (VRRP's address owner).
 pub const ADDRESS_OWNER: u8 = 255;

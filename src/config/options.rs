@@ -15,7 +15,8 @@ use ipnet::IpNet;
 use super::ports::Ports;
 use super::routes::Destination;
 use super::words::{
-    CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn, QuorumKind, VrrpMode, Word,
+    Active, Announce, CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn, QuorumKind,
+    VrrpMode, Word,
 };
 use super::{
     Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport, VipAddress,
@@ -345,8 +346,12 @@ settings! {
         "The address. The prefix length of its subnet is optional.";
     VIP_ADDRESSES: Vec<VipAddress> = "vip.addresses", Kind::NonEmpty(&Kind::VipAddress), Commented("[\"192.168.56.69/24\", \"192.168.56.70/24\"]"), Reload,
         "Instead of `address`: several addresses that always move together.";
-    VIP_INTERFACE: PerNode<String> = "vip.interface", Kind::PerNode(&Kind::Interface), Required("\"eth1\""), Reload,
-        "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }.";
+    VIP_INTERFACE: PerNode<String> = "vip.interface", Kind::PerNode(&Kind::Interface), Optional("\"eth1\""), Reload,
+        "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }. Required unless `announce` is route.";
+    VIP_ACTIVE: Active = "vip.active", Kind::Word(Active::WORDS, &[]), Default("\"holder\""), Reload,
+        "Which nodes serve clients. holder: the node that holds the virtual IP. all: each node that could hold it gets an equal share of the new connections.";
+    VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS, &[]), Default("\"arp\""), Reload,
+        "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: a node that serves it has it on the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
     VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,

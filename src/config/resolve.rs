@@ -14,6 +14,7 @@ use super::options::{self as key, Key};
 use super::report::{Findings, shown};
 use super::services::{check_forwarding, enabled_services, service, unique_listeners};
 use super::shared_ports::share_ports;
+use super::spreading::resolve_spreading;
 use super::vips::vips;
 use super::words::QuorumKind;
 use super::{Cluster, Config, MAX_NODES, Metrics, Proxy, Quorum};
@@ -32,7 +33,8 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
             disabled_services.push(service.name);
         }
     }
-    let vips = vips(file, findings);
+    let mut vips = vips(file, findings);
+    resolve_spreading(&mut vips, &services, file, findings);
     unique_names("check", file.sections(key::CHECK), key::CHECK_NAME, findings);
     unique_names("vip", file.sections(key::VIP), key::VIP_NAME, findings);
     unique_names("service", file.sections(key::SERVICE), key::SERVICE_NAME, findings);

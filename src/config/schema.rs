@@ -20,7 +20,13 @@ fn table(path: &str) -> Value {
         settings().map(|setting| (setting.key().into(), option(setting))).collect();
     let required = settings().filter(|setting| matches!(setting.absent, Absent::Required(_)));
     let required: Vec<&str> = required.map(Setting::key).collect();
-    json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false })
+    let mut table = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
+    if path == "vip" {
+        let has_route =
+            json!({ "properties": { "announce": { "const": "route" } }, "required": ["announce"] });
+        table["anyOf"] = json!([{ "required": ["interface"] }, has_route]);
+    }
+    table
 }
 
 fn option(setting: &Setting) -> Value {

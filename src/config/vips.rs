@@ -14,8 +14,8 @@ use super::resolve::Unique;
 use super::routes::{Route, not_too_many_routes, routes};
 use super::services::enabled_services;
 use super::vrrp::vrrp;
-use super::words::QuorumKind;
-use super::{ADDRESS_OWNER, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, Vrrp};
+use super::words::{Active, Announce, QuorumKind};
+use super::{ADDRESS_OWNER, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, TUNNEL, Vrrp};
 
 /// `[[vip]]`: one or more addresses that move together.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +26,14 @@ pub struct Vip {
     pub name: String,
     /// At least one.
     pub addresses: Vec<VipAddress>,
-    /// The network interface.
+    /// The network interface; [`TUNNEL`] for a route.
     pub interface: PerNode<String>,
+    /// Which nodes serve clients.
+    pub active: Active,
+    /// How clients find it.
+    pub announce: Announce,
+    /// With [`Active::All`]: whether a node checks that the holder's packets arrive.
+    pub checks_spreading: bool,
     /// The base priority: 1 to 254, or 255 for the address owner.
     pub priority: PerNode<u8>,
     /// How often each node sends its state.
@@ -84,6 +90,9 @@ impl Vip {
             track: track.collect(),
             leader: self.leader.as_deref().map(vip_id),
             has_notify: !self.notify.is_empty(),
+            is_all_active: self.active == Active::All,
+            checks_spreading: self.checks_spreading,
+            is_routed: self.announce == Announce::Route,
         }
     }
 }
@@ -160,7 +169,10 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         id: vip_id(&name),
         name,
         addresses: vip_addresses(section, findings),
-        interface: section.get(key::VIP_INTERFACE),
+        interface: interface(section, findings),
+        active: section.get(key::VIP_ACTIVE),
+        announce: section.get(key::VIP_ANNOUNCE),
+        checks_spreading: false,
         priority: section.get(key::VIP_PRIORITY),
         advertisement_interval: section.get(key::VIP_ADVERTISEMENT_INTERVAL),
         preempt: section.get(key::VIP_PREEMPT),
@@ -182,6 +194,22 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         },
         vrrp: vrrp(section, findings),
     }
+}
+
+fn interface(section: &Section, findings: &mut Findings<'_>) -> PerNode<String> {
+    let is_given = section.mentions(key::VIP_INTERFACE);
+    if section.get(key::VIP_ANNOUNCE) == Announce::Arp {
+        if !is_given {
+            let hint = "for example `interface = \"eth1\"`";
+            findings.absence(&section.span, "missing `interface` in `vip`", hint);
+        }
+        return section.get(key::VIP_INTERFACE);
+    }
+    if is_given {
+        let message = format!("`interface` has no effect: with `announce = \"route\"` it is {TUNNEL}");
+        findings.lint(&section.span_of(key::VIP_INTERFACE), message, "remove it");
+    }
+    PerNode::all(TUNNEL.into())
 }
 
 fn vip_addresses(section: &Section, findings: &mut Findings<'_>) -> Vec<VipAddress> {

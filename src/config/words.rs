@@ -37,6 +37,8 @@ words! {
     Access: "metrics" => Metrics, "read" => Read, "write" => Write;
     Detail: "full" => Full, "holder" => Holder, "aggregate" => Aggregate;
     Placement: "address" => Address, "spread" => Spread;
+    Active: "holder" => Holder, "all" => All;
+    Announce: "arp" => Arp, "route" => Route;
     ProbeMethod: "address" => Arp, "none" => Timeout;
     VrrpMode: "multicast" => Multicast, "unicast" => Unicast;
     Transport: "tcp" => Tcp, "udp" => Udp;
@@ -57,6 +59,24 @@ words! {
 pub enum QuorumKind {
     None,
     Majority,
+}
+
+/// `vip.active`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Active {
+    /// The holder serves all clients.
+    Holder,
+    /// Each node that could hold the VIP serves a share of the clients.
+    All,
+}
+
+/// `vip.announce`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Announce {
+    /// The holder answers ARP and neighbour discovery.
+    Arp,
+    /// A routing daemon announces the addresses of the interface [`TUNNEL`](super::TUNNEL).
+    Route,
 }
 
 /// `vip.vrrp.mode`

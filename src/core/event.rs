@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::connections::Transfers;
-use super::guard::ProbeTarget;
+use super::guard::{ProbeTarget, Ring};
 use super::ids::{BackendId, CheckId, MemberId, ServiceId, VipId};
 use super::message::{Advertisement, Holder, Incarnation, Mac, Message, Resignation};
 use super::overrides::{Override, OverrideTarget};
@@ -57,6 +57,8 @@ pub enum Input {
     Listening { service: ServiceId, listening: bool },
     /// Whether clients are still connected to a VIP through this node, although another one holds it.
     Draining { vip: VipId, draining: bool },
+    /// Whether the packets that the holder of a VIP spreads arrive on this node.
+    Reached { vip: VipId, is_reached: bool },
     /// The number of open client connections of a service on this node.
     Connections { service: ServiceId, active: u64 },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
@@ -162,9 +164,15 @@ pub enum Output {
     /// The guard should remove a VIP's addresses.
     Release {
         vip: VipId,
-        /// Another node takes the VIP at once, and this one works. So open connections can continue here.
+        /// Another node takes the VIP at once and this one works, or all nodes serve it. So connections can continue here.
         planned: bool,
     },
+    /// This node has another place in the ring of a VIP.
+    Ring { vip: VipId, ring: Ring },
+    /// The guard needs the new [`shares`](crate::VipInstance::shares) of a VIP.
+    SharesChanged { vip: VipId },
+    /// The guard should announce the route to a VIP until this time, also without a hold. Repeated as long as this node serves it.
+    Route { vip: VipId, until: Option<Time> },
     /// The guard should announce a VIP (gratuitous ARP, unsolicited neighbour advertisement).
     Announce {
         vip: VipId,

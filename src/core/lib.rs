@@ -16,6 +16,7 @@
 //! * **Term**: the number of a hold. Each new holder of a VIP uses a higher one.
 //! * **Beacon**: an advertisement of a holder that is also sent by multicast on the VIPs' networks.
 //! * **Fence**: a packet filter of the guard. It blocks the VIPs of a node that sends no beacons.
+//! * **Ring**: the nodes that have connections of a VIP. Each passes the packets of other connections to the next one.
 //! * **Grant**: a member's vote for a holder, for a limited time. Only needed with `quorum = "majority"`.
 //!
 //! # Modules
@@ -160,7 +161,9 @@ impl Core {
         let Self { node, effects, .. } = self;
         // The driver reads everything that has arrived before it sends a deadline.
         node.caught_up = matches!(input, Input::Deadline);
-        node.is_catching_up &= !node.caught_up;
+        if node.caught_up {
+            (node.caught_up_at, node.is_catching_up) = (now, false);
+        }
         match input {
             Input::Received { from, address, incarnation, message, age } => {
                 self.receive(from, address, incarnation, message, now - age, now);
@@ -183,6 +186,10 @@ impl Core {
             Input::Adopt(vip) => self.with_vip(vip, now, VipInstance::adopt),
             Input::Offer { vip, is_offered } => self.with_vip(vip, now, |vip, _| vip.is_offered = is_offered),
             Input::Draining { vip, draining } => self.with_vip(vip, now, |vip, _| vip.is_draining = draining),
+            Input::Reached { vip, is_reached } => {
+                effects.revision += 1;
+                self.with_vip(vip, now, |vip, _| vip.membership.is_reached = Some(is_reached));
+            }
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| vip.candidate.reach.record_neighbour(address, now));
             }
@@ -322,6 +329,7 @@ impl Core {
             let rebalance_target = placement::rebalance_target(&self.vips, index, &self.node, now);
             self.with_vip_at(index, now, |vip, context| {
                 vip.update(&ElectionContext { rebalance_target, ..*context });
+                vip.update_ring(context);
             });
         }
         self.request_votes(now);
@@ -430,7 +438,7 @@ impl Core {
     }
 
     /// The member whose ports this node has to check, and its address: the next one by id among those that could hold a VIP.
-    /// `None` if that one is no backup, because the checks through its VIPs cover it.
+    /// `None` if that one is no backup, because the checks through its VIPs cover it. No node checks through a VIP that all serve.
     pub fn ports_to_check(&self, now: Time) -> Option<(MemberId, IpAddr)> {
         let NodeState { members, settings, .. } = &self.node;
         let states = |member: &Member| {
@@ -440,8 +448,9 @@ impl Core {
         let ring =
             members.responsive(now).filter(|(_, member)| states(member).last() > Some(&VipState::Initialize));
         let (id, next) = ring.min_by_key(|(id, _)| id.0.wrapping_sub(settings.me.0))?;
-        let is_checked =
-            states(next).contains(&VipState::Backup) && next.advertisement().config == settings.config;
+        let is_uncovered = states(next).contains(&VipState::Backup)
+            || self.vips.iter().any(|vip| vip.settings().is_all_active);
+        let is_checked = is_uncovered && next.advertisement().config == settings.config;
         is_checked.then(|| (id, next.address()))
     }
 

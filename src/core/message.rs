@@ -104,8 +104,10 @@ pub struct VipAdvertisement {
     pub backends_reached_ago: Option<Duration>,
     /// A machine on the VIP's network that the node reaches. Other members don't count.
     pub neighbour: Option<IpAddr>,
-    /// Clients are still connected to the VIP through the node, although it has released the VIP.
-    pub draining: bool,
+    /// The node is in the VIP's ring: clients may be connected through it. The holder sets this only with `active = "all"`.
+    pub in_ring: bool,
+    /// The node gets a share of the new connections. Only with `active = "all"`.
+    pub serves: bool,
     /// The result of the node's path checks of `reported_holder`.
     pub path: Verdict,
     /// Set if the node has handed the VIP over because it failed the path checks.

@@ -49,6 +49,8 @@ pub(crate) struct NodeState {
     pub(crate) released_at: Option<Time>,
     /// All messages that have arrived are handled.
     pub(crate) caught_up: bool,
+    /// When that was last so.
+    pub(crate) caught_up_at: Time,
     /// The control loop has stalled, and has not read everything since.
     pub(crate) is_catching_up: bool,
     /// When the last stall ended.
@@ -81,6 +83,7 @@ impl NodeState {
             guard_runs: true,
             released_at: None,
             caught_up: false,
+            caught_up_at: now,
             is_catching_up: false,
             stalled_at: None,
             leaving: false,

@@ -117,6 +117,9 @@ impl Rehearsal {
                 }
                 Output::Announce { .. }
                 | Output::TryNeighbour { .. }
+                | Output::Ring { .. }
+                | Output::SharesChanged { .. }
+                | Output::Route { .. }
                 | Output::PoolsChanged
                 | Output::BackendChanged { .. }
                 | Output::PauseHealthChecks { .. }
@@ -187,6 +190,9 @@ mod tests {
                 probe_method: ProbeMethod::Arp,
                 leader: None,
                 has_notify: false,
+                is_all_active: false,
+                checks_spreading: false,
+                is_routed: false,
                 track: Vec::new(),
             }],
             services: Vec::new(),

@@ -114,6 +114,7 @@ pub struct CheckSettings {
 
 /// The settings of one `[[vip]]` on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct VipSettings {
     /// The id, the same on every node.
     pub id: VipId,
@@ -133,6 +134,12 @@ pub struct VipSettings {
     pub leader: Option<VipId>,
     /// Whether commands run after the VIP's transitions.
     pub has_notify: bool,
+    /// All candidates serve clients: `active = "all"`.
+    pub is_all_active: bool,
+    /// A node gets a share only if the holder's packets arrive there.
+    pub checks_spreading: bool,
+    /// A routing daemon announces the VIP: `announce = "route"`.
+    pub is_routed: bool,
 }
 
 /// When a living holder hands a VIP to another node.

@@ -1,12 +1,12 @@
 //! The supervision of the guard: what its reports mean for the core, and when another guard replaces it.
 //!
-//! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new guard inherits the holds. It
-//! removes all other VIPs. The VIPs of a guard never change, so a reload with other VIPs and a new daemon need a new guard, too.
+//! The loss of a guard does not move a VIP. The kernel keeps the addresses for a while, and the new guard inherits the holds and
+//! the draining VIPs. It removes all other VIPs. The VIPs of a guard never change, so a reload with other VIPs and a new daemon need a new guard, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::guard::{InheritedHold, OldHolders, Report, VipOrder, VipReport};
+use crate::guard::{Inherited, InheritedHold, Report, VipOrder, VipReport};
 use crate::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
 use crate::{Cause, Core, Input, Time, VipId, VipInstance};
 
@@ -29,8 +29,8 @@ pub enum Action {
     KillHung,
     /// Kill the guard, because it has an old configuration.
     KillOutdated,
-    /// Start a guard that continues these holds. If that fails, the guard counts as [lost](Supervisor::lose).
-    Start(BTreeMap<VipId, InheritedHold>),
+    /// Start a guard that continues with these VIPs. If that fails, the guard counts as [lost](Supervisor::lose).
+    Start(BTreeMap<VipId, Inherited>),
 }
 
 /// The state of the guard, and of the VIPs according to its reports.
@@ -85,7 +85,8 @@ impl Supervisor {
         match (&mut self.state, order) {
             // The beacons for the other VIPs keep the fence of this one open, too. Only a new guard removes its addresses.
             (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
-            (State::Missing { .. }, _) | (_, VipOrder::Announce { .. }) => {}
+            (State::Missing { .. }, _)
+            | (_, VipOrder::Announce { .. } | VipOrder::SetRing(_) | VipOrder::Route { .. }) => {}
             _ => self.has_unsent_orders = true,
         }
     }
@@ -145,6 +146,7 @@ impl Supervisor {
             VipReport::Answered { mac, by_ip } => Input::AddressAnswered { vip, mac, by_ip },
             VipReport::Link { state, mac, .. } => Input::Link { vip, state, mac },
             VipReport::Neighbour { address } => Input::Neighbour { vip, address },
+            VipReport::Reached(is_reached) => Input::Reached { vip, is_reached },
             VipReport::NotDraining | VipReport::Announced { .. } => return None,
         };
         match input {
@@ -166,7 +168,7 @@ impl Supervisor {
         inputs
     }
 
-    /// The orders for a guard that has reported its start: it has removed the draining VIPs, too.
+    /// The orders for a guard that has reported its start: they renew the leases of the draining VIPs at once.
     pub fn first_orders(core: &Core) -> impl Iterator<Item = (VipId, VipOrder)> {
         core.vips()
             .iter()
@@ -205,12 +207,13 @@ impl Supervisor {
         }
         match self.state {
             State::Missing { restart_at, holds_end_at } if now >= restart_at => {
-                let holds = inherited_holds(core, holds_end_at, now);
-                self.state = State::Starting { inherited: holds.keys().copied().collect() };
+                let vips = inherited_vips(core, holds_end_at, now);
+                let held = vips.iter().filter(|(_, vip)| vip.hold.is_some());
+                self.state = State::Starting { inherited: held.map(|(id, _)| *id).collect() };
                 // The time for the start begins when the guard has got its configuration.
                 self.has_unsent_orders = true;
                 self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
-                Some(Action::Start(holds))
+                Some(Action::Start(vips))
             }
             _ if self.answer_due.is_some_and(|due| read_at >= due) => {
                 self.lose(now);
@@ -268,17 +271,18 @@ impl Supervisor {
     }
 }
 
-/// The core's holds. Right after the loss of a guard the core continues them without one, until `holds_end_at`.
-fn inherited_holds(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTreeMap<VipId, InheritedHold> {
+/// The VIPs that the kernel has. Right after the loss of a guard the core continues its holds without one, until `holds_end_at`.
+fn inherited_vips(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTreeMap<VipId, Inherited> {
     if let Some(until) = holds_end_at {
         let held = core.vips().iter().filter(|vip| vip.hold_until().is_some_and(|end| end < until));
         let renewals: Vec<Input> = held.map(|vip| Input::Held { vip: vip.id(), until }).collect();
         core.handle_all(renewals, now);
     }
-    let holds = core.vips().iter().filter_map(|vip| {
-        let until = vip.hold_until().filter(|until| now < *until)?;
-        let old_holders = OldHolders::new(&core.members().draining(vip.id(), now));
-        Some((vip.id(), InheritedHold { until, term: vip.term(), old_holders }))
+    let vips = core.vips().iter().map(|vip| {
+        let until = vip.hold_until().filter(|until| now < *until);
+        let hold = until.map(|until| InheritedHold { until, term: vip.term() });
+        let (ring, routed_until) = (vip.membership.ring, vip.membership.routed_until);
+        (vip.id(), Inherited { hold, is_draining: vip.is_draining, ring, routed_until })
     });
-    holds.collect()
+    vips.filter(|(_, vip)| *vip != Inherited::default()).collect()
 }

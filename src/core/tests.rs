@@ -58,6 +58,9 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             probe_method: ProbeMethod::Arp,
             leader: None,
             has_notify: false,
+            is_all_active: false,
+            checks_spreading: false,
+            is_routed: false,
             track,
         }],
         services: vec![ServiceSettings {

@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     // One VIP that another node holds, for each interface.
-    let held_elsewhere = case.config.vips.iter().filter_map(|vip| {
+    let held_elsewhere = case.vips_on_networks().filter_map(|vip| {
         let holder = holder(case, vip).filter(|holder| *holder != case.identity.name)?;
         let patience = vip.advertisement_interval * 4;
         (patience <= PATIENCE).then_some((vip.interface.on(&case.identity.name)?, (holder, patience)))

@@ -16,6 +16,8 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             vip.path_text().map(|results| Finding::ok(format!("the path check of `{}` {results}", vip.name))),
         );
     }
+    let shares = status.vips.iter().filter_map(|vip| Some((&vip.name, vip.shares_text()?)));
+    findings.extend(shares.map(|(name, shares)| Finding::ok(format!("the shares of `{name}`: {shares}"))));
     for problem in &status.problems {
         let message = format!("the daemon reports: {}", problem.message);
         findings.push(if problem.kind.degrades() {

@@ -90,7 +90,7 @@ fn same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = vec![check_own_address(case)];
     let mut seen = BTreeSet::new();
-    for vip in &case.config.vips {
+    for vip in case.vips_on_networks() {
         let Some(name) = vip.interface.on(&case.identity.name) else {
             findings.push(Finding::error(
                 format!("`{}` has no interface on node `{}`", vip.name, case.identity.name),

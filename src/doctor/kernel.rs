@@ -208,7 +208,7 @@ fn version(release: &str) -> Option<(u32, u32)> {
 fn check_interfaces(case: &Case) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut has_ipv6: BTreeMap<&String, bool> = BTreeMap::new();
-    for vip in &case.config.vips {
+    for vip in case.vips_on_networks() {
         if let Some(name) = vip.interface.on(&case.identity.name) {
             *has_ipv6.entry(name).or_default() |= vip.addresses.iter().any(|address| address.ip.is_ipv6());
         }

@@ -118,6 +118,13 @@ struct Case {
     peers: Vec<Peer>,
 }
 
+impl Case {
+    /// The VIPs that clients find by ARP or neighbour discovery on an interface of this host.
+    fn vips_on_networks(&self) -> impl Iterator<Item = &config::Vip> {
+        self.config.vips.iter().filter(|vip| vip.announce == config::Announce::Arp)
+    }
+}
+
 /// Runs all checks for the node with this name, or for the one that the host determines. Takes up to 5 s.
 pub(crate) fn examine(file: &Path, config: Config, node: Option<&str>) -> Result<Vec<Finding>, Failure> {
     let identity = config::identify(&config, node, &HostWithLimit)?;

@@ -6,8 +6,9 @@
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use super::vrrp::is_running;
 use super::{Case, Finding, in_parallel};
-use chinthe_config::Vip;
+use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
 
 /// Nothing listens on the discard port (RFC 863), but a machine with the address refuses the connection.
@@ -18,7 +19,15 @@ const PATIENCE: Duration = Duration::from_millis(1200);
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let addresses =
         case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (vip, one.ip)));
-    in_parallel(addresses, |(vip, ip)| check_address(case, vip, ip))
+    let mut findings = in_parallel(addresses, |(vip, ip)| check_address(case, vip, ip));
+    let routed = case.config.vips.iter().find(|vip| vip.announce == Announce::Route);
+    findings.extend(routed.filter(|_| !["bird", "bgpd"].into_iter().any(is_running)).map(|vip| {
+        Finding::warning(
+            format!("neither BIRD nor FRR runs, so perhaps no router learns the route to `{}`", vip.name),
+            "start one of them with a file of `config/bgp`",
+        )
+    }));
+    findings
 }
 
 fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
@@ -31,6 +40,11 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
     match (here, &holder) {
         (Some(_), Some(holder)) if *holder == case.identity.name => {
             return Finding::ok(format!("`{name}`: {ip} is held by this node"));
+        }
+        (Some(_), Some(holder)) if vip.active == Active::All && case.status.is_some() => {
+            return Finding::ok(format!(
+                "`{name}`: {ip} is held by node `{holder}`, and this node has it, too"
+            ));
         }
         (Some(_), Some(holder)) if drains_here(case, vip) => {
             let text =
@@ -47,6 +61,10 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                      `ip addr del {ip}/{prefix} dev {interface}`"
                 ),
             );
+        }
+        // No link-layer address shows which machine answers behind a router.
+        (None, Some(holder)) if vip.announce == Announce::Route => {
+            return Finding::ok(format!("`{name}`: {ip} is held by node `{holder}`"));
         }
         (None, _) => {}
     }

@@ -92,7 +92,7 @@ fn listen(case: &Case) -> std::io::Result<BTreeMap<IpAddr, Advertisement>> {
 }
 
 /// Whether a process with this name runs on this host.
-fn is_running(name: &str) -> bool {
+pub(super) fn is_running(name: &str) -> bool {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let names = processes.filter_map(|process| std::fs::read_to_string(process.path().join("comm")).ok());
     names.into_iter().any(|running| running.trim_end() == name)

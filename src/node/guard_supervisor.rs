@@ -6,11 +6,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_config::{ADDRESS_OWNER, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, VipAddress};
-use chinthe_core::guard::{GuardVip, InheritedHold, Part, Report, VipOrder, VipReport};
+use chinthe_config::{
+    ADDRESS_OWNER, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort, SpreadPorts, VipAddress,
+};
+use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Action, Supervisor};
 use chinthe_core::timing::Timing;
-use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId};
+use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Instance, Order, SpareOwner, clock};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::status::Problem;
@@ -33,6 +35,7 @@ pub(super) struct GuardSupervisor {
     /// The routes that the next guard has to remove.
     former_routes: BTreeSet<Route>,
     shared_ports: Vec<SharedPort>,
+    spread_ports: Vec<SpreadPorts>,
     /// What the kernel refuses, and why.
     rejected: BTreeMap<Part, String>,
     /// The addresses that the next guard has to remove from where they were.
@@ -85,6 +88,7 @@ impl GuardSupervisor {
             routes: routes(config),
             former_routes: BTreeSet::new(),
             shared_ports: shared_ports(config),
+            spread_ports: config.spread_ports(),
             rejected: BTreeMap::new(),
             former_addresses: BTreeSet::new(),
             foreign_addresses: BTreeMap::new(),
@@ -106,20 +110,23 @@ impl GuardSupervisor {
         self.start_guard(&BTreeMap::new(), core)?.await_start()
     }
 
-    /// Starts a guard that continues these holds.
+    /// Starts a guard that continues with these VIPs.
     fn start_guard(
         &mut self,
-        holds: &BTreeMap<VipId, InheritedHold>,
+        inherited: &BTreeMap<VipId, Inherited>,
         core: &mut Core,
     ) -> Result<&mut Guard, GuardError> {
-        let vips =
-            self.vips.iter().map(|vip| GuardVip { inherited: holds.get(&vip.id).copied(), ..vip.clone() });
+        let vips = self.vips.iter().map(|vip| GuardVip {
+            inherited: inherited.get(&vip.id).copied().unwrap_or_default(),
+            ..vip.clone()
+        });
         let config = GuardConfig {
             vips: vips.collect(),
             routes: self.routes.clone(),
             former_routes: self.former_routes.iter().copied().take(MAX_ROUTES).collect(),
             former_addresses: self.former_addresses.iter().copied().collect(),
             shared_ports: self.shared_ports.clone(),
+            spread_ports: self.spread_ports.clone(),
             address: self.node.address,
             instance: self.instance.number(),
             timing: self.timing,
@@ -141,6 +148,11 @@ impl GuardSupervisor {
     pub(super) fn order_vip(&mut self, vip: VipId, order: VipOrder) {
         self.supervisor.record_order(&order, clock::now());
         self.order(&Order::Vip(vip, order));
+    }
+
+    /// Passes on how the new connections of a VIP are spread.
+    pub(super) fn set_shares(&mut self, vip: &VipInstance) {
+        self.order(&Order::SetShares(vip.id(), vip.shares().cloned()));
     }
 
     /// Seals and opens messages with other secrets from now on. The first one seals.
@@ -229,6 +241,7 @@ impl GuardSupervisor {
                     self.former_routes.clear();
                 }
                 Supervisor::first_orders(core).for_each(|(vip, order)| self.order_vip(vip, order));
+                core.vips().iter().filter(|vip| vip.shares().is_some()).for_each(|vip| self.set_shares(vip));
             }
             Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),
             Report::Vip(vip, VipReport::Removed) if core.vip(vip).is_some() => {
@@ -279,8 +292,8 @@ impl GuardSupervisor {
                 Action::Ask => self.order(&Order::Answer),
                 Action::KillHung => self.kill(Some(&GuardError::Hung)),
                 Action::KillOutdated => self.kill(None),
-                Action::Start(holds) => {
-                    let Err(error) = self.start_guard(&holds, core) else { return true };
+                Action::Start(inherited) => {
+                    let Err(error) = self.start_guard(&inherited, core) else { return true };
                     Event::GuardTrouble { error: &format!("no new guard: {error}") }.emit();
                     self.supervisor.lose(clock::now());
                 }
@@ -299,6 +312,7 @@ impl GuardSupervisor {
         is_same &= routes == self.routes;
         self.record_former_routes(&routes);
         is_same &= std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
+        is_same &= std::mem::replace(&mut self.spread_ports, config.spread_ports()) == self.spread_ports;
         self.foreign_addresses.retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
         self.supervisor.reload(core, !is_same || self.timing != core.timing());
         self.timing = core.timing();
@@ -328,6 +342,9 @@ impl GuardSupervisor {
             let hint = match part {
                 Part::Routes => "the gateway has to be in the subnet of the VIP, written with its prefix length, or of another address",
                 Part::SharedPorts => "it needs the module nft_tproxy; `share_port = false` works without it",
+                Part::Spreading => "it needs the modules nft_fwd_netdev and nft_hash; `active = \"holder\"` works without them",
+                Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
+                Part::TunnelRules => "it needs nf_tables; without the rules, other machines can send into the tunnel",
             };
             Problem::KernelRefuses { reason, hint }
         })
@@ -395,10 +412,16 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
     let vips = config.vips.iter().zip(interfaces).map(|(vip, interface)| GuardVip {
         id: vip.id,
         addresses: vip.addresses.iter().map(|address| address.ip).collect(),
-        subnets: vip.addresses.iter().filter_map(VipAddress::subnet).collect(),
+        subnets: vip
+            .addresses
+            .iter()
+            .filter_map(VipAddress::subnet)
+            .filter(|_| vip.announce == Announce::Arp)
+            .collect(),
         is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
         interface,
-        inherited: None,
+        is_routed: vip.announce == Announce::Route,
+        inherited: Inherited::default(),
     });
     vips.collect()
 }
@@ -407,7 +430,7 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_core::guard::{OldHolders, ProbeTarget};
+    use chinthe_core::guard::{InheritedHold, ProbeTarget};
     use chinthe_core::timing::HOLD_WITHOUT_GUARD;
     use chinthe_core::{Cause, Output, VipState};
 
@@ -428,7 +451,7 @@ mod tests {
         supervisor.lose(now);
         let at = supervisor.next_deadline().expect("a guard is missing");
         let Some(Action::Start(holds)) = supervisor.next_action(core, at, at) else { panic!("no start") };
-        holds
+        holds.into_iter().filter_map(|(id, vip)| Some((id, vip.hold?))).collect()
     }
 
     #[test]
@@ -489,7 +512,7 @@ mod tests {
         let (mut supervisor, mut core, now) = supervisor();
         let holds = replace(&mut supervisor, &mut core, now);
         let until = now + HOLD_WITHOUT_GUARD;
-        let hold = InheritedHold { until, term: core.vips()[0].term(), old_holders: OldHolders::default() };
+        let hold = InheritedHold { until, term: core.vips()[0].term() };
         assert_eq!(holds, [(core.vips()[0].id(), hold)].into());
         assert_eq!(core.vips()[0].hold_until(), Some(hold.until));
         assert!(replace(&mut supervisor, &mut core, now).is_empty(), "the hold has expired");

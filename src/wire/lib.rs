@@ -10,6 +10,7 @@ pub mod message;
 pub mod ndp;
 pub mod proxy_header;
 pub mod seal;
+pub mod spread_check;
 pub mod vrrp;
 
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -34,6 +35,12 @@ pub mod beacon {
 
     /// The multicast group. Its scope (RFC 2365) keeps beacons on the VIP's network.
     pub const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 77, 81);
+}
+
+/// The tunnel between the nodes, for VIPs with `announce = "route"`.
+pub mod tunnel {
+    /// Its UDP port.
+    pub const PORT: u16 = 7782;
 }
 
 /// What distinguishes a path check from a client.

@@ -215,9 +215,9 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
         put_address(out, address);
     }
     out.push(vip.obstacle.map_or(0, |cause| cause as u8 + 1));
-    // One bit for the draining, and two each for the path checks and for their failure.
+    // One bit for the ring, two each for the path checks and for their failure, and one for the share.
     let failure = vip.path_failure.map_or(0, |failure| failure as u8 + 1);
-    out.push(u8::from(vip.draining) | (vip.path as u8) << 1 | failure << 3);
+    out.push(u8::from(vip.in_ring) | (vip.path as u8) << 1 | failure << 3 | u8::from(vip.serves) << 5);
     let seconds = vip.delayed_hand_back.map_or(0, |delayed| delayed.seconds);
     out.extend(seconds.to_be_bytes());
     if let Some(delayed) = vip.delayed_hand_back.filter(|_| seconds > 0) {
@@ -248,7 +248,7 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
         number => Some(Cause::VARIANTS.get(usize::from(number) - 1).copied().unwrap_or(Cause::Ineligible)),
     };
     let more = input.u8()?;
-    let (draining, path) = (more & 1 == 1, verdict(more >> 1 & 3));
+    let (in_ring, path, serves) = (more & 1 == 1, verdict(more >> 1 & 3), more >> 5 & 1 == 1);
     let path_failure =
         [None, Some(PathFailure::Unresolved), Some(PathFailure::Avoided), None][usize::from(more >> 3 & 3)];
     let delayed_hand_back = match input.u16()? {
@@ -271,7 +271,8 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
         reached_backends,
         backends_reached_ago,
         neighbour,
-        draining,
+        in_ring,
+        serves,
         path,
         path_failure,
         obstacle,
@@ -410,7 +411,8 @@ mod tests {
                 reached_backends: 300,
                 backends_reached_ago: Some(Duration::from_millis(7)),
                 neighbour: Some("2001:db8::7".parse().expect("an address")),
-                draining: true,
+                in_ring: true,
+                serves: true,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
                 obstacle: Some(Cause::LinkDown),
@@ -454,7 +456,8 @@ mod tests {
                     conflict: false,
                     backends_reached_ago: None,
                     neighbour: None,
-                    draining: false,
+                    in_ring: false,
+                    serves: false,
                     path: Verdict::Unknown,
                     path_failure: None,
                     obstacle: None,

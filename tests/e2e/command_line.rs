@@ -136,6 +136,7 @@ fn schema(sandbox: Sandbox) -> Outcome {
         (POST.replace("ha1 = 101", "ha1 = 300"), false),
         (POST.replace("\"100ms\"", "\"100\""), false),
         (POST.replace("interface = \"eth1\"", ""), false),
+        (POST.replace("interface = \"eth1\"", "announce = \"route\""), true),
     ] {
         fs::write(&file, to_json(&DeValue::Table(DeTable::parse(&text)?.into_inner())).to_string())?;
         let mut validator = Command::new(VALIDATOR);

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe_core::guard::{self, OldHolders, VipOrder};
+use chinthe_core::guard::{self, VipOrder};
 use chinthe_core::{Advertisement, Input, MemberId, Message, Output, VipState};
 
 use crate::world::{Event, Payload, World};
@@ -63,16 +63,25 @@ impl World {
             Output::Hold { vip, until, term, opens_fence } => {
                 let (local, daemon) = (self.local(index), self.daemon_mut(index));
                 daemon.set_draining(vip, None);
-                let old_holders = OldHolders::new(&daemon.core.members().draining(vip, local));
-                daemon.order(vip, VipOrder::Hold { until, term, old_holders, opens_fence }, local);
+                daemon.order(vip, VipOrder::Hold { until, term, opens_fence }, local);
             }
             Output::Release { vip, planned } => {
-                let drain_time = self.common.drain_time.filter(|_| planned);
+                let drain_time = self.common.drain_time().filter(|_| planned);
                 let (local, daemon) = (self.local(index), self.daemon_mut(index));
                 if let Some(time) = drain_time {
                     daemon.set_draining(vip, Some(local + time));
                 }
                 daemon.order(vip, VipOrder::Release { drain: drain_time.is_some() }, local);
+            }
+            Output::Ring { vip, ring } => {
+                self.trace.note(now, || format!("n{} ring of vip{}: {ring:?}", index + 1, vip.0));
+                let local = self.local(index);
+                self.daemon_mut(index).order(vip, VipOrder::SetRing(ring), local);
+            }
+            Output::SharesChanged { .. } => {}
+            Output::Route { vip, until } => {
+                let local = self.local(index);
+                self.daemon_mut(index).order(vip, VipOrder::Route { until }, local);
             }
             Output::Announce { vip, restart } => {
                 let local = self.local(index);

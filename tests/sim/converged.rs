@@ -6,6 +6,7 @@ use std::time::Duration;
 use chinthe_core::{AdminState, Candidacy, Overrides, Placement, ProbeMethod, VipState};
 
 use crate::machine::{Machine, SERVICE, backend_name, member, node_name, vip_id, vip_name, weight_of};
+use crate::ring::{Fate, accepts, follow};
 use crate::world::World;
 
 /// A machine that can hold a VIP, and its effective priority.
@@ -20,7 +21,11 @@ pub(crate) fn converged(world: &World) -> Result<Vec<Option<usize>>, String> {
     check_views(world)?;
     let mut holders = Vec::new();
     for vip in 0..world.common.vips {
-        holders.push(check_holder(world, vip)?);
+        let holder = check_holder(world, vip)?;
+        if world.common.is_all_active && holder.is_some() {
+            check_ring(world, vip)?;
+        }
+        holders.push(holder);
     }
     check_shares(world, &holders)?;
     Ok(holders)
@@ -54,6 +59,38 @@ fn check_holder(world: &World, vip: usize) -> Result<Option<usize>, String> {
         }
     }
     Ok(holder)
+}
+
+/// All candidates serve, except those without backends that another one has. A packet gets from each of them to each other one.
+fn check_ring(world: &World, vip: usize) -> Result<(), String> {
+    let mut serving: Vec<usize> = candidates(world, vip).into_iter().map(|(index, _)| index).collect();
+    let all = serving.clone();
+    let has_backends = |index: usize| reached_backends(world, index) > 0;
+    let is_like = |one: usize, other: usize| world.machines[one].config == world.machines[other].config;
+    serving.retain(|index| {
+        has_backends(*index) || !all.iter().any(|other| has_backends(*other) && is_like(*index, *other))
+    });
+    for first in all.iter().copied() {
+        let known =
+            world.machines[first].daemon.iter().flat_map(|daemon| daemon.core.vips()[vip].serving_nodes());
+        let mut known: Vec<usize> = known.map(|id| id.0 as usize).collect();
+        known.sort_unstable();
+        if known != serving {
+            return Err(format!("n{} gives shares to the machines {known:?}, not {serving:?}", first + 1));
+        }
+        let is_missed = |owner: &&usize| {
+            !accepts(world, first, vip) || follow(world, vip, first, **owner) != Fate::Delivered
+        };
+        if let Some(owner) = all.iter().find(is_missed) {
+            return Err(format!(
+                "the ring of vip{} doesn't lead from n{} to n{}",
+                vip + 1,
+                first + 1,
+                owner + 1
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The holder is the node to which the VIP is pinned, else the best candidate that preempts, else any candidate.

@@ -123,7 +123,12 @@ impl Daemon {
     }
 
     /// The next input from another thread, or from the end of a VIP's last connection.
-    fn next_input(&mut self, local: Time) -> Option<Input> {
+    fn next_input(&mut self, drain_time: Duration, local: Time) -> Option<Input> {
+        for (until, _) in
+            self.draining_until.iter_mut().zip(self.core.vips()).filter(|(_, vip)| vip.keeps_addresses())
+        {
+            *until = until.map(|_| local + drain_time.max(Duration::from_secs(1)));
+        }
         if let Some(vip) =
             self.draining_until.iter().position(|until| until.is_some_and(|until| local >= until))
         {
@@ -248,7 +253,8 @@ impl World {
     }
 
     fn read_input(&mut self, index: usize, local: Time) -> Phase {
-        let Some(input) = self.daemon_mut(index).next_input(local) else {
+        let drain_time = self.common.drain_time().unwrap_or_default();
+        let Some(input) = self.daemon_mut(index).next_input(drain_time, local) else {
             self.report_synced(index);
             return Phase::Deadline;
         };

@@ -67,7 +67,7 @@ struct Call {
 impl GuardProcess {
     /// A process that begins its work at `starts_at`.
     pub(crate) fn new(id: u64, vips: Vec<GuardVip>, timing: Timing, starts_at: Time, local: Time) -> Self {
-        let inherited = vips.iter().map(|vip| vip.inherited.map_or(Time::ZERO, |hold| hold.until));
+        let inherited = vips.iter().map(|vip| vip.inherited.hold.map_or(Time::ZERO, |hold| hold.until));
         Self {
             id,
             ordered_until: inherited.collect(),
@@ -92,6 +92,11 @@ impl GuardProcess {
     /// Whether the process has started, runs, and is in no action that takes long.
     pub(crate) fn is_responsive(&self, now: Time) -> bool {
         !self.stopped && now >= self.running_since && self.call.is_none()
+    }
+
+    /// The ring along which the guard passes the packets of a VIP.
+    pub(crate) fn ring(&self, vip: usize) -> guard::Ring {
+        self.guard.vips().get(vip).map(GuardedVip::ring).unwrap_or_default()
     }
 
     /// Receives a packet for a VIP. The socket's buffer is limited, so duplicates are dropped.
@@ -341,7 +346,8 @@ impl World {
                 for vip in vips {
                     kernel.set(vip, Entry::Address, None, now);
                 }
-                all.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
+                let ended = all.filter(|vip| !process.guard.vips()[*vip].is_draining);
+                ended.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
             }
             Action::AddAddresses(vips) => {
                 let refused = self.lease(index, process, &process.entries(&vips));

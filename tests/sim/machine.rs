@@ -26,6 +26,8 @@ pub(crate) struct Common {
     pub(crate) addresses: usize,
     /// How long connections stay open after a planned move. `None` if there are none.
     pub(crate) drain_time: Option<Duration>,
+    /// `active = "all"`
+    pub(crate) is_all_active: bool,
     /// The VIPs are one group.
     pub(crate) grouped: bool,
     /// The VIPs have commands of `notify`.
@@ -63,6 +65,11 @@ impl Common {
         Timing { interval: self.interval, hang_timeout: self.hang_timeout }
     }
 
+    /// How long a node keeps the addresses after it has lost its share or handed the VIP over.
+    pub(crate) fn drain_time(&self) -> Option<Duration> {
+        self.drain_time.or(self.is_all_active.then_some(Duration::from_secs(1)))
+    }
+
     /// One VIP without service, with the defaults of the program.
     pub(crate) fn defaults(majority: bool) -> Self {
         let plain = Self::plain(Duration::from_millis(100));
@@ -77,6 +84,7 @@ impl Common {
             vips: 1,
             addresses: 1,
             drain_time: None,
+            is_all_active: false,
             grouped: false,
             has_notify: false,
             placement: Placement::Address,
@@ -313,6 +321,9 @@ pub(crate) fn settings(index: usize, nodes: usize, node: &Node, config: u64, com
         track: track.clone(),
         leader: common.grouped.then(|| vip_id(0)),
         has_notify: common.has_notify,
+        is_all_active: common.is_all_active,
+        checks_spreading: false,
+        is_routed: false,
     };
     let check = |check: usize| CheckSettings { id: check_id(check), rise: common.rise, fall: common.fall };
     Settings {

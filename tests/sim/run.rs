@@ -36,6 +36,8 @@ pub(crate) enum Features {
     Overload,
     /// The VIPs are one group.
     Group,
+    /// Instead of a group, all nodes serve the VIPs.
+    AllActive,
 }
 
 impl Features {
@@ -153,6 +155,7 @@ impl Scenario {
         if features == Features::Group {
             (common.grouped, common.vips, common.placement) = (true, common.vips.max(2), Placement::Address);
         }
+        common.is_all_active = features == Features::AllActive;
         Self { seed, common, nodes, faults, wall_clocks_ahead, skips_waits: features >= Features::Overload }
     }
 

@@ -6,8 +6,8 @@
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes wrong, and `inject` lets
 //!   it happen. `invariants` checks every step, and `converged` the state at the end.
 //! * Scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`), `takeover` (how long it takes), `scale`
-//!   (up to 64 nodes), `overload` (late daemons), `splits` (partly broken networks), `paths` (holders that clients don't reach), and
-//!   `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
+//!   (up to 64 nodes), `overload` (late daemons), `splits` (partly broken networks), `paths` (holders that clients don't reach),
+//!   `ring` (where packets are passed on), and `firewall` (nodes without communication). `replication` adds forwarders and connections to a cluster.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "no node runs this code")]
 
@@ -30,6 +30,7 @@ mod overload;
 mod paths;
 mod random;
 mod replication;
+mod ring;
 mod run;
 mod scale;
 mod splits;

@@ -4,6 +4,7 @@
 //! * `SIM_SEED=0x2a cargo test --test sim replay -- --nocapture` prints the trace of one seed.
 //! * `SIM_SEEDS=1000000 cargo test --release --test sim sweep -- --nocapture` runs a million seeds.
 //! * `SIM_FIRST=1000000` starts at that seed instead of 0.
+//! * `SIM_RING_SEEDS=5000` runs that many seeds with `active = "all"`. With `SIM_SEED`, it replays such a seed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -155,6 +156,16 @@ fn the_vips_of_a_group_are_on_one_node_after_all_faults() {
 }
 
 #[test]
+fn the_nodes_that_serve_a_vip_are_one_ring_after_all_faults() {
+    let seeds = 0..from_environment("SIM_RING_SEEDS").unwrap_or(200);
+    let failures =
+        seeds.filter_map(|seed| Some((seed, run(seed, Features::AllActive, Trace::silent()).failure?)));
+    let failures: Vec<String> =
+        failures.map(|(seed, failure)| format!("seed {seed:#x}: {failure}")).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in [1, 2, 3] {
         let hash = run(seed, Features::ALL, Trace::silent()).hash;
@@ -166,7 +177,9 @@ fn the_same_seed_gives_the_same_trace() {
 #[test]
 fn replay() {
     let Some(seed) = from_environment("SIM_SEED") else { return };
-    let outcome = run(seed, Features::ALL, Trace::readable());
+    let features =
+        if from_environment("SIM_RING_SEEDS").is_some() { Features::AllActive } else { Features::ALL };
+    let outcome = run(seed, features, Trace::readable());
     let lines = from_environment("SIM_LINES").unwrap_or(100_000) as usize;
     let skipped = outcome.lines.len().saturating_sub(lines);
     outcome.lines.iter().skip(skipped).for_each(|line| println!("{line}"));

@@ -59,6 +59,7 @@ impl Trace {
             | Input::Connections { .. }
             | Input::ProxyFull(_)
             | Input::Draining { .. }
+            | Input::Reached { .. }
             | Input::Synced
             | Input::Transfers(_)
             | Input::ConnectFailed { .. }

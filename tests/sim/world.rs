@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::rc::Rc;
 use std::time::Duration;
 
-use chinthe_core::guard::{self, GuardVip, InheritedHold, Report};
+use chinthe_core::guard::{self, GuardVip, Inherited, Report};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Input, Message, Resignation, Time, VipId};
 
@@ -352,7 +352,7 @@ impl World {
     }
 
     /// Starts a guard in place of a lost one. It continues with the holds when it is ready.
-    pub(crate) fn start_next_guard(&mut self, index: usize, holds: &BTreeMap<VipId, InheritedHold>) {
+    pub(crate) fn start_next_guard(&mut self, index: usize, holds: &BTreeMap<VipId, Inherited>) {
         self.trace.note(self.now, || format!("n{} starts another guard for {holds:?}", index + 1));
         let at = self.now + self.random.between(Duration::from_millis(2), Duration::from_millis(8));
         self.start_guard(index, holds, at);
@@ -360,14 +360,15 @@ impl World {
     }
 
     /// The launcher kills an earlier guard that still runs.
-    fn start_guard(&mut self, index: usize, holds: &BTreeMap<VipId, InheritedHold>, at: Time) {
+    fn start_guard(&mut self, index: usize, holds: &BTreeMap<VipId, Inherited>, at: Time) {
         let vip = |id: VipId| GuardVip {
             id,
             addresses: vec![address(index); self.common.addresses],
             subnets: Vec::new(),
             is_owner: false,
             interface: String::new(),
-            inherited: holds.get(&id).copied(),
+            is_routed: false,
+            inherited: holds.get(&id).copied().unwrap_or_default(),
         };
         // A witness does not need the VIPs' interfaces.
         let count = if self.common.witness == Some(index) { 0 } else { self.common.vips };

@@ -5,6 +5,7 @@
 //! plans its work as steps, and each step decides with the time at which the step before it has finished.
 
 mod protocol;
+mod ring;
 mod vip;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -17,13 +18,14 @@ use crate::{Mac, Resignation, Time, VipId};
 use self::vip::Hold;
 
 pub use self::protocol::{
-    GuardVip, InheritedHold, OldHolders, Part, ProbeTarget, Report, VipOrder, VipReport,
+    GuardVip, Inherited, InheritedHold, Part, ProbeTarget, Report, VipOrder, VipReport,
 };
+pub use self::ring::{Ring, Shares};
 pub use self::vip::{GuardedVip, count_recent};
 
 /// The resignations of a dead daemon are repeated after these pauses, in case a datagram is lost.
 const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(8)];
-/// How long a guard that ends keeps the rules after a VIP has left. The holder stops its copies with the next renewal of its hold.
+/// How long a guard that ends keeps the rules after a VIP has left. By then the ring goes past this node.
 const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
 /// Packets for hundreds of addresses take long. In between, the guard reports that it still works.
 const ADDRESSES_PER_ACTION: usize = 100;
@@ -71,7 +73,8 @@ pub enum Action {
     /// Reads the state of the interfaces. [`Event::Finished`] has the VIPs whose interfaces can't have them.
     ReadInterfaces,
 
-    /// Removes what an earlier guard has left: these VIPs, and all draining ones. The process ends if the kernel refuses that.
+    /// Removes what an earlier guard has left: these VIPs from their interfaces, and those that don't drain from the loopback
+    /// interface. The process ends if the kernel refuses that.
     RemoveLeftovers(Vec<usize>),
     /// Adds the addresses of VIPs; those of draining VIPs to the loopback interface. [`Event::Finished`] follows.
     AddAddresses(Vec<usize>),
@@ -204,7 +207,9 @@ impl Guard {
         };
         let inherited = guard.all(|vip| vip.hold.is_some());
         guard.then([
-            Step::Act(Action::RemoveLeftovers(guard.all(|vip| !vip.is_held(now)))),
+            Step::Act(Action::RemoveLeftovers(
+                guard.all(|vip| !vip.is_held(now) && !vip.is_routed_without_hold()),
+            )),
             Step::AddAddresses(inherited.clone()),
             Step::Inherited(inherited),
         ]);
@@ -226,7 +231,7 @@ impl Guard {
         match event {
             Event::Orders(orders) => self.handle_orders(orders, now),
             Event::DaemonEnded => {
-                self.vips.iter_mut().for_each(|vip| vip.old_holders = OldHolders::default());
+                self.vips.iter_mut().for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
                 let held = Step::Remove(self.all(|vip| vip.hold.is_some()), Reason::DaemonEnded);
                 self.steps.extend([held, Step::EndDraining(self.all(|_| true)), Step::Exit]);
             }
@@ -298,7 +303,8 @@ impl Guard {
         let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
         let needs_renewal = self.renewal.is_none() && self.vips.iter().any(GuardedVip::needs_renewal);
         let deadlines = holds.map(|hold| hold.until().min(hold.announcements.next_at()));
-        deadlines.chain(needs_renewal.then_some(self.renewal_due)).min()
+        let routes = self.vips.iter().filter(|_| self.renewal.is_none()).filter_map(|vip| vip.routed_until);
+        deadlines.chain(routes).chain(needs_renewal.then_some(self.renewal_due)).min()
     }
 
     /// Renews holds at once. All releases are carried out together, and so are all new holds: otherwise one of them could end
@@ -310,13 +316,7 @@ impl Guard {
             let Some(at) = self.vips.iter().position(|vip| vip.config.id == id) else { continue };
             let vip = &mut self.vips[at];
             match order {
-                VipOrder::Hold { until, term, old_holders, opens_fence } => {
-                    if std::mem::replace(&mut vip.old_holders, old_holders) != old_holders
-                        && vip.hold.is_some()
-                    {
-                        // The renewal adapts rules and routes. An old holder drops the copies only for a moment after its draining.
-                        self.renewal_due = now;
-                    }
+                VipOrder::Hold { until, term, opens_fence } => {
                     match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
                         Some(hold) if now < hold.until() => {
                             hold.renew(until, term);
@@ -329,11 +329,21 @@ impl Guard {
                     }
                 }
                 VipOrder::Release { drain } => {
-                    if !drain {
-                        vip.old_holders = OldHolders::default();
-                    }
                     new.retain(|new| new.vip != at);
                     released.insert(at, drain);
+                }
+                // The renewal adapts rules, routes and addresses.
+                VipOrder::SetRing(ring) => {
+                    let before = vip.ring();
+                    vip.ring = ring;
+                    if vip.ring() != before {
+                        self.renewal_due = now;
+                    }
+                }
+                VipOrder::Route { until } => {
+                    if std::mem::replace(&mut vip.routed_until, until).is_some() != until.is_some() {
+                        self.renewal_due = now;
+                    }
                 }
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
                 // `Probed` tells the daemon that it has got all replies so far.
@@ -397,8 +407,7 @@ impl Guard {
             Step::EndDraining(vips) => {
                 let drained = self.stop_draining(&vips);
                 for vip in &drained {
-                    (self.vips[*vip].left_at, self.vips[*vip].old_holders) =
-                        (Some(now), OldHolders::default());
+                    self.vips[*vip].left_at = Some(now);
                 }
                 self.remove_from_loopback(drained);
             }
@@ -426,7 +435,12 @@ impl Guard {
     /// All leases are renewed together, so that they end at the same time. The kernel removes expired addresses in rounds about a
     /// second apart, and an address that misses a round stays that much longer.
     fn renew(&mut self, now: Time) {
-        if now < self.renewal_due || self.renewal.is_some() {
+        if self.renewal.is_some() {
+            return;
+        }
+        let ended_routes =
+            self.vips.iter_mut().filter_map(|vip| vip.routed_until.take_if(|until| now >= *until));
+        if ended_routes.count() == 0 && now < self.renewal_due {
             return;
         }
         self.renewal_due = now + LEASE_RENEWAL;
@@ -496,7 +510,6 @@ impl Guard {
             }
             // An address owner can't hide its own address.
             if *drain && vip.config.is_owner {
-                vip.old_holders = OldHolders::default();
                 self.report(*at, VipReport::NotDraining);
             } else {
                 vip.is_draining |= drain;
@@ -536,9 +549,6 @@ impl Guard {
         for at in &vips {
             let vip = &mut self.vips[*at];
             ended.push((*at, vip.hold.take().map(|hold| hold.term)));
-            if reason == Reason::Abandoned {
-                vip.old_holders = OldHolders::default();
-            }
             // The route to the subnet goes with the address. A draining VIP still needs it, and IPv6 VIPs share it.
             if vip.config.subnets.iter().any(|(address, _)| vip.is_draining || address.is_ipv6()) {
                 self.renewal_due = now;

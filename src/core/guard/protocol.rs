@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::ring::Ring;
 use crate::{LinkState, Mac, Time, VipId};
 
 /// The settings of one VIP for a guard.
@@ -19,8 +20,23 @@ pub struct GuardVip {
     pub is_owner: bool,
     /// The name of the interface that gets the addresses.
     pub interface: String,
-    /// The hold of a lost guard that this one continues. Without it the guard removes the addresses at its start.
-    pub inherited: Option<InheritedHold>,
+    /// A routing daemon announces the addresses of that interface, which is the tunnel between the nodes.
+    pub is_routed: bool,
+    /// What this guard continues after a lost one. It removes all other addresses at its start.
+    pub inherited: Inherited,
+}
+
+/// What one guard takes over from another.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inherited {
+    /// The hold, if this node has one.
+    pub hold: Option<InheritedHold>,
+    /// The kernel has the addresses without a hold.
+    pub is_draining: bool,
+    /// See [`VipOrder::SetRing`].
+    pub ring: Ring,
+    /// See [`VipOrder::Route`].
+    pub routed_until: Option<Time>,
 }
 
 /// A hold that one guard takes over from another.
@@ -30,8 +46,6 @@ pub struct InheritedHold {
     pub until: Time,
     /// The term of the election that the hold belongs to.
     pub term: u32,
-    /// See [`VipOrder::Hold`].
-    pub old_holders: OldHolders,
 }
 
 /// An order for one VIP.
@@ -42,13 +56,15 @@ pub enum VipOrder {
     Hold {
         until: Time,
         term: u32,
-        /// They get the packets of connections that this node does not have.
-        old_holders: OldHolders,
         /// Keep the fence open until the end of the renewed hold, because no beacon does.
         opens_fence: bool,
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
     Release { drain: bool },
+    /// Pass the packets of connections that this node doesn't have along this ring. There is no answer.
+    SetRing(Ring),
+    /// Announce the route to a draining VIP until this time, or not any more. There is no answer.
+    Route { until: Option<Time> },
     /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just begun starts again.
     Announce { restart: bool },
     /// Send an ARP or ND probe for each address. The guard answers `Probed`, after it has reported all replies so far.
@@ -67,23 +83,6 @@ pub struct ProbeTarget {
 impl ProbeTarget {
     /// One broadcast.
     pub const ALL: Self = Self { mac: None, is_broadcast: true };
-}
-
-/// The nodes that held a VIP before and still have open connections through it, by their link-layer addresses. Each one gets a copy
-/// of the packets, so there are four at most.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OldHolders([Option<Mac>; 4]);
-
-impl OldHolders {
-    /// The first four of these nodes.
-    pub fn new(nodes: &[Mac]) -> Self {
-        Self(std::array::from_fn(|index| nodes.get(index).copied()))
-    }
-
-    /// The link-layer addresses of the nodes.
-    pub fn macs(self) -> impl Iterator<Item = Mac> {
-        self.0.into_iter().flatten()
-    }
 }
 
 /// A message from the guard.
@@ -120,7 +119,7 @@ pub enum Report {
         /// The guard has removed the address.
         removed: bool,
     },
-    /// The host's firewall drops the packets that this node passes on to the old holder of a VIP.
+    /// The host's firewall drops the packets that this node passes on in the ring of a VIP.
     CopiesDropped,
     /// The chains of the host's firewall that drop packets, as table and chain.
     DroppingChains(Vec<String>),
@@ -142,6 +141,12 @@ pub enum Part {
     Routes,
     /// The rules for `service.share_port`.
     SharedPorts,
+    /// The rules for `vip.active = "all"`.
+    Spreading,
+    /// The tunnel for `vip.announce = "route"`.
+    Tunnel,
+    /// The rules for that tunnel.
+    TunnelRules,
 }
 
 /// A report about one VIP.
@@ -190,6 +195,8 @@ pub enum VipReport {
         /// A machine that answers and is no node of the cluster. `None` if there is none.
         address: Option<IpAddr>,
     },
+    /// Whether the packets that the holder spreads arrive on this node: as soon as it is known, and after each change.
+    Reached(bool),
     /// The guard has announced the VIP.
     Announced {
         /// How many addresses could not be announced: IPv4, IPv6.

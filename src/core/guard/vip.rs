@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::protocol::{GuardVip, OldHolders, VipReport};
+use super::protocol::{GuardVip, Inherited, VipReport};
+use super::ring::Ring;
 use crate::timing::FENCE_MARGIN;
 use crate::{Mac, Time};
 
@@ -50,14 +51,16 @@ pub struct GuardedVip {
     pub(super) hold: Option<Hold>,
     /// The term of the last hold that has ended.
     pub(super) ended_term: Option<u32>,
-    /// This node has released the VIP, but not its open connections: the kernel has the addresses on the loopback interface.
+    /// This node has connections of the VIP without holding it: the kernel has the addresses on the loopback interface.
     pub is_draining: bool,
     /// When this node released the VIP or ended its draining, as long as packets for it can still arrive.
     pub(super) left_at: Option<Time>,
     /// Until when the kernel can keep addresses that it has refused to remove.
     pub(super) lingers_until: Option<Time>,
-    /// The nodes that get the packets of connections that this node does not have.
-    pub old_holders: OldHolders,
+    /// As the daemon has ordered it.
+    pub(super) ring: Ring,
+    /// Until when the route is announced without a hold.
+    pub(super) routed_until: Option<Time>,
     /// When the last ICMP echo request was sent to the VIP.
     pinged_at: Option<Time>,
     /// When the last ICMP echo reply arrived.
@@ -70,16 +73,15 @@ pub struct GuardedVip {
 
 impl GuardedVip {
     pub(super) fn new(config: GuardVip, leased_until: Time, now: Time) -> Self {
-        let continued = config.inherited.filter(|inherited| now < inherited.until);
+        let Inherited { hold, is_draining, ring, routed_until } = config.inherited;
         Self {
-            hold: config
-                .inherited
-                .map(|inherited| Hold::new(inherited.until, inherited.term, leased_until, now)),
+            hold: hold.map(|hold| Hold::new(hold.until, hold.term, leased_until, now)),
             ended_term: None,
-            is_draining: false,
+            is_draining: is_draining && hold.is_none() && !config.is_owner,
             left_at: None,
             lingers_until: None,
-            old_holders: continued.map(|inherited| inherited.old_holders).unwrap_or_default(),
+            ring,
+            routed_until: routed_until.filter(|until| now < *until),
             pinged_at: None,
             ping_answered_at: None,
             competitors: BTreeMap::new(),
@@ -105,7 +107,17 @@ impl GuardedVip {
 
     /// Whether the VIP drains, here or on other nodes, or has just left this node.
     pub fn is_moving(&self) -> bool {
-        self.is_draining || self.left_at.is_some() || self.old_holders.macs().next().is_some()
+        self.is_draining || self.left_at.is_some() || self.ring().next.is_some()
+    }
+
+    /// The ring, as long as the kernel has the addresses.
+    pub fn ring(&self) -> Ring {
+        if self.hold.is_some() || self.is_draining { self.ring } else { Ring::default() }
+    }
+
+    /// Whether the VIP's interface has the addresses without a hold, so that the route stays announced.
+    pub fn is_routed_without_hold(&self) -> bool {
+        self.is_draining && self.routed_until.is_some()
     }
 
     /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no fence.
@@ -301,9 +313,9 @@ mod tests {
     const START: Time = Time::from_nanos(1_000_000_000);
 
     fn vip() -> GuardedVip {
-        let (addresses, subnets, interface) = Default::default();
+        let (addresses, subnets, is_owner, interface, is_routed, inherited) = Default::default();
         let config =
-            GuardVip { id: crate::VipId(1), addresses, subnets, is_owner: false, interface, inherited: None };
+            GuardVip { id: crate::VipId(1), addresses, subnets, is_owner, interface, is_routed, inherited };
         GuardedVip::new(config, after(1900), START)
     }
 

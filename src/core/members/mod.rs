@@ -42,8 +42,6 @@ const SUSPECT_HALF_INTERVALS: u32 = 3;
 const RESPONSIVE_INTERVALS: u32 = 4;
 /// A member that was silent for this many intervals is treated as returning: it may not know yet that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
-/// The connections of a member may continue although its advertisements are missing for this long.
-const DRAINING_SILENCE: Duration = Duration::from_secs(3);
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
 
@@ -68,6 +66,8 @@ struct VipSummary {
     highest_term: u32,
     /// The positions of the members that advertise it as active.
     active: Vec<usize>,
+    /// A member is in the VIP's ring, apart from an only holder.
+    has_ring: bool,
     /// A member reaches a machine on the VIP's network.
     has_neighbour: bool,
     /// The path checks of a member succeed.
@@ -167,6 +167,7 @@ impl Members {
                 let summary = self.summaries.entry(vip.vip).or_default();
                 summary.highest_term = summary.highest_term.max(vip.term);
                 summary.active.extend((vip.state == VipState::Active).then_some(position));
+                summary.has_ring |= vip.in_ring;
                 summary.has_neighbour |= vip.neighbour.is_some();
                 summary.has_working_path |= vip.path == Verdict::Up;
                 summary.has_failed_path |= vip.path == Verdict::Down;
@@ -184,21 +185,25 @@ impl Members {
             return false;
         }
         // It may be stopping or dead. Its next advertisement makes it a candidate again, and tells whether clients are still connected.
-        (advertised.state, advertised.draining) = (VipState::Initialize, true);
+        (advertised.state, advertised.in_ring) = (VipState::Initialize, true);
         let last = member.resigned.entry(vip).or_default();
         *last = term.max(*last);
+        self.summaries.entry(vip).or_default().has_ring = true;
         self.revision += 1;
         true
     }
 
-    /// The link-layer addresses of the members through which clients may still be connected to a VIP, the latest holder first.
-    pub fn draining(&self, vip: VipId, now: Time) -> Vec<Mac> {
-        let is_present =
-            |member: &Member| !member.confirmed_dead && now.since(member.last_seen_at) < DRAINING_SILENCE;
-        let mut all: Vec<_> =
-            self.advertising(vip).filter(|(_, member, vip)| vip.draining && is_present(member)).collect();
-        all.sort_by_key(|(_, member, _)| member.resigned.get(&vip));
-        all.iter().rev().map(|(_, _, vip)| vip.mac).collect()
+    /// The members through which clients may be connected to a VIP, silent ones included. The holder of a VIP that one node serves
+    /// counts only `with_holder`: for the node that replaces it, its connections are lost.
+    pub(super) fn in_ring(
+        &self,
+        vip: VipId,
+        with_holder: bool,
+    ) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
+        let has_any = with_holder || self.summaries.get(&vip).is_some_and(|summary| summary.has_ring);
+        has_any.then(|| self.advertising(vip)).into_iter().flatten().filter(move |(_, member, vip)| {
+            (vip.in_ring || with_holder && vip.state == VipState::Active) && !member.confirmed_dead
+        })
     }
 
     /// Whether a member has already released this term of a VIP, or a later one.

@@ -42,6 +42,7 @@
 //! | `candidacy` | the weights of tracked services and checks |
 //! | `reach` | what this node reaches, compared with the others |
 //! | `path` | what follows when other nodes don't reach the services through the VIP |
+//! | `ring` | the nodes that have connections, and those that get new ones |
 //! | `placement` | the distribution of VIPs over nodes of equal priority |
 //! | `group` | VIPs that are held by the same node |
 //! | `handback` | the delay of repeated hand-backs to the same node |
@@ -54,6 +55,7 @@ mod path;
 pub(super) mod placement;
 mod ranking;
 mod reach;
+mod ring;
 mod standing;
 #[cfg(test)]
 mod tests;
@@ -65,6 +67,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::event::{LinkState, Output};
+use super::guard::{Ring, Shares};
 use super::ids::{MemberId, VipId};
 use super::members::Members;
 use super::message::{Holder, Mac, PathFailure, Resignation, VipAdvertisement};
@@ -82,6 +85,7 @@ use self::path::Path;
 pub(super) use self::ranking::Contest;
 use self::ranking::{RELAY_TIME, Ranking, Turn};
 use self::reach::Reach;
+use self::ring::{Membership, Role};
 use self::standing::Candidate;
 use self::vacancy::VacancyCheck;
 
@@ -95,8 +99,9 @@ pub struct VipInstance {
     term: u32,
     /// An operator gives the VIP to the next machine that announces its address.
     pub(super) is_offered: bool,
-    /// Clients are still connected through this node, although it has released the VIP. The holder passes their packets on.
+    /// Clients may be connected through this node, although it doesn't hold the VIP.
     pub(super) is_draining: bool,
+    pub(super) membership: Membership,
     /// When the current hold began.
     held_since: Option<Time>,
     /// When the last hold ended.
@@ -153,6 +158,7 @@ pub(super) struct SavedVip {
     hold: Option<(Time, u64)>,
     held_since: Option<Time>,
     is_draining: bool,
+    membership: Membership,
     link: Option<LinkState>,
     mac: Mac,
     reach: Reach,
@@ -189,6 +195,7 @@ impl VipInstance {
             term: 0,
             is_offered: false,
             is_draining: false,
+            membership: Membership::default(),
             held_since: None,
             resigned_at: None,
             contested_since: None,
@@ -223,6 +230,7 @@ impl VipInstance {
             hold,
             held_since: self.held_since,
             is_draining,
+            membership: self.membership.clone(),
             link,
             mac,
             reach,
@@ -239,6 +247,7 @@ impl VipInstance {
         (own.since, own.peak_priority, own.damping) =
             (saved.candidate_since, saved.peak_priority, saved.damping);
         (self.term, self.is_draining, self.held_since) = (saved.term, saved.is_draining, saved.held_since);
+        self.membership = saved.membership;
         if let Some((until, last_backup_sequence)) = saved.hold {
             self.state = Holding { until, last_backup_sequence };
         } else if saved.is_backup {
@@ -291,6 +300,63 @@ impl VipInstance {
         self.term
     }
 
+    /// Whether this node keeps the addresses although it doesn't hold the VIP, because all candidates serve it.
+    pub fn keeps_addresses(&self) -> bool {
+        self.settings().is_all_active && self.candidate.standing.obstacle.is_none()
+    }
+
+    /// This node's place in the ring.
+    pub fn ring(&self) -> Ring {
+        self.membership.ring
+    }
+
+    /// How the guard spreads new connections. `None` unless all candidates serve the VIP.
+    pub fn shares(&self) -> Option<&Shares> {
+        self.settings().is_all_active.then_some(&self.membership.shares)
+    }
+
+    /// The nodes that get new connections, this one included. Empty unless all candidates serve the VIP.
+    pub fn serving_nodes(&self) -> &[MemberId] {
+        &self.membership.serving
+    }
+
+    /// Whether this node gets no share, because the packets that the holder spreads don't arrive.
+    pub fn misses_spread_packets(&self) -> bool {
+        let is_checked = self.shares().is_some_and(|shares| shares.holder.is_some());
+        is_checked && self.membership.is_reached == Some(false)
+    }
+
+    fn role(&self) -> Role {
+        Role {
+            mac: self.candidate.mac,
+            holds: matches!(self.state, Acquiring { .. } | Holding { .. } | Releasing { .. }),
+            is_draining: self.is_draining,
+            is_candidate: self.candidate.standing.obstacle.is_none(),
+        }
+    }
+
+    /// Follows the election, and the other members of the ring.
+    pub(super) fn update_ring(&mut self, context: &ElectionContext<'_>) {
+        let role = self.role();
+        if self.settings().is_all_active && self.membership.take_request(role, context.now) {
+            self.request_release(true);
+        }
+        let role = self.role();
+        self.membership.update(&self.candidate.settings, role, context, &mut self.outputs);
+    }
+
+    /// Asks the guard to remove the addresses from the interface. With `planned`, connections continue.
+    fn request_release(&mut self, planned: bool) {
+        let planned = planned || self.keeps_addresses();
+        // The driver reports that, too. Meanwhile the ring must not go past this node.
+        self.is_draining |= planned && self.settings().is_all_active;
+        self.outputs.push(Output::Release { vip: self.id(), planned });
+    }
+
+    fn is_in_ring(&self) -> bool {
+        self.is_draining || self.settings().is_all_active && self.role().holds
+    }
+
     /// The delays of repeated hand-backs.
     pub fn damping(&self) -> &Damping {
         &self.candidate.damping
@@ -340,9 +406,11 @@ impl VipInstance {
     }
 
     /// Whether no other node waits for this node's advertisements: it follows a holder, waits for its turn to probe, or isn't a candidate.
+    /// A ring of all nodes needs to know soon that one of them is dead.
     pub(super) fn is_passive(&self) -> bool {
-        matches!(&self.state, Initialize | Following { .. })
-            || matches!(&self.state, Suspecting(check) if !check.is_probing())
+        let is_waiting = matches!(&self.state, Initialize | Following { .. })
+            || matches!(&self.state, Suspecting(check) if !check.is_probing());
+        is_waiting && !(self.settings().is_all_active && self.is_draining)
     }
 
     /// Whether this node is about to acquire the VIP. Other candidates wait for the outcome.
@@ -426,7 +494,8 @@ impl VipInstance {
             reached_backends: reach::count_reached_backends(self.settings(), context),
             backends_reached_ago: reach::backends_reached_ago(self.settings(), context),
             neighbour: own.reach.neighbour,
-            draining: self.is_draining,
+            in_ring: self.is_in_ring(),
+            serves: self.membership.serves,
             path: own.path.verdict_on(reported_holder),
             path_failure: own.path.failure,
             delayed_hand_back: if self.is_holding() { own.delayed_hand_back(context) } else { None },
@@ -442,7 +511,7 @@ impl VipInstance {
             self.is_acquiring(),
             self.is_address_answered(),
             self.contested_since.is_some(),
-            self.is_draining,
+            (self.is_in_ring(), self.membership.serves),
             has_neighbour,
             self.candidate.path.view,
             self.candidate.path.failure,
@@ -468,7 +537,7 @@ impl VipInstance {
             }
             Releasing { repeat_at, .. } => Some(*repeat_at),
         };
-        of_state.into_iter().chain(self.candidate.reach.deadline()).min()
+        of_state.into_iter().chain(self.candidate.reach.deadline()).chain(self.membership.deadline).min()
     }
 
     /// When this node may have to give up an open contest.

@@ -29,7 +29,7 @@ pub(super) const CHECKING_NODES: usize = 2;
 
 /// How long the checks have to fail before a hand-over. Meanwhile the nodes check each other's ports again.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// The same for a VIP with `notify`, whose repeated command can repair the path.
+/// The same for a VIP with `notify`, whose repeated command can repair the path, and for one that a router has to find.
 const PATIENCE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
 /// The same before the first success of a hold. A cloud provider can need this time to move an address.
 const FIRST_PATIENCE_WITH_NOTIFY: Duration = Duration::from_secs(30);
@@ -111,7 +111,7 @@ impl Path {
 
     /// When this holder may hand the VIP over, if the checks continue to fail.
     pub(super) fn due_at(&self, settings: &VipSettings) -> Option<Time> {
-        let patience = match (settings.has_notify, self.has_succeeded) {
+        let patience = match (settings.has_notify || settings.is_routed, self.has_succeeded) {
             (false, _) => PATIENCE,
             (true, true) => PATIENCE_WITH_NOTIFY,
             (true, false) => FIRST_PATIENCE_WITH_NOTIFY,

@@ -128,7 +128,7 @@ impl<'a> Ranking<'a> {
 
     /// Whether this node is one of those that check the path to the VIP. A node on which the VIP drains can't.
     pub(super) fn checks_path(&self) -> bool {
-        let mut able = self.members.candidates(self.vip, self.now).filter(|(.., vip)| !vip.draining);
+        let mut able = self.members.candidates(self.vip, self.now).filter(|(.., vip)| !vip.in_ring);
         match self.own.standing.obstacle {
             None => able.filter(|other| self.is_better(other)).count() < CHECKING_NODES,
             Some(_) => able.next().is_none(),

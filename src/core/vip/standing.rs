@@ -15,6 +15,7 @@ use super::handback::Damping;
 use super::path::{Path, may_serve};
 use super::ranking::Ranking;
 use super::reach::Reach;
+use super::ring::is_fit;
 use crate::event::LinkState;
 use crate::guard::count_recent;
 use crate::ids::MemberId;
@@ -106,6 +107,13 @@ impl Candidate {
         };
         let limit = match self.reach.better_priority {
             _ if self.link == Some(LinkState::Partial) || self.group.is_partial => LOWEST_PRIORITY,
+            // A holder announces the route, so it would get a share.
+            _ if self.settings.is_all_active
+                && self.settings.is_routed
+                && !is_fit(self.settings.id, context) =>
+            {
+                LOWEST_PRIORITY
+            }
             // A node that reaches fewer backends than another candidate ranks below it.
             Some(theirs) => theirs.saturating_sub(1).max(LOWEST_PRIORITY),
             None => ADDRESS_OWNER,

@@ -44,6 +44,9 @@ impl Node {
             probe_method: ProbeMethod::Arp,
             leader: None,
             has_notify: false,
+            is_all_active: false,
+            checks_spreading: false,
+            is_routed: false,
             track: Vec::new(),
         };
         let settings = Settings {
@@ -176,7 +179,8 @@ fn on_other_node(state: VipState, term: u32) -> VipAdvertisement {
         address_answered: false,
         conflict: false,
         delayed_hand_back: None,
-        draining: false,
+        in_ring: false,
+        serves: false,
         path: crate::Verdict::Unknown,
         path_failure: None,
         obstacle: None,

@@ -43,7 +43,7 @@ impl VipInstance {
             Releasing { .. } => {}
             // The guard confirms an acquisition that this node has given up.
             Initialize | Following { .. } | Suspecting(_) | AwaitingTurn { .. } | Claiming(..) => {
-                self.request_release();
+                self.request_release(false);
             }
         }
     }
@@ -174,6 +174,7 @@ impl VipInstance {
     /// again, and every attempt to acquire the VIP ends.
     pub(crate) fn stalled(&mut self, late: Duration, context: &ElectionContext<'_>) {
         let now = context.now;
+        self.membership.record_stall(late, context);
         match &mut self.state {
             // The messages of a short stall wait in the socket, so the holder's silence still counts.
             Suspecting(check) if late < context.node.timing.hang_timeout => check.repeat_probes(now),
@@ -222,12 +223,8 @@ impl VipInstance {
     }
 
     fn give_up_acquisition(&mut self, context: &ElectionContext<'_>) -> State {
-        self.request_release();
+        self.request_release(false);
         self.follow_or_suspect(None, context)
-    }
-
-    fn request_release(&mut self) {
-        self.outputs.push(Output::Release { vip: self.id(), planned: false });
     }
 
     fn report_transition(&mut self, from: VipState, cause: Cause, phases: Option<Phases>, at: Time) {
@@ -300,7 +297,7 @@ impl VipInstance {
             }
             (VipState::Backup, Some(cause)) => {
                 if let Acquiring { .. } = self.state {
-                    self.request_release();
+                    self.request_release(self.settings().is_all_active && cause.leaves_holder_working());
                 }
                 self.agreement.end_attempt();
                 self.state = Initialize;
@@ -318,7 +315,7 @@ impl VipInstance {
             if context.now < give_up_at && self.contest(holder, context) == Contest::Won {
                 return;
             }
-            self.request_release();
+            self.request_release(false);
         }
         self.state = following(holder, context);
     }
@@ -581,8 +578,7 @@ impl VipInstance {
     }
 
     fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) -> State {
-        let planned = successor.is_some() && cause.leaves_holder_working();
-        self.outputs.push(Output::Release { vip: self.id(), planned });
+        self.request_release(successor.is_some() && cause.leaves_holder_working());
         Releasing { successor, cause, repeat_at: now + GUARD_ANSWER }
     }
 }

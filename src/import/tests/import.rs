@@ -763,6 +763,8 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "service.timeout.check",
     "user",
     "vip.notify_timeout",
+    "vip.active",
+    "vip.announce",
     "vip.placement",
     "vip.preempt_damping",
     "vip.preempt_when_connections_below",

@@ -44,7 +44,7 @@ use crate::upgrade::{
     Reason, Replaced, Requester, Sockets, failure,
 };
 use chinthe_config::{self as config, ErrorReport, Failure, Transport, duration_text};
-use chinthe_core::guard::{OldHolders, ProbeTarget, Report, VipOrder, VipReport};
+use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::pacing::{Pacing, Shutdown, ShutdownStep};
 use chinthe_core::{self as core, Cause, Claimant, Core, Input, Output, ProbeMethod, Time, VipId};
 use chinthe_health::HealthReport;
@@ -342,7 +342,7 @@ impl Driver {
     fn update_draining(&mut self) {
         let Services { draining, proxy, old_daemons, .. } = &mut self.services;
         let connections = draining.all_connections();
-        let ended = draining.update(proxy, old_daemons, &self.node.config.services, clock::now());
+        let ended = draining.update(&self.core, proxy, old_daemons, &self.node.config.services, clock::now());
         if !ended.is_empty() || connections != draining.all_connections() {
             self.report.status.mark_changed();
         }
@@ -514,8 +514,7 @@ impl Driver {
             Output::Send { to, message } => self.network.send(to, message, &self.core, &self.report),
             Output::Hold { vip, until, term, opens_fence } => {
                 self.services.draining.end(vip);
-                let old_holders = OldHolders::new(&self.core.members().draining(vip, clock::now()));
-                self.guard.order_vip(vip, VipOrder::Hold { until, term, old_holders, opens_fence });
+                self.guard.order_vip(vip, VipOrder::Hold { until, term, opens_fence });
             }
             Output::Release { vip, planned } => {
                 let now = clock::now();
@@ -526,6 +525,12 @@ impl Driver {
                 }
                 self.guard.order_vip(vip, VipOrder::Release { drain: planned });
             }
+            Output::Ring { vip, ring } => self.guard.order_vip(vip, VipOrder::SetRing(ring)),
+            Output::SharesChanged { vip } => {
+                self.report.status.mark_changed();
+                self.core.vip(vip).into_iter().for_each(|vip| self.guard.set_shares(vip));
+            }
+            Output::Route { vip, until } => self.guard.order_vip(vip, VipOrder::Route { until }),
             Output::Announce { vip, restart } => self.guard.order_vip(vip, VipOrder::Announce { restart }),
             Output::ProbeAddress { vip, target } => self.guard.order_vip(vip, VipOrder::Probe(target)),
             Output::TryNeighbour { vip, address } => self.guard.order(&Order::TryNeighbour(vip, address)),

@@ -237,6 +237,8 @@ impl StatusSource<'_> {
             Some((member.name().to_owned(), until.since(now).as_secs() + 1))
         });
         let holder = core.holder(election.id(), now);
+        let serving = election.serving_nodes();
+        let percent = (100.0 / serving.len() as f64).round() as u8;
         let own_path_checks = self
             .services
             .paths
@@ -262,7 +264,12 @@ impl StatusSource<'_> {
             path_checks: self.path_checks(vip),
             own_path_checks: own_path_checks.collect(),
             candidates: self.explainer().candidates(index),
-            draining_connections: self.services.draining.connections(election.id()),
+            draining_connections: self
+                .services
+                .draining
+                .connections(election.id())
+                .filter(|_| !election.keeps_addresses()),
+            shares: serving.iter().map(|id| (self.member_name(*id), percent)).collect(),
             address_present: self.guard.supervisor.is_present(election.id()),
             tracks: self.tracks(vip, election.id()),
         }

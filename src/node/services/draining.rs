@@ -1,7 +1,7 @@
 //! VIPs that have moved to another node as planned, while clients are still connected through this one.
 //!
 //! These connections continue until they end, or until their service's `drain_timeout` is over. The guard keeps the addresses for them,
-//! and the new holder passes their packets on.
+//! and the ring passes their packets on. With `active = "all"` a candidate keeps the addresses, and its time begins when it is none any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::upgrade::OldDaemons;
 use chinthe_config::Service;
 use chinthe_core::pacing::ARP_CONVERGENCE;
-use chinthe_core::{Input, ServiceId, Time, VipId};
+use chinthe_core::{Core, Input, ServiceId, Time, VipId, VipInstance};
 use chinthe_proxy::{ConnectionCount, Proxy};
 
 /// The longest time that a node waits for connections to end when it stops.
@@ -48,16 +48,7 @@ impl Draining {
         if self.vips.contains_key(&vip) {
             return;
         }
-        let draining = DrainingVip {
-            addresses,
-            since: now,
-            expired: BTreeSet::new(),
-            cut_at: None,
-            counted_at: now,
-            count: None,
-            connections: 0,
-        };
-        self.vips.insert(vip, draining);
+        self.vips.insert(vip, DrainingVip::new(addresses, now));
         self.changes.push(Input::Draining { vip, draining: true });
     }
 
@@ -104,13 +95,18 @@ impl Draining {
     /// The connections of old daemons are not known by VIP, so they keep all VIPs draining.
     pub(crate) fn update(
         &mut self,
+        core: &Core,
         proxy: &Proxy,
         old_daemons: &OldDaemons,
         services: &[Service],
         now: Time,
     ) -> Vec<VipId> {
         let is_stopping = self.cut_at.is_some_and(|at| now >= at);
-        for vip in self.vips.values_mut() {
+        for (id, vip) in &mut self.vips {
+            if core.vip(*id).is_some_and(VipInstance::keeps_addresses) {
+                *vip = DrainingVip::new(std::mem::take(&mut vip.addresses), now);
+                continue;
+            }
             vip.cut_expired(proxy, old_daemons, services, is_stopping, now);
             vip.count(proxy, old_daemons.connections(), now);
         }
@@ -124,6 +120,18 @@ impl Draining {
 }
 
 impl DrainingVip {
+    fn new(addresses: Vec<IpAddr>, now: Time) -> Self {
+        Self {
+            addresses,
+            since: now,
+            expired: BTreeSet::new(),
+            cut_at: None,
+            counted_at: now,
+            count: None,
+            connections: 0,
+        }
+    }
+
     fn cut_expired(
         &mut self,
         proxy: &Proxy,

@@ -194,6 +194,10 @@ impl Paths {
                 PathFailure::Avoided => Problem::PathAvoided { vip: vip.name() },
             })
         }));
+        let unreached = core.vips().iter().filter(|vip| vip.misses_spread_packets());
+        problems.extend(
+            unreached.map(|vip| Problem::PathFails { fault: PathFault::Spreading { vip: vip.name() } }),
+        );
         problems.extend(self.full_table.map(|size| Problem::ConnectionTableFull { size }));
         problems
     }

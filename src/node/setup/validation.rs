@@ -137,7 +137,9 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
             Before::Crashed => true,
             Before::Running(running) => running.interfaces.contains(interface),
         };
-        if !is_in_use && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
+        // The guard adds the tunnel.
+        let may_be_missing = is_in_use || vip.announce == config::Announce::Route;
+        if !may_be_missing && rustix::net::netdevice::name_to_index(&socket, interface).is_err() {
             let hint =
                 "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
             return Err(Failure::new(format!("this machine has no interface `{interface}`"), hint));

@@ -390,7 +390,7 @@ impl Forwarder {
 
     /// Whether another process has changed the table since the last call.
     fn has_foreign_change(&self) -> bool {
-        self.rule_changes.read(&self.table().0, &[self.port]).contains(&FAMILY)
+        self.rule_changes.read(&[self.table().0], &[self.port]).contains(&FAMILY)
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused them.

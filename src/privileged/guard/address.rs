@@ -11,6 +11,7 @@
 mod batch;
 mod routes;
 mod tables;
+pub(super) mod tunnel;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -22,7 +22,6 @@
 
 mod address;
 pub mod clock;
-mod draining;
 mod echo;
 mod fence;
 mod filter;
@@ -31,7 +30,10 @@ mod neighbours;
 mod process;
 mod protocol;
 mod requests;
+mod ring;
+mod shared_ports;
 mod source_routing;
+mod spreading;
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};

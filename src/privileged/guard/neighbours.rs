@@ -14,12 +14,13 @@ use tokio::io::unix::AsyncFd;
 use super::filter::{self, MAX_PACKET};
 use crate::launcher::channel::async_socket;
 use chinthe_core::Mac;
-use chinthe_wire::{AddressUse, arp, ndp};
+use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 
 /// How many packets are read at once from each socket. The daemon's orders come first, even if packets flood the network.
 const MAX_READS: usize = 256;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
+const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 
@@ -127,6 +128,12 @@ impl Neighbours {
         }
     }
 
+    /// Sends the datagram of the [`spread_check`] to the holder of a VIP.
+    pub(super) fn send_spread_check(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
+        let ethertype = if vip.is_ipv4() { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };
+        self.arp.get_ref().send_as(ethertype, &spread_check::packet(vip), holder)
+    }
+
     /// Reads which machines have or probe which addresses, and whether more packets may wait.
     pub(super) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
         let (mut packets, mut more) = (BTreeSet::new(), false);
@@ -198,7 +205,11 @@ impl PacketSocket {
     }
 
     fn send(&self, packet: &[u8], to: Mac) -> io::Result<()> {
-        let to = link_address(self.interface, self.ethertype, to)?;
+        self.send_as(self.ethertype, packet, to)
+    }
+
+    fn send_as(&self, ethertype: u16, packet: &[u8], to: Mac) -> io::Result<()> {
+        let to = link_address(self.interface, ethertype, to)?;
         let sent = match self.socket.send_to(packet, &to) {
             // The first call after the link was down only reports that.
             Err(error) if error.raw_os_error() == Some(libc::ENETDOWN) => self.socket.send_to(packet, &to),

@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_config::{Route, SharedPort};
-use chinthe_core::guard::{GuardVip, VipOrder};
+use chinthe_config::{Route, SharedPort, SpreadPorts};
+use chinthe_core::guard::{GuardVip, Shares, VipOrder};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::seal::Sealer;
@@ -26,6 +26,8 @@ pub struct GuardConfig {
     pub former_addresses: Vec<IpAddr>,
     /// The ports of all services that need firewall rules.
     pub shared_ports: Vec<SharedPort>,
+    /// The ports whose clients are spread over the nodes.
+    pub spread_ports: Vec<SpreadPorts>,
     /// The node's own address: the source of ARP probes and resignations.
     pub address: IpAddr,
     /// The number of the daemon in its network namespace.
@@ -49,6 +51,8 @@ pub enum Order {
     SetNodes(BTreeSet<Mac>),
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
     SetForwarding(bool),
+    /// How the new connections of a VIP are spread. `None` if only its holder serves it.
+    SetShares(VipId, Option<Shares>),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
     /// Answer `Waiting`, as a sign of life.
@@ -64,7 +68,7 @@ mod tests {
     use super::*;
     use crate::launcher::channel::Channel;
     use chinthe_config as config;
-    use chinthe_core::guard::{InheritedHold, OldHolders};
+    use chinthe_core::guard::{Inherited, InheritedHold, Ring};
     use chinthe_core::{Incarnation, MemberId, Time};
     use chinthe_wire::seal::{self, Keyring};
 
@@ -78,11 +82,13 @@ mod tests {
             subnets: vec![(address, 64); addresses / vips],
             is_owner: false,
             interface: "x".repeat(15),
-            inherited: Some(InheritedHold {
-                until: Time::from_nanos(u64::MAX),
-                term: u32::MAX,
-                old_holders: OldHolders::new(&[Mac::default(); 4]),
-            }),
+            is_routed: false,
+            inherited: Inherited {
+                hold: Some(InheritedHold { until: Time::from_nanos(u64::MAX), term: u32::MAX }),
+                is_draining: false,
+                ring: Ring { next: Some(Mac::default()), steps: Ring::MAX_STEPS, is_in_doubt: false },
+                routed_until: Some(Time::from_nanos(u64::MAX)),
+            },
         };
         let route =
             Route { to: address, prefix: 128, via: Some(address), metric: Some(u32::MAX), source: address };
@@ -98,6 +104,14 @@ mod tests {
                     address: (address, u16::MAX).into()
                 };
                 config::MAX_SHARED_PORTS
+            ],
+            spread_ports: vec![
+                SpreadPorts {
+                    transport: config::Transport::Udp,
+                    first: (address, u16::MAX).into(),
+                    last: u16::MAX
+                };
+                config::MAX_SPREAD_PORTS
             ],
             address,
             instance: 1,

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::net::netlink::NETFILTER;
@@ -46,6 +47,7 @@ pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 pub(crate) const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_IPV4: u32 = 7;
 pub(crate) const TYPE_IPV6: u32 = 8;
+pub(crate) const TYPE_MAC: u32 = 9;
 pub(crate) const TYPE_PORT: u32 = 13;
 pub(crate) const TYPE_MARK: u32 = 19;
 pub(crate) const TYPE_INTERFACE_NAME: u32 = 41;
@@ -260,6 +262,20 @@ impl Batch {
         self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
     }
 
+    /// Adds a set or a map whose elements expire. It replaces those of an existing one.
+    pub(crate) fn add_expiring_set(
+        &mut self,
+        name: &str,
+        key: (u32, u32),
+        value: Option<(u32, u32)>,
+        elements: impl Iterator<Item = Attributes>,
+        lifetime: Duration,
+    ) {
+        self.add_set(name, NFT_SET_TIMEOUT, key, value);
+        let elements: Vec<_> = elements.map(|element| element.duration(4, lifetime)).collect();
+        self.change_elements(Operation::AddElements, name, &elements);
+    }
+
     /// A number that differs from those of the other sets in the request, which can have a table of each family.
     fn next_set_number(&self) -> u32 {
         (self.family as u32) << 24 | self.changes.len() as u32
@@ -381,15 +397,17 @@ impl Changes {
         open_socket(Some(NETFILTER), NFNLGRP_NFTABLES).map(Self)
     }
 
-    /// Reads all reports. Returns the families in which a socket with none of these ports has changed the table. The kernel drops
+    /// Reads all reports. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
     /// reports if there are too many.
-    pub(crate) fn read(&self, table: &TableName, own_ports: &[u32]) -> BTreeSet<Family> {
+    pub(crate) fn read(&self, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
         let mut packet = vec![0; MAX_PACKET];
         let mut changed = BTreeSet::new();
         loop {
             match recv(&self.0, &mut *packet, RecvFlags::DONTWAIT) {
                 Ok((length, _)) => {
-                    changed.extend(changed_families(&packet[..length.min(MAX_PACKET)], table, own_ports));
+                    let packet = &packet[..length.min(MAX_PACKET)];
+                    changed
+                        .extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
                 }
                 Err(Errno::INTR | Errno::NOBUFS) => {}
                 Err(_would_block) => return changed,
@@ -426,8 +444,6 @@ fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use proptest::prelude::*;
 
     use super::*;

@@ -9,6 +9,8 @@ use super::{Attributes, octets};
 /// The header that an offset counts from, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Header {
+    /// The Ethernet header.
+    Link = 0,
     /// The ARP or IP header.
     Network = 1,
     /// The header of TCP, UDP or ICMP.
@@ -29,6 +31,12 @@ pub(crate) enum Meta {
     OutputInterface = 7,
     /// A number that rules can change. It does not leave the machine.
     Mark = 3,
+    /// The kind of the interface at which the packet arrives.
+    InputType = 8,
+    /// Whether the frame is for this machine, for all, or for another one.
+    PacketType = 19,
+    /// The user of the packet's socket. A half-open connection has that of its listener, and one in `TIME_WAIT` has none.
+    SocketUser = 10,
 }
 
 /// The name of an interface as rules compare it. With the interface's number instead, nft(8) could not read a saved listing before the
@@ -112,6 +120,7 @@ const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
+const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
 const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFTA_FIB_F_DADDR: u32 = 2;
@@ -127,6 +136,12 @@ const IPV4_CHECKSUM: u32 = 10;
 const UDP_CHECKSUM: u32 = 6;
 /// Where the ICMP header has its checksum.
 const ICMP_CHECKSUM: u32 = 2;
+/// Where the TCP header has its flags.
+const TCP_FLAGS: u32 = 13;
+const SYN: [u8; 1] = [0x02];
+/// The kind of the TCP option "maximum segment size" (RFC 9293 section 3.2).
+const SEGMENT_SIZE: u8 = 2;
+const NFT_EXTHDR_OP_TCPOPT: u32 = 1;
 const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
@@ -206,7 +221,7 @@ impl Rule {
     /// the connection first, and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
         let lookup = Attributes::new().number(1, family).number(3, NFT_REG32_00);
-        self.load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
+        self.only_tcp().load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
     }
 
     /// Gives the packet to its connection, or else to the listener at `address`, if that socket has `IP_TRANSPARENT`. The packet stays as it is.
@@ -247,6 +262,47 @@ impl Rule {
         self.expression("socket", &load).compare_with(NFT_CMP_GTE, &[0; 4])
     }
 
+    /// Continues if the socket that an earlier expression has found belongs to a program, or is half-open.
+    pub(crate) fn only_to_socket_of_program(self) -> Self {
+        self.load_meta(Meta::SocketUser, 0).compare_with(NFT_CMP_NEQ, &[0xff; 4])
+    }
+
+    /// Continues if the packet is TCP with the flag SYN.
+    pub(crate) fn only_syn(self) -> Self {
+        self.load_tcp_flags().has_any(&SYN)
+    }
+
+    /// Continues if the packet is TCP without the flag SYN.
+    pub(crate) fn only_after_syn(self) -> Self {
+        self.load_tcp_flags().has_none(&SYN)
+    }
+
+    fn load_tcp_flags(self) -> Self {
+        self.only_tcp().load(Header::Transport, TCP_FLAGS, 1, 0)
+    }
+
+    fn only_tcp(self) -> Self {
+        self.meta_is(Meta::IpProtocol, &[libc::IPPROTO_TCP as u8])
+    }
+
+    /// Lowers the maximum segment size that a TCP packet announces.
+    pub(crate) fn limit_segment_size(self, size: u16) -> Self {
+        let option = Attributes::new().bytes(2, &[SEGMENT_SIZE]).number(3, 2).number(4, 2);
+        self.load_bytes(&size.to_be_bytes())
+            .expression("exthdr", &option.number(6, NFT_EXTHDR_OP_TCPOPT).number(7, NFT_REG32_00))
+    }
+
+    /// Replaces `length` loaded bytes by their hash, a number below `count`.
+    pub(crate) fn hash(self, length: u32, count: u32, seed: u32) -> Self {
+        let hash = Attributes::new().number(1, NFT_REG32_00).number(2, NFT_REG32_00).number(3, length);
+        self.expression("hash", &hash.number(4, count).number(5, seed))
+    }
+
+    /// Sends the frame out of the interface with the loaded number.
+    pub(crate) fn send_out(self) -> Self {
+        self.expression("fwd", &Attributes::new().number(1, NFT_REG32_00))
+    }
+
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
     /// `interface` is the register with the number of the interface to that network.
     pub(crate) fn copy_to_neighbour(self, interface: u32) -> Self {
@@ -268,6 +324,18 @@ impl Rule {
     /// Continues if the loaded value is at least this one. Both have the network's order of bytes.
     pub(crate) fn at_least(self, value: &[u8]) -> Self {
         self.compare_with(NFT_CMP_GTE, value)
+    }
+
+    /// Continues if the loaded value is from `first` to `last`.
+    pub(crate) fn within(self, first: &[u8], last: &[u8]) -> Self {
+        if first == last { self.compare(first) } else { self.at_least(first).compare_with(NFT_CMP_LTE, last) }
+    }
+
+    /// Continues if the loaded value is below `first` or above `last`.
+    pub(crate) fn outside(self, first: &[u8], last: &[u8]) -> Self {
+        let [first, last] = [first, last].map(|value| Attributes::new().bytes(1, value));
+        let range = Attributes::new().number(1, NFT_REG32_00).number(2, NFT_CMP_NEQ);
+        self.expression("range", &range.nested(3, &first).nested(4, &last))
     }
 
     /// Continues if at least one bit of the mask is set in the loaded value.

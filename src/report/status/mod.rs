@@ -222,6 +222,9 @@ pub struct Vip {
     /// Open connections that continue on this node although another one holds the VIP; absent if it isn't draining here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining_connections: Option<u64>,
+    /// With `active = "all"`: the nodes that get new connections, by name, each with its share in percent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shares: BTreeMap<String, u8>,
     /// The nodes that check its path, by name, each with whether it reaches the services through the VIP.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub path_checks: BTreeMap<String, Verdict>,
@@ -239,6 +242,19 @@ pub struct Vip {
 }
 
 impl Vip {
+    /// The shares, such as `ha1 50 %, ha2 50 %`. `None` unless all nodes serve the VIP.
+    pub fn shares_text(&self) -> Option<String> {
+        let shares = self.shares.iter().map(|(node, percent)| format!("{node} {percent} %"));
+        Some(shares.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
+    }
+
+    /// The part of the new connections that a node gets, 0 to 1.
+    pub fn share_of(&self, node: &str) -> f64 {
+        let has_share =
+            self.shares.contains_key(node) || self.shares.is_empty() && self.holder.as_deref() == Some(node);
+        f64::from(u8::from(has_share)) / self.shares.len().max(1) as f64
+    }
+
     /// The results of the path checks, such as `succeeds from ha2, fails from ha3`. `None` without a result.
     pub fn path_text(&self) -> Option<String> {
         let results = self.path_checks.iter().map(|(node, verdict)| {

@@ -66,6 +66,8 @@ pub enum PathFault<'a> {
     Backend { service: &'a str, address: SocketAddr, source: IpAddr, reason: &'a str },
     /// This node has handed a VIP over, and no check has succeeded since.
     Unresolved { vip: &'a str },
+    /// The packets that the holder of a VIP passes on don't arrive on this node.
+    Spreading { vip: &'a str },
     /// A check from or to this node fails, and these chains of its firewall drop packets.
     Firewall(&'a [String]),
 }
@@ -542,6 +544,13 @@ fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &
                 "`{node}` has handed `{vip}` over because its services could not be reached, and no path check has succeeded since"
             ),
             "try the VIP as a client; a node can't check a VIP while connections from before the move continue on it",
+        ),
+        PathFault::Spreading { vip } => (
+            vip,
+            format!(
+                "`{node}` gets no share of `{vip}`: the network drops the packets that the holder passes on, or the answers"
+            ),
+            "the switch or hypervisor has to accept foreign source addresses from the nodes; a route needs port 7782/udp between them",
         ),
         PathFault::Firewall(chains) => (
             node,

@@ -13,7 +13,9 @@ pub fn render(status: &Status, width: usize) -> String {
         clean(&status.node),
         clean(&status.quorum),
     );
-    for table in [vips(status), members(status), services(status), checks(status), overrides(status)] {
+    for table in
+        [vips(status), shares(status), members(status), services(status), checks(status), overrides(status)]
+    {
         if table.rows.len() > 1 {
             text.push('\n');
             table.write(&mut text, width);
@@ -140,6 +142,16 @@ fn vips(status: &Status) -> Table {
             format!("{:.0}", vip.since),
             or_dash(&candidates.join(", ")),
         ]);
+    }
+    table
+}
+
+fn shares(status: &Status) -> Table {
+    let mut table = Table::new(["VIP", "SHARES"]);
+    for vip in &status.vips {
+        if let Some(shares) = vip.shares_text() {
+            table.row([vip.name.clone(), shares]);
+        }
     }
     table
 }

@@ -11,7 +11,7 @@ pub(super) fn add(families: &mut Families, status: &Status) {
     add_node(families, status);
     add_cluster(families, status);
     for vip in &status.vips {
-        add_vip(families, vip);
+        add_vip(families, vip, &status.node);
     }
     for service in status.services.iter().filter(|service| service.enabled) {
         add_service(families, service, status.proxy.connections_limit);
@@ -103,10 +103,12 @@ fn add_cluster(families: &mut Families, status: &Status) {
 }
 
 #[rustfmt::skip]
-fn add_vip(families: &mut Families, vip: &Vip) {
+fn add_vip(families: &mut Families, vip: &Vip, node: &str) {
     let name = ("vip", vip.name.as_str());
 
     families.add("chinthe_vip_active", &[name], vip.state == VipState::Active, "Whether this node holds the VIP.");
+    families.add("chinthe_vip_share", &[name], vip.share_of(node),
+        "This node's part of the VIP's new connections, 0 to 1. Without `active = \"all\"` the holder has 1.");
     families.add("chinthe_vip_eligible", &[name], vip.state != VipState::Initialize,
         "Whether this node holds the VIP or could hold it.");
     families.add("chinthe_vip_address_present", &[name], vip.address_present,

@@ -66,6 +66,10 @@ impl Batch {
         Self { changes: Vec::new(), lease_seconds: lease.as_secs() as u32 }
     }
 
+    pub(in crate::guard) fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
     /// How long an IPv6 route lasts without a renewal. The kernel removes an IPv4 route with its address.
     pub(super) fn route_lifetime(&self) -> RouteAttribute {
         RouteAttribute::Expires(self.lease_seconds + 1)
@@ -83,7 +87,7 @@ impl Batch {
         self.lease_with(message, address);
     }
 
-    fn lease_with(&mut self, mut message: AddressMessage, address: IpAddr) {
+    pub(super) fn lease_with(&mut self, mut message: AddressMessage, address: IpAddr) {
         let mut lease = CacheInfo::default();
         lease.ifa_valid = self.lease_seconds;
         lease.ifa_preferred = 0;
@@ -234,7 +238,13 @@ impl Batch {
         self.push(address, message, 0, &[libc::EADDRNOTAVAIL, libc::ENODEV]);
     }
 
-    fn push(&mut self, address: IpAddr, message: RouteNetlinkMessage, flags: u16, harmless: &'static [i32]) {
+    pub(super) fn push(
+        &mut self,
+        address: IpAddr,
+        message: RouteNetlinkMessage,
+        flags: u16,
+        harmless: &'static [i32],
+    ) {
         self.changes.push(Change { address, route: None, message, flags, harmless });
     }
 
@@ -286,7 +296,7 @@ pub(super) fn host_prefix(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
-fn address_message(interface: u32, address: IpAddr, prefix: u8) -> AddressMessage {
+pub(super) fn address_message(interface: u32, address: IpAddr, prefix: u8) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(address);
     message.header.prefix_len = prefix;

@@ -1,4 +1,4 @@
-//! The guard's firewall tables: the [`fence`](crate::guard::fence), and the rules for [`draining`] VIPs.
+//! The guard's firewall tables: the [`fence`](crate::guard::fence), and the rules of the [`ring`].
 //!
 //! The guard undoes what other programs do to them: a reload of the host's firewall removes them, or loads a saved copy.
 
@@ -13,9 +13,9 @@ use super::interfaces::{Interface, Interfaces};
 use super::reporter::Reporter;
 use crate::guard::address::Change;
 use crate::guard::clock::now;
-use crate::guard::draining::{self, MoveRules, MovedAddress, Moves};
 use crate::guard::fence::{Fence, FencedVip};
 use crate::guard::protocol::GuardConfig;
+use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Changes, Family, TableName};
 use chinthe_core::Time;
@@ -208,7 +208,7 @@ impl Firewall {
         let own_ports = self.fence.iter().map(Fence::port).chain(self.move_rules.iter().map(MoveRules::port));
         let changed = match &self.changes {
             Some(socket) if rules_changed => {
-                socket.get_ref().read(&self.table, &own_ports.collect::<Vec<_>>())
+                socket.get_ref().read(std::slice::from_ref(&self.table), &own_ports.collect::<Vec<_>>())
             }
             _ => BTreeSet::new(),
         };
@@ -222,7 +222,7 @@ impl Firewall {
             if rules.has_refused_renewal() {
                 rules.mark_as_unknown();
                 self.update_move_rules(guard, interfaces).await;
-            } else if draining::FAMILIES.iter().any(|family| changed.contains(family)) {
+            } else if ring::FAMILIES.iter().any(|family| changed.contains(family)) {
                 rules.mark_as_unknown();
                 rules.renew(if rules.is_supported() {
                     moves(guard.vips(), interfaces)
@@ -284,7 +284,8 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
         if vip.is_moving() {
             moves.addresses.extend(addresses.map(|address| MovedAddress {
                 vip: *address,
-                old_holders: vip.old_holders,
+                ring: vip.ring(),
+                is_hidden: vip.is_hidden(),
                 interface: interface.index(),
                 interface_name: interface.name_in_rules(),
             }));

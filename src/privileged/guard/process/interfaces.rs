@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use super::reporter::{KernelError, Reporter, and_more};
+use crate::guard::address::tunnel::ANCHOR;
 use crate::guard::address::{Change, InterfaceAddress, Kernel, Link};
 use crate::guard::clock::now;
 use crate::guard::echo::Echo;
@@ -86,8 +87,10 @@ impl Interface {
     fn new(name: &str, all_vips: &[GuardVip]) -> Self {
         let here = || all_vips.iter().filter(|vip| vip.interface == name);
         let vips = here().flat_map(|vip| vip.addresses.iter().copied()).collect();
-        let is_held = here().any(|vip| vip.inherited.is_some());
-        let waits_until = if is_held { Time::ZERO } else { now() + ADDRESS_PATIENCE };
+        // The tunnel gets no address from other programs.
+        let is_ready =
+            here().any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_draining || vip.is_routed);
+        let waits_until = if is_ready { Time::ZERO } else { now() + ADDRESS_PATIENCE };
         Self { name: name.to_owned(), vips, open: None, waits_until, ipv4_lost_at: None, ipv6_lost_at: None }
     }
 
@@ -122,7 +125,7 @@ impl Interface {
             Some(State { link, addresses }) => (Some(link), addresses),
             None => (None, Vec::new()),
         };
-        own.retain(|address| !is_vip(&address.ip));
+        own.retain(|address| !is_vip(&address.ip) && address.ip != ANCHOR);
         // The node's own address is the preferred source.
         own.sort_by_key(|address| address.ip != node);
         let before = self.open.as_ref().map_or(&[][..], |open| &open.own);
@@ -169,7 +172,7 @@ impl Interface {
     /// The addresses of a VIP to whose subnets neither an own address nor the VIP's prefix length leads. None if the interface is missing.
     fn unknown_subnets(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
         let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
-        let addresses = vip.addresses.iter().copied().filter(|_| self.open.is_some());
+        let addresses = vip.addresses.iter().copied().filter(|_| self.open.is_some() && !vip.is_routed);
         addresses.filter(move |address| !self.reaches_subnet_of(*address) && !is_configured(*address))
     }
 

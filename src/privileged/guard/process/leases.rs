@@ -6,10 +6,12 @@ use tokio::task::JoinHandle;
 
 use super::interfaces::{Interfaces, Update};
 use super::reporter::{KernelError, Reporter};
+use crate::guard::address::tunnel::{self, ANCHOR};
 use crate::guard::address::{ANY_ROUTE, Batch, Kernel, LOOPBACK, Refusals, Routes};
 use crate::guard::clock::now;
-use crate::guard::draining::next_hop;
-use chinthe_core::guard::{Event, Guard, OldHolders, Part, Report};
+use crate::guard::ring::next_hop;
+use chinthe_core::Mac;
+use chinthe_core::guard::{Event, Guard, Part, Report};
 
 /// Adds, renews and removes addresses, and passes the results to the guard.
 pub(super) struct Leases {
@@ -31,8 +33,8 @@ pub(super) struct Leases {
 struct Lease {
     /// The addresses that the interface can have.
     addresses: Vec<IpAddr>,
-    /// The old holders to which the kernel has a route.
-    routed: OldHolders,
+    /// The next node of the ring, to which the kernel has a route.
+    next: Option<Mac>,
 }
 
 impl Leases {
@@ -91,18 +93,30 @@ impl Leases {
     /// The changes that add the addresses of VIPs, or renew their leases.
     fn lease(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
         let mut batch = Batch::with_lease(guard.timing().lease());
+        if let Some(routed) = vips.iter().find(|vip| guard.vips()[**vip].config.is_routed) {
+            tunnel::lease_anchor(&mut batch, interfaces.of(*routed).index());
+        }
         for at in vips.iter().copied() {
             let (vip, lease, interface) = (&guard.vips()[at], &mut self.vips[at], interfaces.of(at));
             let mut addresses = vip.config.addresses.clone();
             // An interface that can have none is about to lose the VIP, or to get its own addresses back.
-            if !vip.is_draining && addresses.iter().any(|address| interface.can_have(*address)) {
+            if (!vip.is_draining || vip.config.is_routed)
+                && addresses.iter().any(|address| interface.can_have(*address))
+            {
                 addresses.retain(|address| interface.can_have(*address));
             }
             for address in &addresses {
-                if vip.is_draining {
-                    batch.lease_on_loopback(*address);
-                } else {
-                    batch.lease(interface.index(), *address);
+                match (vip.is_draining, vip.config.is_routed) {
+                    (false, _) => batch.lease(interface.index(), *address),
+                    (true, false) => batch.lease_on_loopback(*address),
+                    (true, true) => {
+                        tunnel::accept(&mut batch, interface.index(), *address);
+                        if vip.is_routed_without_hold() {
+                            batch.lease(interface.index(), *address);
+                        } else {
+                            batch.remove(interface.index(), *address);
+                        }
+                    }
                 }
             }
             for (address, prefix) in
@@ -116,7 +130,7 @@ impl Leases {
             self.routes.add(vip.config.id, &addresses, interface.index(), &mut batch);
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
-            lease.route_to(vip.old_holders, interface.index(), &mut batch);
+            lease.route_to(vip.ring().next, vip.config.is_routed, interface.index(), &mut batch);
             if has_grown {
                 guard.handle(Event::InterfaceChanged(at), now());
             }
@@ -126,9 +140,8 @@ impl Leases {
 
     pub(super) async fn remove(&self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let mut batch = Batch::default();
-        for (vip, interface) in
-            vips.iter().map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index()))
-        {
+        let vips = vips.iter().filter(|vip| !guard.vips()[**vip].is_routed_without_hold());
+        for (vip, interface) in vips.map(|vip| (&guard.vips()[*vip].config, interfaces.of(*vip).index())) {
             self.routes.remove(vip.id, &mut batch);
             vip.addresses.iter().for_each(|address| batch.remove(interface, *address));
             for (address, prefix) in vip.subnets.iter().filter(|(address, _)| address.is_ipv6()) {
@@ -138,13 +151,27 @@ impl Leases {
         self.apply("remove", batch, guard).await;
     }
 
-    pub(super) async fn remove_from_loopback(&self, vips: &[usize], guard: &mut Guard) {
+    pub(super) async fn remove_from_loopback(
+        &self,
+        vips: &[usize],
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
         let mut batch = Batch::default();
-        for vip in vips.iter().map(|vip| &guard.vips()[*vip]) {
+        for (vip, interface) in vips.iter().map(|vip| (&guard.vips()[*vip], interfaces.of(*vip).index())) {
             if !vip.has_hold() {
                 self.routes.remove(vip.config.id, &mut batch);
             }
-            vip.config.addresses.iter().for_each(|address| batch.remove(LOOPBACK, *address));
+            for address in vip.config.addresses.iter().copied() {
+                if !vip.config.is_routed {
+                    batch.remove(LOOPBACK, address);
+                    continue;
+                }
+                if !vip.has_hold() {
+                    batch.remove(interface, address);
+                }
+                tunnel::stop_accepting(&mut batch, interface, address);
+            }
         }
         self.apply("remove", batch, guard).await;
     }
@@ -157,7 +184,7 @@ impl Leases {
         guard.handle(Event::Finished(vips_with(&refused, guard)), now());
     }
 
-    /// Removes what an earlier guard has added: these VIPs, all VIPs on the loopback interface, and former addresses.
+    /// Removes what an earlier guard has added: these VIPs, those on the loopback interface that don't drain, and former addresses.
     pub(super) async fn remove_leftovers(
         &self,
         vips: &[usize],
@@ -168,7 +195,13 @@ impl Leases {
         let mut batch = Batch::default();
         self.routes.remove_former(&mut batch);
         for vip in vips {
-            self.routes.remove(guard.vips()[*vip].config.id, &mut batch);
+            let guarded = &guard.vips()[*vip];
+            if !guarded.is_draining {
+                self.routes.remove(guarded.config.id, &mut batch);
+                for address in guarded.config.addresses.iter().filter(|_| guarded.config.is_routed) {
+                    tunnel::stop_accepting(&mut batch, interfaces.of(*vip).index(), *address);
+                }
+            }
             let is_foreign = |address: &IpAddr| {
                 all.iter().any(|found| found.ip == *address && found.is_single() && !found.is_lease)
             };
@@ -182,7 +215,10 @@ impl Leases {
                 continue;
             }
             if let Some(vip) = vip.filter(|_| found.interface == LOOPBACK) {
-                // The holder still passes packets on.
+                if guard.vips()[vip].is_draining && !guard.vips()[vip].config.is_routed {
+                    continue;
+                }
+                // The ring still passes packets on.
                 guard.handle(Event::WasDraining(vip), now());
                 batch.remove(LOOPBACK, found.ip);
             } else if self.former_addresses.contains(&found.ip) {
@@ -225,18 +261,20 @@ impl Leases {
 }
 
 impl Lease {
-    /// Adds the changes with which the kernel finds these old holders, and no earlier ones.
-    fn route_to(&mut self, old_holders: OldHolders, interface: u32, batch: &mut Batch) {
-        let before = std::mem::replace(&mut self.routed, old_holders);
+    /// Adds the changes with which the kernel finds the next node of the ring, and no earlier one.
+    fn route_to(&mut self, next: Option<Mac>, is_routed: bool, interface: u32, batch: &mut Batch) {
+        let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
         for address in
             versions.into_iter().filter_map(|is_version| self.addresses.iter().copied().find(is_version))
         {
-            for mac in before.macs().filter(|mac| old_holders.macs().all(|current| current != *mac)) {
-                batch.remove_next_hop(interface, address, next_hop(address, mac));
+            // The kernel removes the route with this address. All VIPs on the tunnel share their routes.
+            let source = if is_routed { ANCHOR } else { address };
+            if let Some(mac) = next {
+                batch.add_next_hop(interface, source, next_hop(address, mac), mac);
             }
-            for mac in old_holders.macs() {
-                batch.add_next_hop(interface, address, next_hop(address, mac), mac);
+            if let Some(mac) = before.filter(|_| !is_routed) {
+                batch.remove_next_hop(interface, source, next_hop(address, mac));
             }
         }
     }

@@ -12,10 +12,13 @@ mod network;
 mod reachability;
 mod reporter;
 mod routing;
-mod shared_ports;
+mod spreading;
 mod start;
+mod tables;
+mod tunnel;
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -38,7 +41,9 @@ use self::network::Peers;
 use self::reachability::ReachabilityWatch;
 use self::reporter::Reporter;
 use self::routing::Routing;
-use self::shared_ports::SharedPorts;
+use self::spreading::Spreading;
+use self::tables::Tables;
+use self::tunnel::Tunnel;
 
 pub(super) use self::start::main;
 
@@ -52,7 +57,9 @@ struct GuardProcess {
     interfaces: Interfaces,
     leases: Leases,
     firewall: Firewall,
-    shared_ports: SharedPorts,
+    tables: Tables,
+    spreading: Spreading,
+    tunnel: Tunnel,
     foreign: ForeignAddresses,
     reachability: ReachabilityWatch,
     routing: Routing,
@@ -80,7 +87,11 @@ impl GuardProcess {
             self.reachability.watch(&self.interfaces, &self.reporter);
             self.routing.start_if_due(&self.interfaces);
             self.foreign.remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket).await;
-            self.shared_ports.maintain(rules_changed);
+            if self.tunnel.maintain(&self.interfaces, &mut self.tables).await {
+                self.follow_interfaces(None).await;
+            }
+            self.spreading.maintain(&self.interfaces, &mut self.tables, &self.reporter);
+            self.tables.maintain(rules_changed);
             self.firewall.maintain(rules_changed, &mut self.guard, &self.interfaces).await;
             self.carry_out_actions().await;
             let due = [
@@ -89,6 +100,8 @@ impl GuardProcess {
                 self.interfaces.recheck_at,
                 self.foreign.check_at,
                 self.routing.deadline(),
+                self.spreading.deadline(),
+                self.tunnel.retry_at,
             ];
             let deadline = due.into_iter().flatten().fold(self.reachability.deadline(), Ord::min);
             let sleep = if more { Duration::ZERO } else { deadline.since(now()) };
@@ -133,6 +146,7 @@ impl GuardProcess {
                 Order::Start(_) => self.reporter.trouble("the guard was started twice".into()),
                 Order::SetPeers(address, peers) => {
                     self.interfaces.node = address;
+                    self.tunnel.set_peers(address, peers.iter().map(SocketAddr::ip), &mut self.tables);
                     if let Err(error) = self.peers.set(address, peers) {
                         self.reporter.trouble(format!("can't open a socket: {error}"));
                     }
@@ -140,6 +154,7 @@ impl GuardProcess {
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
                 Order::SetNodes(macs) => self.reachability.set_nodes(macs),
                 Order::SetForwarding(has_forwarder) => self.firewall.set_forwarding(has_forwarder),
+                Order::SetShares(id, shares) => self.spreading.set_shares(id, shares),
                 Order::TryNeighbour(id, address) => {
                     if let Some(vip) = self.interfaces.vips.iter().find(|vip| vip.config.id == id) {
                         self.reachability.try_neighbour(vip.interface, address);
@@ -191,7 +206,7 @@ impl GuardProcess {
             }
             Action::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
             Action::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
-            Action::RemoveFromLoopback(vips) => leases.remove_from_loopback(&vips, guard).await,
+            Action::RemoveFromLoopback(vips) => leases.remove_from_loopback(&vips, guard, interfaces).await,
             Action::Renew(vips) => {
                 firewall.renew(&vips, guard.vips(), interfaces);
                 leases.renew(&vips, guard, interfaces);
@@ -219,7 +234,8 @@ impl GuardProcess {
             Action::Pause(time) => tokio::time::sleep(time).await,
             Action::Exit => {
                 firewall.finish().await;
-                self.shared_ports.remove().await;
+                self.tunnel.remove(&interfaces.kernel).await;
+                self.tables.remove().await;
                 self.routing.finish(interfaces.kernel.clone()).await;
                 self.has_ended = true;
             }

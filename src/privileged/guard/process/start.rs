@@ -9,15 +9,16 @@ use tokio::io::unix::AsyncFd;
 
 use super::{
     DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers, ReachabilityWatch,
-    Reporter, Routing, SharedPorts,
+    Reporter, Routing, Spreading, Tables, Tunnel,
 };
 use crate::guard::address::{Kernel, Routes};
 use crate::guard::clock::{self, now};
 use crate::guard::protocol::{GuardConfig, Order};
+use crate::guard::shared_ports;
 use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
-use chinthe_core::guard::Guard;
+use chinthe_core::guard::{Guard, Part};
 
 /// Runs the guard process until the daemon closes `socket`.
 pub(in crate::guard) fn main(socket: OwnedFd) -> io::Result<()> {
@@ -35,14 +36,23 @@ async fn run(socket: OwnedFd) -> io::Result<()> {
     let mut orders = async_socket(Channel::new(socket))?;
     let Some((config, spare_owner)) = receive_config(&mut orders).await? else { return Ok(()) };
     let (kernel, changes) = Kernel::open()?;
+    let mut tables = Tables::open(config.instance, reporter.clone());
+    let ports = &config.shared_ports;
+    tables.set(
+        Part::SharedPorts,
+        (!ports.is_empty()).then(|| shared_ports::table(&tables.name(Part::SharedPorts), ports)),
+    );
+    let tunnel = Tunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
     let interfaces = Interfaces::open(&config, kernel.clone(), reporter.clone()).await;
     let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else { return Ok(()) };
-    let inherits_holds = config.vips.iter().any(|vip| vip.inherited.is_some());
+    let inherits_holds = config.vips.iter().any(|vip| vip.inherited.hold.is_some());
     let mut process = GuardProcess {
         orders,
         interfaces,
         firewall: Firewall::open(&config, spare_owner, reporter.clone()),
-        shared_ports: SharedPorts::install(config.shared_ports, config.instance, reporter.clone()),
+        spreading: Spreading::new(config.spread_ports, config.timing.rule_lifetime(), &mut tables),
+        tables,
+        tunnel,
         leases: Leases::new(
             kernel,
             reporter.clone(),

@@ -22,6 +22,7 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
                         "on " (status.node) ": " (vip.state.as_str()) " for " (duration(vip.since, now))
                         ", term " (vip.term)
                     }
+                    @if let Some(shares) = vip.shares_text() { p.more { "shares: " (shares) } }
                     @if let Some(results) = vip.path_text() { p.more { "path check: " (results) } }
                     (move_button(vip, overrides))
                 }

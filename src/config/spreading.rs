@@ -1,0 +1,115 @@
+//! `vip.active` and `vip.announce`: the ports whose clients are spread over the nodes, and what can't work.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::file::Section;
+use super::options as key;
+use super::report::{Findings, shown};
+use super::{ADDRESS_OWNER, Active, Announce, Config, Forward, Service, Transport, Vip};
+
+/// The interface that has the VIPs with `announce = "route"`. It is a tunnel between the nodes.
+pub const TUNNEL: &str = "chinthe0";
+/// The largest number of [`SpreadPorts`]. The holder compares each packet with them.
+pub const MAX_SPREAD_PORTS: usize = 256;
+
+/// Consecutive ports at which the proxy serves VIPs with `active = "all"`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpreadPorts {
+    /// TCP or UDP.
+    pub transport: Transport,
+    /// The first port, with a VIP's address or with the unspecified one for all of them.
+    pub first: SocketAddr,
+    /// The last port.
+    pub last: u16,
+}
+
+impl Config {
+    /// The ports whose clients a holder spreads. Other packets to a VIP stay on its holder.
+    pub fn spread_ports(&self) -> Vec<SpreadPorts> {
+        spread_ports(&self.vips, &self.services)
+    }
+}
+
+fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<SpreadPorts> {
+    let spread: Vec<&Vip> =
+        vips.iter().filter(|vip| (vip.active, vip.announce) == (Active::All, Announce::Arp)).collect();
+    let all = services.iter().flat_map(|service| service.listen.iter().map(|at| (service.transport, *at)));
+    let sorted: BTreeSet<_> = all.filter(|(_, at)| spread.iter().any(|vip| includes(at.ip(), vip))).collect();
+    let mut ranges: Vec<SpreadPorts> = Vec::new();
+    for (transport, at) in sorted {
+        let is_continued = |range: &&mut SpreadPorts| {
+            (range.transport, range.first.ip(), range.last.checked_add(1))
+                == (transport, at.ip(), Some(at.port()))
+        };
+        match ranges.last_mut().filter(is_continued) {
+            Some(range) => range.last = at.port(),
+            None => ranges.push(SpreadPorts { transport, first: at, last: at.port() }),
+        }
+    }
+    ranges
+}
+
+/// Whether a listener at this address gets clients of the VIP.
+fn includes(listen: IpAddr, vip: &Vip) -> bool {
+    let mut addresses = vip.addresses.iter().map(|address| address.ip);
+    addresses.any(|ip| ip == listen || listen.is_unspecified() && ip.is_ipv4() == listen.is_ipv4())
+}
+
+/// Decides which VIPs check their spreading, and records what excludes `active = "all"` and `announce = "route"`.
+pub(super) fn resolve_spreading(
+    vips: &mut [Vip],
+    services: &[Service],
+    file: &Section,
+    findings: &mut Findings<'_>,
+) {
+    let is_too_many = spread_ports(vips, services).len() > MAX_SPREAD_PORTS;
+    for (vip, section) in vips.iter_mut().zip(file.sections(key::VIP)) {
+        let (option, span) = match (vip.active, vip.announce) {
+            (Active::Holder, Announce::Arp) => continue,
+            (Active::All, _) => ("`active = \"all\"`", section.span_of(key::VIP_ACTIVE)),
+            (Active::Holder, Announce::Route) => {
+                ("`announce = \"route\"`", section.span_of(key::VIP_ANNOUNCE))
+            }
+        };
+        let mut exclude = |what: &str, reason: &str, hint: &str| {
+            findings.problem(&span, format!("{option} excludes {what}: {reason}"), hint);
+        };
+        if vip.priority.nodes.values().chain(&vip.priority.default).any(|priority| *priority == ADDRESS_OWNER)
+        {
+            exclude(
+                "priority 255",
+                "the address would be one node's own",
+                "use 1 to 254, and a free address",
+            );
+        }
+        if vip.vrrp.is_some() {
+            exclude("`vip.vrrp`", "keepalived needs one holder on its network", "finish the migration first");
+        }
+        if vip.active == Active::Holder {
+            continue;
+        }
+        let own: Vec<&Service> = services
+            .iter()
+            .filter(|service| service.listen.iter().any(|at| includes(at.ip(), vip)))
+            .collect();
+        if let Some(service) = own.iter().find(|service| service.forward == Forward::Kernel) {
+            exclude(
+                &format!("`forward = \"kernel\"` of service {}", shown(&service.name)),
+                "the backends answer to the virtual IP, so their packets would reach the wrong node",
+                "use `forward = \"proxy\"`, or let the service listen only on another virtual IP",
+            );
+        }
+        if is_too_many {
+            let what = format!("more than {MAX_SPREAD_PORTS} ranges of ports");
+            exclude(&what, "the holder compares each packet with them", "use consecutive ports in `listen`");
+        }
+        if own.is_empty() && !vip.addresses.is_empty() {
+            let message = format!("{option} needs a service that listens on the virtual IP");
+            findings.absence(&span, message, "only the clients of a `[[service]]` are spread over the nodes");
+        }
+        vip.checks_spreading = own.iter().any(|service| service.path_check);
+    }
+}

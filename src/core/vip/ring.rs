@@ -1,0 +1,282 @@
+//! The nodes that have connections of one VIP, and those that get new ones.
+//!
+//! The *ring* consists of all nodes whose kernels accept the VIP's packets: the holder, old holders with open connections, and with
+//! `active = "all"` each candidate. A node passes a packet of a connection that it doesn't have to the next one, in the order of the
+//! link-layer addresses. After a full circle the first node decides: it accepts a SYN cookie, or answers with a reset.
+//!
+//! With `active = "all"` those members of the ring that *serve* have equal shares of the new connections.
+//!
+//! ```text
+//!   candidate ──> in the ring ──> serves ──> in the ring, while connections are open ──> outside
+//! ```
+//!
+//! Each node derives the ring from the advertisements, so the views can differ for a moment. Then a packet can miss its node. So
+//! a node is *in doubt* around each change that it can't be sure of, and drops such packets instead of resetting their connections.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::ElectionContext;
+use crate::event::Output;
+use crate::guard::{Ring, Shares};
+use crate::ids::{MemberId, VipId};
+use crate::members::Member;
+use crate::message::{Mac, VipAdvertisement};
+use crate::settings::VipSettings;
+use crate::time::Time;
+use crate::timing::HOLD_RENEWAL;
+use crate::transition::{Verdict, VipState};
+
+/// After this many of its intervals of silence, the others doubt that a member is alive.
+const DOUBT_INTERVALS: u32 = 2;
+/// After this many, the ring goes past it. One interval later than the doubt, so that all nodes doubt by then.
+const SKIP_INTERVALS: u32 = 3;
+/// The connections of a silent member aren't reset for this time, or for its `hang_timeout`, and for a second more.
+const SHORTEST_PATIENCE: Duration = Duration::from_secs(3);
+const LATE_RETURN: Duration = Duration::from_secs(1);
+/// A node serves after it has been in the ring for this many intervals, so that the others know it.
+const JOIN_INTERVALS: u32 = 2;
+/// The pause before a candidate asks again for addresses that its kernel has refused.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// This node's place in the ring of one VIP.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Membership {
+    /// Since when this node is in the ring.
+    joined_at: Option<Time>,
+    /// This node gets new connections. Only with `active = "all"`.
+    pub(super) serves: bool,
+    /// Whether the packets that the holder spreads arrive here. `None` before the first result.
+    pub(crate) is_reached: Option<bool>,
+    /// Until when the guard announces the route.
+    pub(crate) routed_until: Option<Time>,
+    /// The other members.
+    others: Vec<Mac>,
+    #[serde(skip)]
+    pub(crate) ring: Ring,
+    #[serde(skip)]
+    pub(crate) shares: Shares,
+    /// The nodes with a share, this one included.
+    #[serde(skip)]
+    pub(super) serving: Vec<MemberId>,
+    #[serde(skip)]
+    doubts_until: Time,
+    /// When this node asked the guard for the addresses, as a candidate that doesn't hold the VIP.
+    #[serde(skip)]
+    requested_at: Option<Time>,
+    #[serde(skip)]
+    pub(super) deadline: Option<Time>,
+}
+
+/// What the election says about this node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Role {
+    pub(super) mac: Mac,
+    /// It holds the VIP, or is about to.
+    pub(super) holds: bool,
+    /// Its kernel has the addresses without a hold.
+    pub(super) is_draining: bool,
+    pub(super) is_candidate: bool,
+}
+
+impl Membership {
+    /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses now.
+    pub(super) fn take_request(&mut self, role: Role, now: Time) -> bool {
+        if role.holds || !role.is_candidate {
+            self.requested_at = None;
+            return false;
+        }
+        let is_due = !role.is_draining && self.requested_at.is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+        if is_due {
+            self.requested_at = Some(now);
+        }
+        is_due
+    }
+
+    /// The other nodes may have gone past this one while it ran late.
+    pub(super) fn record_stall(&mut self, late: Duration, context: &ElectionContext<'_>) {
+        let interval = context.node.timing.interval;
+        if late >= interval && !self.others.is_empty() {
+            self.doubts_until = self.doubts_until.max(context.now + interval * SKIP_INTERVALS);
+        }
+    }
+
+    /// Follows the advertisements, and adds the orders for the guard to `outputs`.
+    pub(super) fn update(
+        &mut self,
+        vip: &VipSettings,
+        role: Role,
+        context: &ElectionContext<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
+        let now = context.now;
+        let is_member = role.holds || role.is_draining;
+        self.joined_at = is_member.then(|| self.joined_at.unwrap_or(now));
+        self.deadline = None;
+        let others =
+            if is_member || vip.is_all_active { self.others(vip.id, role, context) } else { Vec::new() };
+
+        let ring = if is_member { self.ring_with(role.mac, &others, context) } else { self.leave() };
+        if std::mem::replace(&mut self.ring, ring) != ring {
+            outputs.push(Output::Ring { vip: vip.id, ring });
+        }
+
+        let others: Vec<_> =
+            others.into_iter().filter(|other| !other.is_skipped && other.vip.serves).collect();
+        self.serves = vip.is_all_active && self.may_serve(vip, role, others.is_empty(), context);
+        self.serving = others.iter().map(|other| other.id).chain(self.serves.then_some(context.me)).collect();
+        let macs = others.iter().map(|other| other.vip.mac).chain(self.serves.then_some(role.mac));
+        let shares =
+            if vip.is_all_active { shares(vip, macs, role, ring, context) } else { Shares::default() };
+        if self.shares != shares {
+            self.shares = shares;
+            outputs.push(Output::SharesChanged { vip: vip.id });
+        }
+        self.update_route(vip, context, outputs);
+    }
+
+    /// The other members, and those whose silence has begun recently.
+    fn others<'a>(&mut self, vip: VipId, role: Role, context: &ElectionContext<'a>) -> Vec<Other<'a>> {
+        // Silence counts only when everything that has arrived is read.
+        let read_at = context.node.caught_up_at;
+        let mut others = Vec::new();
+        for (id, member, vip) in context.members.in_ring(vip, role.is_draining) {
+            let advertisement = member.advertisement();
+            let patience = advertisement.hang_timeout.max(SHORTEST_PATIENCE) + LATE_RETURN;
+            let doubt_after = advertisement.interval * DOUBT_INTERVALS;
+            let skip_after = advertisement.interval * SKIP_INTERVALS;
+            let given_up_at = member.last_seen_at() + skip_after + patience;
+            if read_at >= given_up_at {
+                continue;
+            }
+            let mut seen_at = member.last_seen_at();
+            if read_at >= seen_at + doubt_after {
+                seen_at = seen_at.max(last_seen_by_others(id, context));
+            }
+            let times = [seen_at + doubt_after, seen_at + skip_after, given_up_at];
+            self.wake_at(times.into_iter().filter(|at| read_at < *at).min());
+            others.push(Other { id, vip, is_doubted: read_at >= times[0], is_skipped: read_at >= times[1] });
+        }
+        others
+    }
+
+    fn ring_with(&mut self, own: Mac, others: &[Other<'_>], context: &ElectionContext<'_>) -> Ring {
+        let now = context.now;
+        // A silent node that is in no other's way stays. Perhaps only its daemon is late.
+        let skips = others.iter().any(|other| !other.is_skipped);
+        let members = others.iter().filter(|other| !(skips && other.is_skipped));
+        let macs: Vec<Mac> = members.map(|other| other.vip.mac).filter(|mac| *mac != own).collect();
+        // Other nodes may not know a new member yet.
+        if macs.iter().any(|mac| !self.others.contains(mac)) {
+            self.doubts_until = self.doubts_until.max(now + context.node.timing.interval);
+        }
+        self.wake_at(Some(self.doubts_until).filter(|until| now < *until));
+        self.others = macs;
+        let Some(next) = self.others.iter().copied().min_by_key(|mac| (*mac < own, *mac)) else {
+            return Ring::default();
+        };
+        Ring {
+            next: Some(next),
+            steps: (self.others.len() + 1).min(Ring::MAX_STEPS.into()) as u8,
+            is_in_doubt: now < self.doubts_until || others.iter().any(|other| other.is_doubted),
+        }
+    }
+
+    fn leave(&mut self) -> Ring {
+        (self.others, self.is_reached) = (Vec::new(), None);
+        Ring::default()
+    }
+
+    /// `is_alone`: no other node serves.
+    fn may_serve(
+        &mut self,
+        vip: &VipSettings,
+        role: Role,
+        is_alone: bool,
+        context: &ElectionContext<'_>,
+    ) -> bool {
+        let ElectionContext { now, node, members, .. } = *context;
+        let Some(joined_at) = self.joined_at.filter(|_| role.is_candidate) else { return false };
+        if role.holds {
+            // A failed check leaves no VIP without a node. A holder announces its route in any case.
+            return is_alone || vip.is_routed || is_fit(vip.id, context);
+        }
+        let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
+        self.wake_at(Some(known_at).filter(|at| now < *at));
+        let has_majority = |needed: u16| members.alive_or_suspect(now).count() + 1 >= needed.into();
+        // A former holder has had no check.
+        let is_reached = !vip.checks_spreading || self.is_reached.unwrap_or(self.serves);
+        now >= known_at
+            && is_reached
+            && is_fit(vip.id, context)
+            && node.quorum.as_ref().is_none_or(|quorum| has_majority(quorum.needed(now)))
+    }
+
+    /// The guard announces the route only for as long as a hold lasts, so the route of a hung daemon ends.
+    fn update_route(&mut self, vip: &VipSettings, context: &ElectionContext<'_>, outputs: &mut Vec<Output>) {
+        let timing = context.node.timing;
+        let until = (vip.is_routed && self.serves).then(|| context.now + timing.hold());
+        let is_due = match (self.routed_until, until) {
+            (Some(before), Some(until)) => until.since(before) >= timing.interval.min(HOLD_RENEWAL) / 2,
+            (before, until) => before != until,
+        };
+        if is_due {
+            self.routed_until = until;
+            outputs.push(Output::Route { vip: vip.id, until });
+        }
+    }
+
+    fn wake_at(&mut self, at: Option<Time>) {
+        self.deadline = self.deadline.into_iter().chain(at).min();
+    }
+}
+
+/// Another member of the ring.
+struct Other<'a> {
+    id: MemberId,
+    vip: &'a VipAdvertisement,
+    is_doubted: bool,
+    is_skipped: bool,
+}
+
+/// `serving` are the link-layer addresses of the nodes with a share.
+fn shares(
+    vip: &VipSettings,
+    serving: impl Iterator<Item = Mac>,
+    role: Role,
+    ring: Ring,
+    context: &ElectionContext<'_>,
+) -> Shares {
+    // With a route, the router spreads.
+    let mut nodes: Vec<Mac> = serving.filter(|_| !vip.is_routed).collect();
+    nodes.sort_unstable();
+    let holder = context
+        .members
+        .present_holder(vip.id, context.now)
+        .filter(|_| vip.checks_spreading && role.is_draining);
+    let holder = holder.and_then(|id| context.members.advertised(id, vip.id)).map(|holder| holder.mac);
+    Shares { nodes, steps: ring.steps, holder }
+}
+
+/// When any member last received an advertisement of `id`. A few lost datagrams on one way then change no ring.
+fn last_seen_by_others(id: MemberId, context: &ElectionContext<'_>) -> Time {
+    let receipts = context.members.iter().filter_map(|(_, member)| member.last_receipt_from(id));
+    receipts.map(|(at, _)| at).max().unwrap_or(Time::ZERO)
+}
+
+/// Whether nothing shows that this node serves clients worse than another candidate: its ports are open, and it has backends for
+/// as many services.
+pub(super) fn is_fit(vip: VipId, context: &ElectionContext<'_>) -> bool {
+    let ElectionContext { now, me, node, members, .. } = *context;
+    let usable = node.services.count_usable();
+    let is_better = |member: &Member| {
+        let advertisement = member.advertisement();
+        advertisement.usable_services > usable
+            && advertisement.config == node.settings.config
+            && member.advertised(vip).is_some_and(|vip| vip.state != VipState::Initialize)
+    };
+    node.verdict_on_ports(me, now) != Some(Verdict::Down)
+        && !members.responsive(now).any(|(_, member)| is_better(member))
+}

@@ -1,0 +1,148 @@
+//! The changes for the tunnel between the nodes, which has the VIPs with `announce = "route"`. It is a VXLAN (RFC 7348).
+//!
+//! A routing daemon announces the addresses of this interface. So a VIP that only has to receive packets gets no address, but a local
+//! route. FRR also gets confused by one address on two interfaces.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_route::address::AddressScope;
+use rtnetlink::packet_route::link::{
+    AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
+    LinkMessage,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::batch::{address_message, host_prefix, route_message};
+use super::{ANY_ROUTE, Batch};
+use chinthe_config::TUNNEL;
+use chinthe_core::Mac;
+use chinthe_wire::{member_id, tunnel};
+
+/// An address that the tunnel has while this node has a VIP there. Without one, the kernel's reverse path filter drops all packets.
+/// IPv4 routes have it as their source, so they end with its lease. Its prefix keeps it out of a filter for host routes.
+pub(in crate::guard) const ANCHOR: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 77, 82));
+const ANCHOR_PREFIX: u8 = 31;
+
+const NETWORK_ID: u32 = 77;
+const MTU: u32 = 1500;
+/// The packets of clients come through the tunnel, although the way back is another one.
+const LOOSE_REVERSE_PATH: i32 = 2;
+const LOCAL_TABLE: u8 = 255;
+/// It tells the local route of a VIP from the one that its address brings.
+const LOCAL_METRIC: u32 = 9;
+
+/// The link-layer address of a node's tunnel. It is locally administered, and follows from the node's address.
+pub(in crate::guard) fn tunnel_mac(node: IpAddr) -> Mac {
+    let [a, b, c, d, e, ..] = member_id(&node.to_string()).0.to_be_bytes();
+    Mac([0x02, a, b, c, d, e])
+}
+
+/// Adds the tunnel of the node with this address. It is down.
+pub(in crate::guard) fn create(batch: &mut Batch, node: IpAddr) {
+    let local = match node {
+        IpAddr::V4(node) => InfoVxlan::Local(node),
+        IpAddr::V6(node) => InfoVxlan::Local6(node),
+    };
+    let settings =
+        vec![InfoVxlan::Id(NETWORK_ID), local, InfoVxlan::Port(tunnel::PORT), InfoVxlan::Learning(false)];
+    let message = link_message([
+        LinkAttribute::Address(tunnel_mac(node).0.into()),
+        LinkAttribute::Mtu(MTU),
+        LinkAttribute::LinkInfo(vec![
+            LinkInfo::Kind(InfoKind::Vxlan),
+            LinkInfo::Data(InfoData::Vxlan(settings)),
+        ]),
+    ]);
+    batch.push(ANY_ROUTE, RouteNetlinkMessage::NewLink(message), NLM_F_CREATE | NLM_F_EXCL, &[]);
+}
+
+/// Sets the tunnel up.
+pub(in crate::guard) fn start(batch: &mut Batch) {
+    let mut settings = InetDevConf::default();
+    settings.rp_filter = LOOSE_REVERSE_PATH;
+    let settings = vec![AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)])];
+    let mut message = link_message([LinkAttribute::AfSpecUnspec(settings)]);
+    (message.header.flags, message.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
+    batch.push(ANY_ROUTE, RouteNetlinkMessage::SetLink(message), 0, &[]);
+}
+
+pub(in crate::guard) fn remove(batch: &mut Batch) {
+    batch.push(ANY_ROUTE, RouteNetlinkMessage::DelLink(link_message([])), 0, &[libc::ENODEV]);
+}
+
+fn link_message(attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes = std::iter::once(LinkAttribute::IfName(TUNNEL.into())).chain(attributes).collect();
+    message
+}
+
+/// Lets the tunnel send the frames for a node, and all broadcasts, to that node.
+pub(in crate::guard) fn add_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
+    for (mac, flag) in [(tunnel_mac(peer), NLM_F_REPLACE), (Mac::default(), NLM_F_APPEND)] {
+        let message = RouteNetlinkMessage::NewNeighbour(peer_message(interface, peer, mac));
+        batch.push(ANY_ROUTE, message, NLM_F_CREATE | flag, &[libc::EEXIST]);
+    }
+}
+
+pub(in crate::guard) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpAddr) {
+    for mac in [tunnel_mac(peer), Mac::default()] {
+        let message = RouteNetlinkMessage::DelNeighbour(peer_message(interface, peer, mac));
+        batch.push(ANY_ROUTE, message, 0, &[libc::ENOENT]);
+    }
+}
+
+fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    (message.header.family, message.header.ifindex) = (AddressFamily::Bridge, interface);
+    (message.header.state, message.header.flags) = (NeighbourState::Permanent, NeighbourFlags::Own);
+    let destination = match peer {
+        IpAddr::V4(peer) => NeighbourAddress::Inet(peer),
+        IpAddr::V6(peer) => NeighbourAddress::Inet6(peer),
+    };
+    message.attributes = vec![
+        NeighbourAttribute::Destination(destination),
+        NeighbourAttribute::LinkLayerAddress(mac.0.into()),
+    ];
+    message
+}
+
+/// Adds the [`ANCHOR`], or renews its lease.
+pub(in crate::guard) fn lease_anchor(batch: &mut Batch, interface: u32) {
+    let mut message = address_message(interface, ANCHOR, ANCHOR_PREFIX);
+    message.header.scope = AddressScope::Link;
+    batch.lease_with(message, ANCHOR);
+}
+
+/// Lets the kernel accept the packets of a VIP without its address, or renews that.
+pub(in crate::guard) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
+    let mut message = local_route(interface, vip);
+    message.attributes.push(if vip.is_ipv4() {
+        RouteAttribute::PrefSource(ANCHOR.into())
+    } else {
+        batch.route_lifetime()
+    });
+    batch.push(vip, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE, &[]);
+}
+
+/// Undoes [`accept`].
+pub(in crate::guard) fn stop_accepting(batch: &mut Batch, interface: u32, vip: IpAddr) {
+    batch.push(
+        vip,
+        RouteNetlinkMessage::DelRoute(local_route(interface, vip)),
+        0,
+        &[libc::ESRCH, libc::ENODEV],
+    );
+}
+
+fn local_route(interface: u32, vip: IpAddr) -> RouteMessage {
+    let mut message = route_message(interface, vip, host_prefix(vip));
+    (message.header.table, message.header.kind) = (LOCAL_TABLE, RouteType::Local);
+    message.header.scope = RouteScope::Host;
+    message.attributes.push(RouteAttribute::Priority(LOCAL_METRIC));
+    message
+}

@@ -1,0 +1,183 @@
+//! Keeps the [`tunnel`] between the nodes: its interface, its peers and its firewall rules.
+//!
+//! The interface outlasts a guard that is killed, so the next one finds the routes announced.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::interfaces::Interfaces;
+use super::reporter::Reporter;
+use super::tables::Tables;
+use crate::guard::address::tunnel::{self, tunnel_mac};
+use crate::guard::address::{Batch, Kernel};
+use crate::guard::clock::now;
+use crate::guard::protocol::GuardConfig;
+use crate::guard::ring::Version;
+use crate::netlink::nf_tables::{self, Family, Operation, TableName, element};
+use crate::netlink::octets;
+use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use chinthe_config::{TUNNEL, Transport};
+use chinthe_core::Time;
+use chinthe_core::guard::{Part, Report};
+use chinthe_wire::beacon;
+
+/// The pause after the kernel has refused a change.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The kernel's hooks: packets for this machine, and from it. The priority is before those of firewalls.
+const INPUT: u32 = 1;
+const OUTPUT: u32 = 3;
+const PRIORITY: i32 = -320;
+/// What a packet of 1500 bytes has left for TCP's data in the tunnel, if both IP headers are IPv4. Each IPv6 header takes 20 more.
+const SEGMENT_SIZE: u16 = 1410;
+
+/// The tunnel, if a VIP needs it.
+pub(super) struct Tunnel {
+    reporter: Reporter,
+    /// The addresses of the VIPs with a route.
+    vips: Vec<IpAddr>,
+    /// The other nodes. `None` until the daemon has sent them. Meanwhile those of an earlier guard stay.
+    peers: Option<BTreeSet<IpAddr>>,
+    /// The number of the interface, and the peers that it has.
+    installed: (u32, BTreeSet<IpAddr>),
+    /// When the kernel is asked again, after it has refused something.
+    pub(super) retry_at: Option<Time>,
+}
+
+impl Tunnel {
+    /// Adds the interface if it is missing, or removes one that the configuration no longer needs.
+    pub(super) async fn open(
+        config: &GuardConfig,
+        kernel: &Kernel,
+        tables: &mut Tables,
+        reporter: Reporter,
+    ) -> Self {
+        let routed = config.vips.iter().filter(|vip| vip.is_routed);
+        let vips: Vec<IpAddr> = routed.flat_map(|vip| vip.addresses.iter().copied()).collect();
+        let mut tunnel = Self { reporter, vips, peers: None, installed: Default::default(), retry_at: None };
+        if tunnel.vips.is_empty() {
+            tables.set(Part::TunnelRules, None);
+        }
+        if tunnel.vips.is_empty() && config.former_addresses.is_empty() {
+            return tunnel;
+        }
+        let link = tunnel.reporter.wait_for(kernel.link(TUNNEL)).await.ok().flatten();
+        let (is_own, mut batch) =
+            (link.is_some_and(|link| link.mac == tunnel_mac(config.address)), Batch::default());
+        if tunnel.vips.is_empty() && is_own {
+            tunnel::remove(&mut batch);
+        } else if !tunnel.vips.is_empty() && !is_own {
+            tunnel.replace(config.address, tables, &mut batch);
+        }
+        tunnel.apply(batch, kernel).await;
+        tunnel
+    }
+
+    pub(super) fn set_peers(
+        &mut self,
+        node: IpAddr,
+        peers: impl Iterator<Item = IpAddr>,
+        tables: &mut Tables,
+    ) {
+        self.peers = Some(peers.filter(|peer| *peer != node && peer.is_ipv4() == node.is_ipv4()).collect());
+        if !self.vips.is_empty() {
+            self.install_rules(node, tables);
+        }
+    }
+
+    /// Repairs the interface, and adapts its peers. Returns whether the interface has changed.
+    pub(super) async fn maintain(&mut self, interfaces: &Interfaces, tables: &mut Tables) -> bool {
+        if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
+            return false;
+        }
+        let interface = interfaces.all.iter().find(|interface| interface.name == TUNNEL);
+        let link = interface.and_then(|interface| interface.open.as_ref()).map(|open| &open.link);
+        let mut batch = Batch::default();
+        // The node's address may have changed, too.
+        let Some(link) = link.filter(|link| link.mac == tunnel_mac(interfaces.node)) else {
+            self.replace(interfaces.node, tables, &mut batch);
+            return self.apply(batch, &interfaces.kernel).await;
+        };
+        if self.installed.0 != link.index || self.retry_at.is_some() {
+            self.installed = (link.index, BTreeSet::new());
+        }
+        if let Some(peers) = self.peers.as_ref().filter(|peers| **peers != self.installed.1) {
+            let before = std::mem::replace(&mut self.installed.1, peers.clone());
+            before.difference(peers).for_each(|peer| tunnel::remove_peer(&mut batch, link.index, *peer));
+            peers.difference(&before).for_each(|peer| tunnel::add_peer(&mut batch, link.index, *peer));
+        }
+        if !link.up {
+            tunnel::start(&mut batch);
+        }
+        (!batch.is_empty() || self.retry_at.is_some())
+            && self.apply(batch, &interfaces.kernel).await
+            && !link.up
+    }
+
+    pub(super) async fn remove(&self, kernel: &Kernel) {
+        if !self.vips.is_empty() {
+            let mut batch = Batch::default();
+            tunnel::remove(&mut batch);
+            kernel.apply(batch).await;
+        }
+    }
+
+    fn replace(&self, node: IpAddr, tables: &mut Tables, batch: &mut Batch) {
+        self.install_rules(node, tables);
+        tunnel::remove(batch);
+        tunnel::create(batch, node);
+        tunnel::start(batch);
+    }
+
+    fn install_rules(&self, node: IpAddr, tables: &mut Tables) {
+        let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
+        tables.set(Part::TunnelRules, Some(table(&tables.name(Part::TunnelRules), node, &peers, &self.vips)));
+    }
+
+    /// Returns whether the kernel has accepted the changes.
+    async fn apply(&mut self, batch: Batch, kernel: &Kernel) -> bool {
+        let refused = self.reporter.wait_for(kernel.apply(batch)).await.into_values().next();
+        if refused.is_some() != self.retry_at.is_some() {
+            let reason = refused.as_ref().map(|error| format!("the tunnel {TUNNEL}: {error}"));
+            self.reporter.add(&Report::Rejected(Part::Tunnel, reason));
+        }
+        self.retry_at = refused.map(|_| now() + RETRY_INTERVAL);
+        self.retry_at.is_none()
+    }
+}
+
+/// Admits only the peers to the tunnel, and asks clients for segments that fit through it.
+fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> nf_tables::Batch {
+    let mut batch = nf_tables::Batch::rewrite(Family::Inet, name);
+    batch.add_base_chain("input", "filter", &batch.hook(INPUT, PRIORITY));
+    batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
+    let to_port = |rule: Rule, port: u16| {
+        rule.meta_is(Meta::IpProtocol, &[Transport::Udp.number()]).bytes_are(
+            Header::Transport,
+            2,
+            &port.to_be_bytes(),
+        )
+    };
+    for version in Version::ALL {
+        let (peer_set, vip_set) = (version.named("peers"), version.named("vips"));
+        for (set, addresses) in [(&peer_set, peers), (&vip_set, vips)] {
+            let addresses = addresses.iter().filter(|address| version.has(**address));
+            let elements: Vec<_> = addresses.map(|address| element(&octets(*address))).collect();
+            batch.add_set(set, 0, version.address, None);
+            batch.change_elements(Operation::AddElements, set, &elements);
+        }
+        let packet = || Rule::new().meta_is(Meta::Family, &[version.number]);
+        let stranger = version.source(to_port(packet(), chinthe_wire::tunnel::PORT)).not_in_set(&peer_set);
+        batch.add_rule("input", &stranger.verdict(Verdict::Drop));
+
+        let size = SEGMENT_SIZE - 20 * (u16::from(!version.is_ipv4()) + u16::from(node.is_ipv6()));
+        batch.add_rule(
+            "output",
+            &version.source(packet()).in_set(&vip_set).only_syn().limit_segment_size(size),
+        );
+    }
+    // The fence needs beacons on the tunnel, but their sender's address is not that of a node.
+    let beacon = to_port(Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL)), beacon::PORT);
+    batch.add_rule("input", &beacon.verdict(Verdict::Drop));
+    batch
+}

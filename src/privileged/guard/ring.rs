@@ -1,0 +1,570 @@
+//! The rules of the ring: a node passes a packet of a connection that it doesn't have to the next node.
+//!
+//! So connections continue on the old holder after a planned move, and it doesn't matter which of several serving nodes a packet
+//! reaches. The answers leave each node directly. On a node that doesn't hold the VIP it is *draining*: the kernel has the addresses
+//! on the loopback interface.
+//!
+//! ```text
+//!             packets ┌──────┐ unknown ┌──────┐ unknown ┌──────┐
+//!   client ─────────> │ node │ ──────> │ node │ ──────> │ node │ ──┐
+//!      ^              └──────┘         └──┬───┘         └──────┘   │ full circle: a SYN cookie, or a reset
+//!      └──────────── answers ─────────────┘    to the first node <─┘
+//! ```
+//!
+//! The time to live counts the steps. It is in [`TTL_RANGE`], which no client's packet has: operating systems begin with 64, 128 or 255.
+//!
+//! No other machine may learn that a draining node has an IPv4 address. So the kernel drops its ARP replies for it, and
+//! its own ARP requests name another sender. It drops neighbour advertisements for an IPv6 address, too.
+//!
+//! The rules recognize the proxy's sockets by the option `IP_TRANSPARENT`, which `Launcher::bind` sets.
+//!
+//! With `forward = "kernel"` the new holder knows all connections except those that began just before the move. The forwarder's rules mark
+//! their packets, and the old holder forwards these until the connection is replicated.
+//!
+//! Packets and copies still arrive for a moment after the addresses are gone. A node with `ip_forward = 1` would send them back to the
+//! network, and an ICMP error or redirect to the client. So the rules stay a little longer, and drop these packets.
+//!
+//! A node passes a packet on as a copy. The copies pass the host's output chains without connection tracking, so a firewall can drop them. The rules record whether
+//! copies are made, and whether any leave.
+//!
+//! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
+//! elements expire after some seconds.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use rustix::net::netlink::NETFILTER;
+
+use super::address::LOOPBACK;
+use super::requests::{PendingAnswer, Requests};
+use crate::netlink::nf_tables::{
+    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_INTEGER, TYPE_INTERFACE_NAME, TYPE_IPV4,
+    TYPE_IPV6, TableName, element, encode_together, keys, list_elements, pair,
+};
+use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use crate::netlink::{Answer, adopt_socket, octets};
+use chinthe_core::Mac;
+use chinthe_core::guard::Ring;
+
+/// The kernel's hooks: before the search for a route, and ARP from this machine.
+const ARRIVAL: u32 = 0;
+const ARP_OUTPUT: u32 = 1;
+/// The last hook of an IP packet, and a priority after those of firewalls.
+const DEPARTURE: (u32, i32) = (4, 1000);
+/// Before connection tracking, which would follow connections that are not this node's.
+const BEFORE_TRACKING: i32 = -310;
+/// After the forwarder's rules have marked unknown packets, and before they choose a backend.
+const AFTER_TRACKING: i32 = -140;
+/// After the forwarder's rules have given their packets another target.
+const AFTER_TRANSLATION: i32 = -90;
+
+/// The families of the tables.
+pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
+
+const ARP_REPLY: [u8; 2] = [0, 2];
+/// Where an ARP packet has the sender's IP address (RFC 826).
+const ARP_SENDER: u32 = 14;
+const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
+
+/// The time to live of a packet that has made a full circle. With each step that is left it is one more.
+const LAST_TTL: u8 = 129;
+/// The lowest and the highest time to live in the ring.
+pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([LAST_TTL], [first_ttl(Ring::MAX_STEPS)]);
+/// The kernel's search for a connection also tries a listener. It gets this TCP port for that, where it finds none.
+const UNUSED_PORT: u16 = 7780;
+
+/// The time to live of a packet on the first node of a ring.
+pub(super) const fn first_ttl(steps: u8) -> u8 {
+    LAST_TTL + steps
+}
+
+/// What differs between the packets of IPv4 and IPv6.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Version {
+    /// The value of [`Meta::Family`].
+    pub(super) number: u8,
+    pub(super) ether_type: [u8; 2],
+    /// The type and the length of an address.
+    pub(super) address: (u32, u32),
+    pub(super) source_offset: u32,
+    pub(super) target_offset: u32,
+    pub(super) protocol_offset: u32,
+    ttl_offset: u32,
+    /// The number of ICMP, and the first bytes of its message "packet too big".
+    too_big: (u8, &'static [u8]),
+}
+
+impl Version {
+    #[rustfmt::skip]
+    pub(super) const ALL: [Self; 2] = [
+        Self { number: 2, ether_type: [0x08, 0x00], address: (TYPE_IPV4, 4), source_offset: 12, target_offset: 16,
+            protocol_offset: 9, ttl_offset: 8, too_big: (1, &[3, 4]) },
+        Self { number: 10, ether_type: [0x86, 0xdd], address: (TYPE_IPV6, 16), source_offset: 8, target_offset: 24,
+            protocol_offset: 6, ttl_offset: 7, too_big: (58, &[2]) },
+    ];
+
+    pub(super) fn is_ipv4(self) -> bool {
+        self.address.0 == TYPE_IPV4
+    }
+
+    pub(super) fn has(self, address: IpAddr) -> bool {
+        address.is_ipv4() == self.is_ipv4()
+    }
+
+    /// The name of a set or a chain in a table for both versions.
+    pub(super) fn named(self, name: &str) -> String {
+        format!("{name}{}", if self.is_ipv4() { 4 } else { 6 })
+    }
+
+    /// Loads the sender's address.
+    pub(super) fn source(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.source_offset, self.address.1, 0)
+    }
+
+    /// Loads the recipient's address.
+    pub(super) fn target(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.target_offset, self.address.1, 0)
+    }
+
+    /// Loads the time to live.
+    pub(super) fn ttl(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.ttl_offset, 1, 0)
+    }
+
+    pub(super) fn set_ttl(self, rule: Rule, ttl: u8) -> Rule {
+        let rule = rule.load_bytes(&[ttl]);
+        if self.is_ipv4() {
+            rule.store_with_checksum(self.ttl_offset, 1)
+        } else {
+            rule.store(Header::Network, self.ttl_offset, 1)
+        }
+    }
+}
+
+/// The content of the rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Moves {
+    /// The IPv4 addresses that drain here, each with the sender that ARP requests name instead.
+    pub(super) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
+    pub(super) addresses: Vec<MovedAddress>,
+}
+
+/// An address of a VIP that has a ring, drains here, or has just left this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MovedAddress {
+    pub(super) vip: IpAddr,
+    pub(super) ring: Ring,
+    /// The kernel has it without a hold.
+    pub(super) is_hidden: bool,
+    /// The number of the VIP's interface on this node.
+    pub(super) interface: u32,
+    pub(super) interface_name: [u8; 16],
+}
+
+/// See [`Moves::rings`]. Each address has the number of its interface.
+type Rings = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
+
+impl Moves {
+    /// An example with all kinds of rules, which matches no packet.
+    fn example() -> Self {
+        let nowhere = Ipv4Addr::UNSPECIFIED;
+        let ring = Ring { next: Some(Mac::default()), steps: 2, is_in_doubt: true };
+        let addresses = [nowhere.into(), Ipv6Addr::UNSPECIFIED.into()];
+        Self {
+            draining: vec![(nowhere, nowhere)],
+            addresses: addresses
+                .map(|vip| MovedAddress {
+                    vip,
+                    ring,
+                    is_hidden: true,
+                    interface: LOOPBACK,
+                    interface_name: interface_name("lo"),
+                })
+                .into(),
+        }
+    }
+
+    fn addresses_in(&self, family: Family) -> impl Iterator<Item = &MovedAddress> {
+        self.addresses.iter().filter(move |moved| moved.vip.is_ipv6() == (family == Family::Ipv6))
+    }
+
+    fn has_table(&self, family: Family) -> bool {
+        if family == Family::Arp {
+            !self.draining.is_empty()
+        } else {
+            self.addresses_in(family).next().is_some()
+        }
+    }
+
+    /// Whether the moves need the table of this family. A kernel without a family also refuses the removal of its table, and the
+    /// [`example`](Self::example) has to pass on a kernel without IPv6.
+    fn needs_table(&self, family: Family) -> bool {
+        if family == Family::Ipv6 {
+            self.addresses_in(family).any(|moved| !moved.vip.is_unspecified())
+        } else {
+            self.has_table(family)
+        }
+    }
+
+    /// The addresses with a next node, by that node and the number of steps. The rules depend on nothing else; the rest is in sets.
+    fn rings(&self, family: Family) -> Rings {
+        let mut rings = Rings::new();
+        for moved in self.addresses_in(family) {
+            if let Some(next) = moved.ring.next {
+                rings.entry((next, moved.ring.steps)).or_default().push((moved.vip, moved.interface));
+            }
+        }
+        rings
+    }
+
+    /// Writes the table of a family, or removes it if it is not needed. If the kernel has the same rules from `installed`, only the
+    /// sets are written: on a busy node the doubt changes often, and that must not make it busier.
+    fn table(&self, name: &TableName, family: Family, installed: Option<&Self>, lifetime: Duration) -> Batch {
+        if !self.has_table(family) {
+            return Batch::removal(family, name);
+        }
+        if family == Family::Arp {
+            return arp_table(name, &self.draining, lifetime);
+        }
+        let (version, rings) = (Version::ALL[usize::from(family == Family::Ipv6)], self.rings(family));
+        let has_rules = installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
+        let mut batch = if has_rules { Batch::new(family, name) } else { Batch::rewrite(family, name) };
+        add_sets(&mut batch, version, &Vec::from_iter(self.addresses_in(family)), &rings, lifetime);
+        if !has_rules {
+            add_copying(&mut batch, version, &rings, lifetime);
+            add_chains(&mut batch, version, lifetime);
+        }
+        batch
+    }
+}
+
+/// The rules in the kernel.
+pub(super) struct MoveRules {
+    table: TableName,
+    /// How long the rules apply without a renewal.
+    lifetime: Duration,
+    requests: Requests,
+    /// `None` if the state of the kernel is unknown.
+    installed: Option<Moves>,
+    /// The answers to renewals that the kernel has not finished, or that were not read yet.
+    renewals: Vec<PendingAnswer>,
+    /// The requests for the sets `copied` and `sent` that were not read yet.
+    listings: Vec<(Family, [PendingAnswer; 2])>,
+    /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a sent copy.
+    misses: [u32; 2],
+    /// False if [`try_out`](Self::try_out) has failed.
+    is_supported: bool,
+}
+
+impl MoveRules {
+    /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
+    pub(super) fn open(
+        table: TableName,
+        lifetime: Duration,
+        spare_owner: Option<OwnedFd>,
+    ) -> io::Result<Self> {
+        let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok());
+        let requests = Requests::start_with_spare("moves", Some(NETFILTER), spare_owner)?;
+        Ok(Self {
+            table,
+            lifetime,
+            requests,
+            installed: None,
+            renewals: Vec::new(),
+            listings: Vec::new(),
+            misses: [0; 2],
+            is_supported: true,
+        })
+    }
+
+    /// The port that the kernel names in its reports of these rules' own changes.
+    pub(super) fn port(&self) -> u32 {
+        self.requests.port()
+    }
+
+    /// Checks whether the kernel has all that the rules need. Runs at the start, because loading modules would delay a takeover.
+    /// The rules for `moves` are in force meanwhile and afterwards.
+    pub(super) async fn try_out(&mut self, moves: Moves) -> io::Result<()> {
+        let mut example = Moves::example();
+        example.addresses.extend(&moves.addresses);
+        example.draining.extend(&moves.draining);
+        let result = self.replace(example).await;
+        self.is_supported = result.is_ok();
+        result.and(self.replace(if self.is_supported { moves } else { Moves::default() }).await)
+    }
+
+    pub(super) fn is_supported(&self) -> bool {
+        self.is_supported
+    }
+
+    /// Replaces the rules if they have changed. The kernel follows them when this returns.
+    pub(super) async fn replace(&mut self, moves: Moves) -> io::Result<()> {
+        if self.installed.as_ref() == Some(&moves) {
+            return Ok(());
+        }
+        self.renewals.clear();
+        let answer = self.send(&moves);
+        self.installed = None;
+        if let Some(answer) = answer
+            && answer.wait().await.and_then(Answer::accepted).is_err()
+        {
+            for family in FAMILIES {
+                let replacement = self
+                    .requests
+                    .send(moves.table(&self.table, family, None, self.lifetime).after_removal().encode());
+                if moves.needs_table(family) {
+                    replacement.wait().await?.accepted()?;
+                }
+            }
+        }
+        self.installed = Some(moves);
+        Ok(())
+    }
+
+    /// Keeps the rules in force, and adapts them. Does not wait for the kernel.
+    pub(super) fn renew(&mut self, moves: Moves) {
+        for family in [Family::Ipv4, Family::Ipv6] {
+            // The renewal empties both sets.
+            if moves.addresses_in(family).any(|moved| moved.ring.next.is_some()) {
+                let list = |set| self.requests.send(list_elements(family, &self.table, set));
+                self.listings.push((family, ["copied", "sent"].map(list)));
+            }
+        }
+        let answer = self.send(&moves);
+        self.renewals.extend(answer);
+        self.installed = Some(moves);
+    }
+
+    /// Whether the kernel has refused a renewal since the last call.
+    pub(super) fn has_refused_renewal(&mut self) -> bool {
+        let mut is_refused = false;
+        self.renewals.retain_mut(|renewal| {
+            renewal.take().map(|answer| is_refused |= answer.and_then(Answer::accepted).is_err()).is_none()
+        });
+        is_refused
+    }
+
+    /// Whether a renewal since the last call has found that the host's firewall drops the copies for the next node.
+    pub(super) fn has_dropped_copies(&mut self) -> bool {
+        let before = self.misses;
+        let has_elements = |answer: io::Result<Answer>| {
+            Some(answer.and_then(Answer::accepted).ok()?.iter().any(|part| keys(part).next().is_some()))
+        };
+        self.listings.retain_mut(|(family, [copied, sent])| {
+            let misses = &mut self.misses[usize::from(*family == Family::Ipv6)];
+            // The kernel answers in the order of the requests.
+            let Some(sent) = sent.take() else { return true };
+            match (copied.take().and_then(has_elements), has_elements(sent)) {
+                (_, Some(true)) => *misses = 0,
+                (Some(true), Some(false)) => *misses = misses.saturating_add(1),
+                _ => {}
+            }
+            false
+        });
+        // One miss can be a copy that was on its way while the sets were emptied.
+        self.misses.into_iter().zip(before).any(|(misses, before)| misses > before.max(1))
+    }
+
+    /// Lets the next change write all tables, because the kernel may have other ones.
+    pub(super) fn mark_as_unknown(&mut self) {
+        self.installed = None;
+    }
+
+    /// Waits until the kernel has carried out all requests.
+    pub(super) async fn finish(&self) {
+        // The requests are carried out in their order, and this one changes nothing.
+        let _ = self.requests.send(list_elements(Family::Arp, &self.table, "draining")).wait().await;
+    }
+
+    /// Removes the tables of the forwarder. Does not wait for the kernel.
+    pub(super) fn remove_forwarding(&self) {
+        for table in [&self.table, &self.table.spare()] {
+            self.requests.send(Batch::removal(Family::Inet, table).encode());
+        }
+    }
+
+    /// Rewrites the tables that are needed, and removes the others. Returns the answer that matters, if there is one.
+    fn send(&self, moves: &Moves) -> Option<PendingAnswer> {
+        let installed = self.installed.as_ref();
+        let changed = FAMILIES
+            .into_iter()
+            .filter(|family| moves.has_table(*family) || installed.is_none_or(|old| old.has_table(*family)));
+        // The kernel may lack the other families, so each of them gets a request of its own.
+        let (needed, others): (Vec<Family>, Vec<Family>) = changed.partition(|family| {
+            moves.needs_table(*family) || installed.is_some_and(|old| old.needs_table(*family))
+        });
+        let send = |table: &TableName, families: &[Family]| {
+            let tables: Vec<Batch> =
+                families.iter().map(|family| moves.table(table, *family, installed, self.lifetime)).collect();
+            (!tables.is_empty()).then(|| self.requests.send_on(table.is_spare(), encode_together(&tables)))
+        };
+        let answer = send(&self.table, &needed);
+        // The rules work without spare tables, which an old kernel refuses.
+        let spare = self.table.spare();
+        send(&spare, &needed);
+        for family in others {
+            send(&self.table, &[family]);
+            send(&spare, &[family]);
+        }
+        answer
+    }
+}
+
+/// The table that keeps other machines from learning that this one has a VIP.
+fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Duration) -> Batch {
+    let mut batch = Batch::rewrite(Family::Arp, table);
+    let address = (TYPE_IPV4, 4);
+    let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
+    batch.add_expiring_set("draining", address, None, vips, lifetime);
+    let senders = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
+    batch.add_expiring_set("senders", address, Some(address), senders, lifetime);
+    batch.add_base_chain("output", "filter", &batch.hook(ARP_OUTPUT, 0));
+    let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
+    let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
+    batch.add_rule("output", &sender(reply).in_set("draining").verdict(Verdict::Drop));
+    batch.add_rule("output", &sender(Rule::new()).look_up("senders").store(Header::Network, ARP_SENDER, 4));
+    batch
+}
+
+/// Adds the chains that decide which packets are passed on.
+fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
+    let to = |set| version.target(Rule::new()).in_set(set);
+    let has_steps_left = |rule| version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1);
+    let is_back = |rule| version.ttl(rule).within(&[LAST_TTL], &[LAST_TTL]);
+    let has_connection = || Rule::new().only_to_transparent_connection(version.number.into(), UNUSED_PORT);
+    let mut chain = |name: &str, hook: Option<(u32, i32)>, rules: Vec<(Rule, Verdict<'_>)>| {
+        match hook {
+            Some((hook, priority)) => batch.add_base_chain(name, "filter", &batch.hook(hook, priority)),
+            None => batch.add_chain(name),
+        }
+        rules.into_iter().for_each(|(rule, verdict)| batch.add_rule(name, &rule.verdict(verdict)));
+    };
+    let (accept, drop, jump) = (Verdict::Accept, Verdict::Drop, Verdict::Jump);
+
+    // Without a next node, a client's own packet stays here.
+    chain("pass_on", None, vec![(Rule::new(), jump("copy")), (has_steps_left(Rule::new()), drop)]);
+    // A socket in TIME_WAIT doesn't count: the client may use the same port for a newer connection on another node.
+    let kept = [Rule::new().only_to_full_socket(), Rule::new().only_to_socket_of_program()];
+    chain("keep", None, kept.map(|rule| (rule, accept)).into());
+    chain(
+        "classify",
+        None,
+        vec![
+            (has_connection(), jump("keep")),
+            (is_back(to("doubted")), drop),
+            (is_back(Rule::new()), accept),
+            // This node has no such connection, so a transparent socket is the listener of a proxied service.
+            (Rule::new().only_to_transparent_socket(), jump("pass_on")),
+        ],
+    );
+    // "Packet too big" can reach any node, so each gets a copy. The spare table makes no second one.
+    chain(
+        "too_big",
+        None,
+        vec![
+            (is_back(Rule::new()), accept),
+            (Rule::new(), jump("copy")),
+            (version.set_ttl(Rule::new(), LAST_TTL), accept),
+        ],
+    );
+    let too_big = (0..)
+        .zip(version.too_big.1)
+        .fold(to("passed_on").meta_is(Meta::IpProtocol, &[version.too_big.0]), |rule, (offset, byte)| {
+            rule.bytes_are(Header::Transport, offset, &[*byte])
+        });
+    // A packet with SYN begins a connection, which belongs to this node.
+    let arriving = vec![(to("moved").only_after_syn(), jump("classify")), (too_big, jump("too_big"))];
+    chain("arrival", Some((ARRIVAL, BEFORE_TRACKING)), arriving);
+
+    chain("unknown", None, vec![(is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))]);
+    chain(
+        "forwarded",
+        Some((ARRIVAL, AFTER_TRACKING)),
+        vec![(to("moved").only_if_unknown(), jump("unknown"))],
+    );
+
+    // A node that stops has closed its listeners, and a reload may have removed a service.
+    chain("unclaimed", None, vec![(has_connection(), jump("keep")), (Rule::new(), jump("pass_on"))]);
+    // Packets from other networks pass: this node may be their router.
+    let interface = version.address.1 / 4;
+    let from_its_network =
+        version.target(Rule::new()).load_meta(Meta::InputInterface, interface).in_set("places");
+    chain(
+        "late",
+        Some((ARRIVAL, AFTER_TRANSLATION)),
+        vec![
+            (has_steps_left(to("moved")).only_after_syn(), jump("unclaimed")),
+            (from_its_network.only_to_another_host(), drop),
+        ],
+    );
+
+    batch.add_base_chain("departure", "filter", &batch.hook(DEPARTURE.0, DEPARTURE.1));
+    let copy = version.ttl(to("passed_on")).within(&TTL_RANGE.0, &TTL_RANGE.1);
+    batch.add_rule("departure", &version.target(copy).renew_in("sent", lifetime));
+    if !version.is_ipv4() {
+        let from_hidden =
+            version.source(Rule::new()).in_set("hidden").meta_is(Meta::IpProtocol, &[version.too_big.0]);
+        let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
+        batch.add_rule("departure", &advertisement.verdict(drop));
+    }
+}
+
+fn add_sets(batch: &mut Batch, version: Version, addresses: &[&MovedAddress], rings: &Rings, lifetime: Duration) {
+    let mut add = |name, has: fn(&MovedAddress) -> bool| {
+        let vips = addresses.iter().filter(|moved| has(moved)).map(|moved| element(&octets(moved.vip)));
+        batch.add_expiring_set(name, version.address, None, vips, lifetime);
+    };
+    add("moved", |_| true);
+    add("passed_on", |moved| moved.ring.next.is_some());
+    add("doubted", |moved| moved.ring.is_in_doubt);
+    add("hidden", |moved| moved.is_hidden);
+    let (kind, length) = version.address;
+    let places =
+        addresses.iter().map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
+    batch.add_expiring_set("places", (kind << 6 | TYPE_INTERFACE_NAME, length + 16), None, places, lifetime);
+    for set in ["sent", "copied"] {
+        batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
+    }
+    for (number, addresses) in rings.values().enumerate() {
+        let vips = addresses.iter().map(|(vip, _)| element(&octets(*vip)));
+        batch.add_expiring_set(&format!("ring{number}"), version.address, None, vips, lifetime);
+    }
+}
+
+/// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts one from its time to live.
+fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Duration) {
+    batch.add_chain("copy");
+    for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
+        let name = format!("ring{number}");
+        let to_vip = || version.target(Rule::new()).in_set(&name);
+        let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
+        batch.add_rule("copy", &version.set_ttl(from_client, first_ttl(steps)));
+
+        // With a constant, nft(8) would show the interface's name, which it can't read before the interface exists.
+        let interfaces: Vec<_> =
+            addresses.iter().map(|(vip, interface)| pair(&octets(*vip), &interface.to_ne_bytes())).collect();
+        let (kind, length) = version.address;
+        let interfaces = batch.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &interfaces);
+        // The register behind an address.
+        let interface = length / 4;
+        let counted = version.target(to_vip()).renew_in("copied", lifetime);
+        let hop = counted.load_bytes(&octets(next_hop(addresses[0].0, next)));
+        let hop = hop.load(Header::Network, version.target_offset, length, interface);
+        batch.add_rule("copy", &hop.look_up_in(interfaces, interface).copy_to_neighbour(interface));
+    }
+}
+
+/// An address of the IP version of `vip` that stands for a machine. The rules need one, and the machine may have none on the VIP's
+/// network. It is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and never appears in a packet.
+pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
+    match vip {
+        IpAddr::V4(_) => [254, mac[0] ^ mac[3], mac[1] ^ mac[4], mac[2] ^ mac[5]].into(),
+        IpAddr::V6(_) => {
+            [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, mac[3], mac[4], mac[5]]
+                .into()
+        }
+    }
+}

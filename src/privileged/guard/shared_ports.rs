@@ -1,0 +1,42 @@
+//! The firewall rules for [`SharedPort`]s: they give the proxy the clients of a VIP's port that another program has at all addresses.
+//!
+//! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
+//! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
+
+use crate::netlink::nf_tables::{Batch, Family, TableName};
+use crate::netlink::octets;
+use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use chinthe_config::{SharedPort, Transport};
+
+/// The kernel's hooks: before the search for a route, and packets from this machine.
+const ARRIVAL: u32 = 0;
+const OUTPUT: u32 = 3;
+/// Before the rules of the ring, which look for the proxy's listener, and before connection tracking.
+const PRIORITY: i32 = -320;
+
+/// Rewrites the table.
+pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
+    let mut batch = Batch::rewrite(Family::Inet, name);
+    batch.add_base_chain("arrival", "filter", &batch.hook(ARRIVAL, PRIORITY));
+    batch.add_base_chain("answers", "filter", &batch.hook(OUTPUT, PRIORITY));
+    for port in ports {
+        let (vip, listener) = (port.address, port.listener());
+        let (family, source, target) = if vip.is_ipv4() { (2, 12, 16) } else { (10, 8, 24) };
+        let with_vip_at = |offset| {
+            let rule = Rule::new().meta_is(Meta::Family, &[family]);
+            let rule = rule.bytes_are(Header::Network, offset, &octets(vip.ip()));
+            rule.meta_is(Meta::IpProtocol, &[port.transport.number()])
+        };
+        // A node without the VIP may be a router on the way to its holder.
+        let to_vip = with_vip_at(target)
+            .bytes_are(Header::Transport, 2, &vip.port().to_be_bytes())
+            .only_to_this_host();
+        batch.add_rule("arrival", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
+        // An accepted TCP connection has the VIP's port by itself.
+        if port.transport == Transport::Udp {
+            let answer = with_vip_at(source).bytes_are(Header::Transport, 0, &listener.port().to_be_bytes());
+            batch.add_rule("answers", &answer.set_udp_source_port(vip.port()));
+        }
+    }
+    batch
+}

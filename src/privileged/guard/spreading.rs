@@ -1,0 +1,221 @@
+//! The rules with which a node spreads the packets of a VIP with `active = "all"`: it changes their link-layer addresses.
+//!
+//! A hash of the client's address and port selects a bucket, and each bucket belongs to a node. All nodes have the same buckets and
+//! the rules, so a takeover changes nothing here. A packet that was spread has a time to live of the [ring](super::ring), and no
+//! node spreads it again.
+//!
+//! The rules also send the datagrams of the [`spread_check`] back, and record those that come back. They apply only to the addresses in
+//! the sets `vips4` and `vips6`, whose elements expire if the guard dies.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::ring::{TTL_RANGE, Version, first_ttl};
+use crate::netlink::nf_tables::{
+    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_INTEGER, TYPE_MAC, TableName, element,
+    list_elements, pair,
+};
+use crate::netlink::octets;
+use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use chinthe_config::{SpreadPorts, Transport};
+use chinthe_core::Mac;
+use chinthe_core::guard::Shares;
+use chinthe_core::timing::LEASE_RENEWAL;
+use chinthe_wire::spread_check;
+
+const FAMILY: Family = Family::Netdev;
+/// The kernel's hook for packets that arrive, and a priority after that of the fence.
+const INGRESS: (u32, u32) = (0, 10);
+/// A packet for this machine's link-layer address, as opposed to one that the switch floods.
+const PACKET_HOST: [u8; 1] = [0];
+/// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first fragment has the ports.
+const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
+/// All nodes have to hash alike.
+const SEED: u32 = 7780;
+/// How long the set `reached` has an address: until the next check has come back.
+const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(300));
+
+/// A VIP that all nodes serve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SpreadVip {
+    pub(super) addresses: Vec<IpAddr>,
+    /// Without the holder, which the rules don't depend on.
+    pub(super) shares: Shares,
+    pub(super) interface: Link,
+}
+
+/// The interface of a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Link {
+    pub(super) index: u32,
+    pub(super) name: String,
+    pub(super) mac: Mac,
+}
+
+/// Replaces the table. `lifetime`: how long it applies without a [`renewal`].
+pub(super) fn table(
+    name: &TableName,
+    vips: &[SpreadVip],
+    ports: &[SpreadPorts],
+    lifetime: Duration,
+) -> Batch {
+    let mut batch = Batch::replacement(FAMILY, name);
+    add_vips(&mut batch, vips, lifetime);
+    for version in Version::ALL {
+        batch.add_set(&version.named("reached"), NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
+    }
+    let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
+    vips.iter().for_each(|vip| interfaces.entry(&vip.interface).or_default().push(vip));
+    for (number, (link, vips)) in interfaces.into_iter().enumerate() {
+        let arrival = format!("arrival{number}");
+        let hook = batch.hook(INGRESS.0, INGRESS.1.cast_signed()).name(3, &link.name);
+        batch.add_base_chain(&arrival, "filter", &hook);
+        for version in Version::ALL {
+            if vips.iter().flat_map(|vip| &vip.addresses).any(|address| version.has(*address)) {
+                add_spreading(&mut batch, &arrival, version, link, &vips, ports);
+                add_check(&mut batch, &arrival, version, link, &vips);
+            }
+        }
+    }
+    batch
+}
+
+/// Keeps the table in force.
+pub(super) fn renewal(name: &TableName, vips: &[SpreadVip], lifetime: Duration) -> Batch {
+    let mut batch = Batch::new(FAMILY, name);
+    add_vips(&mut batch, vips, lifetime);
+    batch
+}
+
+/// The requests for the addresses whose checks have come back, one for each IP version.
+pub(super) fn list_reached(name: &TableName) -> [Vec<u8>; 2] {
+    Version::ALL.map(|version| list_elements(FAMILY, name, &version.named("reached")))
+}
+
+fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
+    for version in Version::ALL {
+        let addresses = vips.iter().flat_map(|vip| &vip.addresses).filter(|address| version.has(**address));
+        let elements = addresses.map(|address| element(&octets(*address)));
+        batch.add_expiring_set(&version.named("vips"), version.address, None, elements, lifetime);
+    }
+}
+
+fn packet(version: Version) -> Rule {
+    Rule::new().meta_is(Meta::EtherType, &version.ether_type)
+}
+
+/// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes link-layer addresses.
+fn frame(version: Version) -> Rule {
+    let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
+    ethernet.meta_is(Meta::EtherType, &version.ether_type)
+}
+
+fn add_spreading(
+    batch: &mut Batch,
+    arrival: &str,
+    version: Version,
+    link: &Link,
+    vips: &[&SpreadVip],
+    ports: &[SpreadPorts],
+) {
+    // Usually all VIPs have the same nodes.
+    let mut groups: Vec<(&Shares, Vec<IpAddr>)> = Vec::new();
+    for vip in vips.iter().filter(|vip| vip.shares.nodes.iter().any(|mac| *mac != link.mac)) {
+        let addresses = vip.addresses.iter().copied().filter(|address| version.has(*address));
+        match groups.iter_mut().find(|(shares, _)| **shares == vip.shares) {
+            Some((_, known)) => known.extend(addresses),
+            None => groups.push((&vip.shares, addresses.collect())),
+        }
+    }
+    let (by_port, by_hash) =
+        (version.named(&format!("{arrival}_ports")), version.named(&format!("{arrival}_nodes")));
+    batch.add_chain(&by_hash);
+    for (number, (shares, addresses)) in groups.iter().enumerate().filter(|(_, (_, all))| !all.is_empty()) {
+        let set = format!("{by_hash}_{number}");
+        batch.add_set(&set, 0, version.address, None);
+        let elements: Vec<_> = addresses.iter().map(|address| element(&octets(*address))).collect();
+        batch.change_elements(Operation::AddElements, &set, &elements);
+
+        let buckets = shares.buckets();
+        // A packet of an own bucket finds no element, and stays here.
+        let others = (0_u32..).zip(&buckets).filter(|(_, mac)| **mac != link.mac);
+        let others: Vec<_> = others.map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0)).collect();
+        let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
+        let port = version.address.1 / 4;
+        let client =
+            version.source(version.target(frame(version)).in_set(&set)).load(Header::Transport, 0, 2, port);
+        let node = client.hash(version.address.1 + 4, buckets.len() as u32, SEED).look_up_in(nodes, 0);
+        let rule = version.set_ttl(node.store(Header::Link, 0, 6), first_ttl(shares.steps));
+        let rule = send(batch, rule, version, link, addresses);
+        batch.add_rule(&by_hash, &rule);
+    }
+
+    batch.add_chain(&by_port);
+    for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
+        let mut rule = packet(version);
+        if !ports.first.ip().is_unspecified() {
+            rule = rule.bytes_are(Header::Network, version.target_offset, &octets(ports.first.ip()));
+        }
+        let rule = of_transport(rule, version, ports.transport).load(Header::Transport, 2, 2, 0);
+        let rule = rule.within(&ports.first.port().to_be_bytes(), &ports.last.to_be_bytes());
+        batch.add_rule(&by_port, &rule.verdict(Verdict::Jump(&by_hash)));
+    }
+
+    let to_vip = version.target(packet(version)).in_set(&version.named("vips"));
+    let mut from_client =
+        version.ttl(to_vip.meta_is(Meta::PacketType, &PACKET_HOST)).outside(&TTL_RANGE.0, &TTL_RANGE.1);
+    if version.is_ipv4() {
+        from_client = from_client.load(Header::Network, FRAGMENT.0, 2, 0).has_none(&FRAGMENT.1);
+    }
+    batch.add_rule(arrival, &from_client.verdict(Verdict::Jump(&by_port)));
+}
+
+/// Continues if the transport header follows the IP header at once. That excludes the fragments of IPv6.
+fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
+    rule.bytes_are(Header::Network, version.protocol_offset, &[transport.number()])
+}
+
+fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
+    let addresses =
+        vips.iter().flat_map(|vip| vip.addresses.first()).filter(|address| version.has(**address));
+    let addresses: Vec<IpAddr> = addresses.copied().collect();
+    let Some(foreign) = addresses.first().map(|vip| octets(spread_check::foreign_address(*vip))) else {
+        return;
+    };
+    let with_foreign_at = |offset| {
+        let rule = packet(version).bytes_are(Header::Network, offset, &foreign);
+        of_transport(rule, version, Transport::Udp).bytes_are(
+            Header::Transport,
+            2,
+            &spread_check::PORT.to_be_bytes(),
+        )
+    };
+    let (vips, length) = (version.named("vips"), version.address.1);
+
+    let answer = version.target(with_foreign_at(version.source_offset)).in_set(&vips);
+    let answer = version.target(answer).renew_in(&version.named("reached"), REACHED);
+    batch.add_rule(arrival, &answer.verdict(Verdict::Drop));
+
+    let question = with_foreign_at(version.target_offset).meta_is(Meta::PacketType, &PACKET_HOST);
+    let question = version.source(question).in_set(&vips);
+    // The checksums stay the same when the addresses are swapped.
+    let swapped = version.source(question).store(Header::Network, version.target_offset, length);
+    let swapped = swapped.load_bytes(&foreign).store(Header::Network, version.source_offset, length);
+    let back = swapped.load(Header::Link, 6, 6, 0).store(Header::Link, 0, 6);
+    let rule = send(batch, back, version, link, &addresses);
+    batch.add_rule(arrival, &rule);
+}
+
+/// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's link-layer address.
+fn send(batch: &mut Batch, rule: Rule, version: Version, link: &Link, addresses: &[IpAddr]) -> Rule {
+    // With a constant, nft(8) would show the interface's name, which it can't read before the interface exists.
+    let interfaces: Vec<_> =
+        addresses.iter().map(|vip| pair(&octets(*vip), &link.index.to_ne_bytes())).collect();
+    let (kind, length) = version.address;
+    let interfaces = batch.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &interfaces);
+    version
+        .target(rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6))
+        .look_up_in(interfaces, 0)
+        .send_out()
+}
