@@ -48,6 +48,8 @@ pub enum ConfigSource {
     Kernel,
     /// The cluster of `Kernel`, but the proxy relays the connections.
     Proxied,
+    /// The cluster of `Proxied`, in which all nodes serve the VIP.
+    AllActive,
     /// The cluster of `--script demo`.
     Demo,
     /// One text for all nodes.
@@ -192,6 +194,8 @@ impl Builder {
             ConfigSource::Default => settings::default_cluster(&nodes, &backends),
             ConfigSource::Kernel => settings::with_sessions(&nodes, &backends, "kernel"),
             ConfigSource::Proxied => settings::with_sessions(&nodes, &backends, "proxy"),
+            ConfigSource::AllActive => settings::with_sessions(&nodes, &backends, "proxy")
+                .replace("[[vip]]\n", "[[vip]]\nactive = \"all\"\n"),
             ConfigSource::Demo => settings::demo(&nodes, &backends),
             ConfigSource::Text(text) => text.clone(),
             ConfigSource::Texts(texts) => texts.get(node).or(texts.last()).cloned().unwrap_or_default(),

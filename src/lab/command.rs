@@ -44,7 +44,7 @@ pub struct Options {
     pub configs: Vec<PathBuf>,
     /// The forwarded port on 127.0.0.1; `None` for 8080.
     pub port: Option<u16>,
-    /// `demo`, `survive` or the path of a script; `None` for interactive commands on standard input.
+    /// `demo`, `survive`, `scale` or the path of a script; `None` for interactive commands on standard input.
     pub script: Option<String>,
 }
 
@@ -89,7 +89,8 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
     };
     let no_config =
         "--config needs a chinthe file; `chinthe import` converts those of keepalived and haproxy";
-    let no_script = "--script needs `demo`, `survive` or a file with actions; `help` in a lab lists them";
+    let no_script =
+        "--script needs `demo`, `survive`, `scale` or a file with actions; `help` in a lab lists them";
     let texts = options.configs.iter().map(|path| read(path, no_config)).collect::<Result<Vec<_>, _>>()?;
     let target = match options.configs.first().zip(texts.first()) {
         Some((path, text)) => first_target(path, text)?,
@@ -99,6 +100,7 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
         _ if !texts.is_empty() => ConfigSource::Texts(texts),
         Some("demo") => ConfigSource::Demo,
         Some("survive") => ConfigSource::Kernel,
+        Some("scale") => ConfigSource::AllActive,
         Some(_) | None => ConfigSource::Default,
     };
     let script = match options.script.as_deref() {
@@ -106,6 +108,7 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
         Some("demo") if config == ConfigSource::Demo => None,
         Some("demo") => Some(script::FAILOVERS.to_owned()),
         Some("survive") => Some(script::SURVIVE.to_owned()),
+        Some("scale") => Some(script::SCALE.to_owned()),
         Some(file) => Some(read(&file.into(), no_script)?),
     };
     let script = script.map(|text| script::parse(&text)).transpose().map_err(|errors| {
@@ -187,7 +190,11 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         .map_err(SandboxError::Forward)?;
 
     let is_demo = config == ConfigSource::Demo;
-    let (least_nodes, least_backends) = if is_demo { (demo::NODES, demo::BACKENDS) } else { (0, 0) };
+    let (least_nodes, least_backends) = match config {
+        ConfigSource::Demo => (demo::NODES, demo::BACKENDS),
+        ConfigSource::AllActive => (script::SCALE_NODES, 0),
+        _ => (0, 0),
+    };
     let (nodes, backends) = (options.nodes.max(least_nodes), options.backends.max(least_backends));
     let lab = Lab::builder(sandbox).nodes(nodes).backends(backends).config(config).start()?;
     if is_demo {

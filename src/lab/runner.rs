@@ -180,6 +180,12 @@ impl Runner {
                 })?;
                 self.print("all open connections continue");
             }
+            Action::Expect(Expectation::Shares(without), timeout) => {
+                self.await_shares(
+                    without.as_ref().map(|name| self.resolve(name)).transpose()?.as_deref(),
+                    *timeout,
+                )?;
+            }
             Action::Expect(Expectation::Holder(name), timeout) => {
                 let node = self.resolve(name)?;
                 self.await_holder(&format!("{node} to hold the VIP"), *timeout, |holder| holder == node)?;
@@ -233,6 +239,26 @@ impl Runner {
             self.print(&format!("{holder} holds the VIP"));
         }
         Ok(gap)
+    }
+
+    /// Waits until all nodes except one agree that they share the new connections, and prints the shares.
+    fn await_shares(&self, without: Option<&str>, timeout: Duration) -> Result<(), LabError> {
+        let nodes: Vec<&Node> = self.lab.nodes().iter().filter(|node| Some(node.name()) != without).collect();
+        let agrees = |node: &&Node| {
+            let status = node.status().unwrap_or_default();
+            let shares = status["vips"][0]["shares"].as_object();
+            shares.is_some_and(|shares| {
+                shares.len() == nodes.len() && without.is_none_or(|name| !shares.contains_key(name))
+            })
+        };
+        self.lab.wait_for("the shares", timeout, || nodes.iter().all(agrees))?;
+        let names: Vec<&str> = nodes.iter().map(|node| node.name()).collect();
+        self.print(&format!(
+            "{} get {} % of the new connections each",
+            names.join(", "),
+            100 / names.len().max(1)
+        ));
+        Ok(())
     }
 
     /// The machine that a word of a script means when its line runs.

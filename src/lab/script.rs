@@ -42,6 +42,26 @@ expect takeover within 3s
 expect progress within 2s
 ";
 
+/// The number of nodes that [`SCALE`] needs.
+pub(super) const SCALE_NODES: usize = 4;
+
+pub(super) const SCALE: &str = "\
+say All nodes serve one virtual IP. The holder spreads new connections over them.
+expect shares all within 10s
+term ha4
+expect shares without ha4 within 3s
+connect 200
+expect progress within 3s
+say 200 clients download, upload and talk to servers, or are silent. Now a node joins.
+start ha4
+expect shares all within 10s
+expect progress within 3s
+say The holder leaves for maintenance. Its connections continue until they end.
+drain ha1
+expect shares without ha1 within 3s
+expect progress within 3s
+";
+
 pub(super) const HELP: &str = "\
 \x20 kill NODE       kill -9 of its daemon       start NODE    start its daemon
   killall NODE    also of its guard           term NODE     SIGTERM: stop it
@@ -53,9 +73,10 @@ pub(super) const HELP: &str = "\
   drain MACHINE   take a node or server out   ready MACHINE put it back
   move NODE       move the VIP there          move --home   end the move
   wait 2s         wait                        say TEXT      print a text
-  connect 50      open long connections (in the cluster of `--script survive`)
+  connect 50      open long connections (with `--script survive` or `scale`)
   expect holder NODE within 1s                expect takeover within 1s
   expect answer [from WEB] within 1s          expect progress within 1s
+  expect shares all within 1s                 expect shares without NODE within 1s
 NODE can also be `holder`, the node that holds the VIP, or `victim`, the machine
 of the last action. `drain`, `maint`, `ready` and `move` also take the arguments
 of chinthe's own commands, such as `--for 1m`. Not in scripts:
@@ -113,6 +134,8 @@ pub(super) enum Expectation {
     Answer(Option<String>),
     /// The connections that are open make progress.
     Progress,
+    /// All nodes have a share of the new connections, except the one with this name.
+    Shares(Option<String>),
 }
 
 /// A line of a script. Numbers start at 1.
@@ -211,9 +234,11 @@ fn expectation(words: &[&str]) -> Result<Expectation, String> {
         ["holder", node] => Ok(Expectation::Holder((*node).into())),
         ["takeover"] => Ok(Expectation::Takeover),
         ["progress"] => Ok(Expectation::Progress),
+        ["shares", "all"] => Ok(Expectation::Shares(None)),
+        ["shares", "without", node] => Ok(Expectation::Shares(Some((*node).into()))),
         ["answer"] => Ok(Expectation::Answer(None)),
         ["answer", "from", web] => Ok(Expectation::Answer(Some((*web).into()))),
-        _ => Err("`expect` knows `holder NODE`, `takeover`, `progress` and `answer [from WEB]`".into()),
+        _ => Err("`expect` knows `holder NODE`, `takeover`, `progress`, `shares all`, `shares without NODE` and `answer [from WEB]`".into()),
     }
 }
 
@@ -280,7 +305,7 @@ mod tests {
 
     #[test]
     fn the_scripts_are_valid_and_take_less_than_40_seconds() {
-        for script in [FAILOVERS, SURVIVE] {
+        for script in [FAILOVERS, SURVIVE, SCALE] {
             let lines = parse(script).unwrap();
             let waits = lines.iter().map(|line| match &line.action {
                 Action::Wait(time) | Action::Expect(_, time) => *time,

@@ -61,6 +61,7 @@ pub struct Sessions {
 
 #[derive(Debug)]
 struct Shared {
+    pause: Duration,
     is_over: AtomicBool,
     began: Instant,
     /// For each connection when it last made progress, in milliseconds since `began`; the largest number for idle ones.
@@ -81,11 +82,12 @@ pub struct Survivors {
 impl Sessions {
     /// Opens connections from this thread's network namespace to the lab's VIP, over IPv4 and IPv6 in turn.
     pub fn open(count: usize) -> io::Result<Self> {
-        Self::open_to(&[(*TARGET.ip(), SESSIONS_PORT).into(), (TARGET_IPV6, SESSIONS_PORT).into()], count)
+        let targets = [(*TARGET.ip(), SESSIONS_PORT).into(), (TARGET_IPV6, SESSIONS_PORT).into()];
+        Self::open_to(&targets, count, PAUSE * (count as u32).div_ceil(FEW))
     }
 
-    /// Opens connections from this thread's network namespace to these addresses in turn.
-    pub fn open_to(targets: &[SocketAddr], count: usize) -> io::Result<Self> {
+    /// Opens connections from this thread's network namespace to these addresses in turn. `pause` is the time between two numbers.
+    pub fn open_to(targets: &[SocketAddr], count: usize, pause: Duration) -> io::Result<Self> {
         let streams = targets
             .iter()
             .cycle()
@@ -95,6 +97,7 @@ impl Sessions {
         let idle = |index| KINDS[index % KINDS.len()] == Traffic::Idle;
         let progress = (0..count).map(|index| AtomicU64::new(if idle(index) { u64::MAX } else { 0 }));
         let shared = Arc::new(Shared {
+            pause,
             is_over: AtomicBool::new(false),
             began: Instant::now(),
             progress: progress.collect(),
@@ -134,7 +137,7 @@ async fn use_connection(stream: BlockingStream, index: usize, shared: Arc<Shared
     let kind = KINDS[index % KINDS.len()];
     stream.set_nonblocking(true)?;
     let mut stream = TcpStream::from_std(stream)?;
-    let pause = PAUSE * (shared.progress.len() as u32).div_ceil(FEW);
+    let pause = shared.pause;
     stream.write_u8(kind as u8).await?;
     stream.write_u32(pause.as_millis() as u32).await?;
     let mut longest = Duration::ZERO;
