@@ -311,7 +311,8 @@ impl Reader<'_, '_> {
                 Some(Value::List(items.collect()))
             }
             (Kind::PerNode(_), DeValue::Table(table))
-                if table.is_empty() && matches!(setting.absent, Absent::Required(_) | Absent::Optional(_)) =>
+                if table.is_empty()
+                    && matches!(setting.absent, Absent::Required(_) | Absent::Optional(_)) =>
             {
                 let failure = Failure { message: "has no node".into(), hint: example(setting) };
                 self.invalid(setting, &value.span(), failure);

@@ -304,8 +304,8 @@ fn late_packets(sandbox: Sandbox) -> Outcome {
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
     scene.lab.wait_for("the move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
     scene.await_drained()?;
-    // A copy from the new holder, and a client's own packet.
-    for time_to_live in [1, 64] {
+    // A packet without a further hop, a client's own one, and one from the ring.
+    for time_to_live in [1, 64, 130] {
         socket.set_ttl(time_to_live)?;
         socket.send_to(b"late", (VIP, 9))?;
     }

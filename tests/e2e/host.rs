@@ -95,7 +95,7 @@ fn firewall_file(node: &Node) -> PathBuf {
     node.machine().run_folder().join("firewall.nft")
 }
 
-/// What an operator opens for a configuration: the ports of services and admin server, and VRRP.
+/// What an operator opens for a configuration: the ports of services and admin server, VRRP, and the tunnel.
 fn openings(config: &Config) -> Vec<String> {
     let services = config.services.iter().flat_map(|service| {
         service
@@ -107,5 +107,6 @@ fn openings(config: &Config) -> Vec<String> {
     let admin = [listen.map(|address| address.port()), config.admin.node_port.as_ref().map(|node| node.port)];
     let admin = admin.into_iter().flatten().map(|port| format!("tcp dport {port}"));
     let vrrp = config.vips.iter().filter(|vip| vip.vrrp.is_some()).map(|_| "meta l4proto 112".to_owned());
-    services.chain(admin).chain(vrrp).collect()
+    let routed = config.vips.iter().filter(|vip| vip.announce == config::Announce::Route);
+    services.chain(admin).chain(vrrp).chain(routed.map(|_| "udp dport 7782".to_owned())).collect()
 }

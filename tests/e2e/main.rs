@@ -8,6 +8,7 @@
 mod accidents;
 mod admin_access;
 mod administration;
+mod all_nodes;
 mod backends;
 mod boards;
 mod both_modes;
@@ -60,6 +61,7 @@ mod program;
 mod prometheus;
 mod public_boards;
 mod quorum;
+mod racks;
 mod random;
 #[allow(dead_code, reason = "the simulator uses the other functions")]
 #[path = "../sim/random.rs"]
@@ -102,6 +104,7 @@ fn main() -> ExitCode {
     harness::main(
         &[
             random::TESTS,
+            all_nodes::TESTS,
             lab::TESTS,
             node::TESTS,
             left_behind::TESTS,

@@ -12,6 +12,8 @@
 //! | survive | the connections that the kernel forwards continue |
 //! | left | no old process, address or route is left; after the last step and a stop, nothing of chinthe is left |
 //!
+//! With an even seed the VIPs have `active = "all"` whenever the kernel forwards no service.
+//!
 //! The last steps break the path from the clients to the backends: see `broken_paths`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +42,8 @@ pub(crate) const TESTS: &[Test] =
     &[Test::inside("random::the_cluster_recovers_from_commands_and_faults_in_pairs", run)
         .within(Duration::from_secs(900))];
 
+/// The time between two numbers on an open connection.
+const PAUSE: Duration = Duration::from_millis(20);
 /// The defaults of `CHINTHE_SEED`, `CHINTHE_STEPS` and `CHINTHE_PATH_STEPS`.
 const SEED: u64 = 7;
 const STEPS: usize = 8;
@@ -122,7 +126,7 @@ fn run(sandbox: Sandbox) -> Outcome {
     };
     let steps = env::var("CHINTHE_STEPS").map_or(Ok(STEPS), |steps| steps.parse())?;
     let mut random = Random::new(seed);
-    let settings = Settings::choose(&mut random);
+    let settings = Settings::choose(&mut random, seed.is_multiple_of(2));
     eprintln!("seed {seed}: {settings:?}");
     install(CHINTHE)?;
     let builder = scene::post(sandbox).program(INSTALLED).nodes(settings.nodes).backends(3);
@@ -154,16 +158,24 @@ struct Settings {
     has_third_vip: bool,
     /// The services of the kernel use the proxy, too.
     is_all_proxied: bool,
+    /// Then all nodes serve the VIPs.
+    prefers_all_active: bool,
 }
 
 impl Settings {
-    fn choose(random: &mut Random) -> Self {
+    fn choose(random: &mut Random, is_all_active: bool) -> Self {
         Self {
+            is_all_proxied: is_all_active,
+            prefers_all_active: is_all_active,
             nodes: 3 + random.below(3),
             has_majority: random.coin(),
             is_group: random.coin(),
             ..Self::default()
         }
+    }
+
+    fn is_all_active(&self) -> bool {
+        self.prefers_all_active && self.is_all_proxied
     }
 
     fn backends(&self) -> impl Iterator<Item = usize> {
@@ -184,6 +196,9 @@ impl Settings {
         add(format_args!("[proxy]\nworkers = {}", 1 + usize::from(self.has_two_workers)));
         for (number, address) in (1..).zip(VIPS.into_iter().chain(self.has_third_vip.then_some(THIRD_VIP))) {
             add(format_args!("[[vip]]\nname = 'v{number}'\naddress = '{address}'\ninterface = 'eth1'"));
+            if self.is_all_active() {
+                add(format_args!("active = 'all'"));
+            }
             let is_in_group = self.is_group && address != THIRD_VIP;
             if is_in_group {
                 add(format_args!("group = 'both'"));
@@ -354,6 +369,9 @@ impl<'a> Cluster<'a> {
         eventually("left", || {
             nodes.iter().try_for_each(|node| {
                 check_processes(node, [1, 1, 1, forwarders])?;
+                if self.settings.is_all_active() {
+                    return check_shares(node, nodes.len());
+                }
                 check_absent(node, "ip", "-oneline address show dev lo", "192.168.56.")?;
                 check_absent(node, "ip", "route", "254.")
             })
@@ -405,10 +423,11 @@ impl<'a> Cluster<'a> {
         let client = self.lab.machine("client")?.namespace();
         for target in on_both_vips(PROXY_SESSIONS) {
             // Only the first kind of connection, because the service's timeout would end an idle one.
-            self.proxied.push(client.within(|| Sessions::open_to(&[target], 1))?);
+            self.proxied.push(client.within(|| Sessions::open_to(&[target], 1, PAUSE))?);
         }
         if !self.settings.is_all_proxied {
-            self.forwarded.push(client.within(|| Sessions::open_to(&on_both_vips(KERNEL_SESSIONS), 10))?);
+            self.forwarded
+                .push(client.within(|| Sessions::open_to(&on_both_vips(KERNEL_SESSIONS), 10, PAUSE))?);
         }
         // The guide allows the end of a connection that has only just begun.
         let replicated = Instant::now() + Duration::from_millis(200);
@@ -611,6 +630,17 @@ fn check_requests(clients: &mut BTreeMap<SocketAddr, Client>) -> Outcome {
 fn check_processes(node: &Node, expected: [usize; 4]) -> Outcome {
     let found = ROLES.map(|role| node.processes(role).len());
     if found == expected { Ok(()) } else { Err(format!("{} has {found:?} of {ROLES:?}", node.name()).into()) }
+}
+
+/// Checks that all nodes have a share of each VIP.
+fn check_shares(node: &Node, nodes: usize) -> Outcome {
+    let status = node.status()?;
+    let is_shared =
+        |vip: &serde_json::Value| vip["shares"].as_object().is_some_and(|shares| shares.len() == nodes);
+    if status["vips"].as_array().is_some_and(|vips| vips.iter().all(is_shared)) {
+        return Ok(());
+    }
+    Err(format!("{} has other shares: {}", node.name(), status["vips"]).into())
 }
 
 /// Checks that no word in the output of a program begins with `prefix`.

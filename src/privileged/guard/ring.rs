@@ -512,7 +512,13 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     }
 }
 
-fn add_sets(batch: &mut Batch, version: Version, addresses: &[&MovedAddress], rings: &Rings, lifetime: Duration) {
+fn add_sets(
+    batch: &mut Batch,
+    version: Version,
+    addresses: &[&MovedAddress],
+    rings: &Rings,
+    lifetime: Duration,
+) {
     let mut add = |name, has: fn(&MovedAddress) -> bool| {
         let vips = addresses.iter().filter(|moved| has(moved)).map(|moved| element(&octets(moved.vip)));
         batch.add_expiring_set(name, version.address, None, vips, lifetime);

@@ -1,0 +1,460 @@
+//! VIPs with `active = "all"` or `announce = "route"`: on one segment, and behind a BGP router.
+
+use std::error::Error;
+use std::fmt::Write as _;
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV6};
+
+use crate::firewall::save_rules;
+use crate::harness::{Outcome, Test};
+use crate::host;
+use crate::program::Program;
+use crate::racks::{self, Speaker, on_hub};
+use crate::scene::{self, PATIENCE, VIP};
+
+const LONG: Duration = Duration::from_secs(300);
+
+#[rustfmt::skip]
+pub(crate) const TESTS: &[Test] = &[
+    Test::inside("all_nodes::only_a_power_off_ends_connections_of_3_nodes_on_a_segment_with_mtu_1300", |s| changes(s, 3, None, 1300)).alone().within(LONG),
+    Test::inside("all_nodes::only_a_power_off_ends_connections_of_8_nodes_on_a_segment", |s| changes(s, 8, None, 1500)).alone().within(LONG).long(),
+    Test::inside("all_nodes::only_a_power_off_ends_connections_of_3_nodes_with_frr_and_mtu_1300", |s| changes(s, 3, Some(Speaker::Frr), 1300)).alone().within(LONG).long(),
+    Test::inside("all_nodes::only_a_power_off_ends_connections_of_8_nodes_with_bird", |s| changes(s, 8, Some(Speaker::Bird), 1500)).alone().within(LONG).long(),
+    Test::inside("all_nodes::syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall", cookies_and_datagrams),
+    Test::inside("all_nodes::a_node_that_clients_would_not_reach_gets_no_share", unreachable_nodes).within(LONG),
+    Test::inside("all_nodes::the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger", ended_routes).within(LONG),
+    Test::inside("all_nodes::one_holder_with_a_route_keeps_its_connections_when_the_vip_moves", routed_holder).within(LONG),
+    Test::outside("all_nodes::in_the_lab_a_node_joins_and_leaves_under_open_connections", lab_script).alone(),
+];
+
+/// The port at which the backend returns all bytes, by TCP and by UDP.
+const ECHO_PORT: u16 = 9001;
+/// A block needs many packets of the largest size.
+const BLOCK: usize = 32 * 1024;
+
+/// A lab with the client behind a router, and the VIP's addresses.
+struct Cluster {
+    lab: Lab,
+    vip: [IpAddr; 2],
+    is_routed: bool,
+}
+
+impl Cluster {
+    /// Starts everything except the daemons. `options` are lines of the VIP. `None` if the routing daemon is missing.
+    fn prepare(
+        sandbox: Sandbox,
+        nodes: usize,
+        speaker: Option<Speaker>,
+        mtu: u32,
+        options: &str,
+    ) -> Result<Option<Self>, Box<dyn Error>> {
+        if speaker.is_some_and(|speaker| !speaker.is_usable(&sandbox)) {
+            return Ok(None);
+        }
+        let vip = if speaker.is_some() { racks::VIP } else { [VIP.into(), TARGET_IPV6.into()] };
+        let config = ConfigSource::Text(config(nodes, vip, speaker.is_some(), options));
+        let lab = scene::post(sandbox).nodes(nodes).config(config).without_daemons().start()?;
+        racks::connect_client(&lab, mtu)?;
+        match speaker {
+            Some(speaker) => racks::connect_racks(&lab, speaker)?,
+            None => racks::connect_segment(&lab)?,
+        }
+        serve_echoes(&lab)?;
+        Ok(Some(Self { lab, vip, is_routed: speaker.is_some() }))
+    }
+
+    /// Starts a cluster in which all nodes serve.
+    fn start(sandbox: Sandbox, speaker: Option<Speaker>) -> Result<Option<Self>, Box<dyn Error>> {
+        let Some(cluster) = Self::prepare(sandbox, 3, speaker, 1500, "active = 'all'")? else {
+            return Ok(None);
+        };
+        cluster.lab.nodes().iter().try_for_each(Node::start)?;
+        cluster.await_holder(1)?;
+        cluster.await_shares(&[1, 2, 3])?;
+        Ok(Some(cluster))
+    }
+
+    fn node(&self, number: usize) -> &Node {
+        &self.lab.nodes()[number - 1]
+    }
+
+    fn targets(&self, port: u16) -> [SocketAddr; 2] {
+        self.vip.map(|ip| (ip, port).into())
+    }
+
+    /// Runs a command of chinthe on a node.
+    fn tell(&self, number: usize, words: &str) -> Result<String, chinthe_lab::LabError> {
+        self.node(number).command().args(words.split(' ')).succeed()
+    }
+
+    /// Waits until these nodes, and a router, give new connections to exactly these nodes.
+    fn await_shares(&self, nodes: &[usize]) -> Outcome {
+        let names: Vec<String> = nodes.iter().map(|number| format!("ha{number}")).collect();
+        let agrees = |number: &usize| {
+            let status = self.node(*number).status().unwrap_or_default();
+            status["vips"][0]["shares"].as_object().is_some_and(|shares| shares.keys().eq(&names))
+        };
+        self.lab.wait_for(&format!("shares for {names:?}"), PATIENCE, || nodes.iter().all(agrees))?;
+        if self.is_routed { racks::await_routes(&self.lab, nodes) } else { Ok(()) }
+    }
+
+    fn await_holder(&self, number: usize) -> Outcome {
+        let node = self.node(number);
+        Ok(self
+            .lab
+            .wait_for("the holder", PATIENCE, || scene::holder(node).as_deref() == Some(node.name()))?)
+    }
+
+    fn await_well(&self) -> Outcome {
+        let is_well = |node: &Node| node.command().arg("status").succeed().is_ok();
+        if self.lab.wait_for("all to be well", PATIENCE, || self.lab.nodes().iter().all(is_well)).is_err() {
+            self.lab.nodes().iter().try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
+        }
+        Ok(())
+    }
+
+    fn on_client<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> Result<T, Box<dyn Error>> {
+        Ok(self.lab.machine("client")?.namespace().within(work)?)
+    }
+
+    /// Opens connections to the echo service, over IPv4 and IPv6 in turn.
+    fn connect(&self, count: usize) -> Result<Vec<TcpStream>, Box<dyn Error>> {
+        let targets = self.targets(ECHO_PORT);
+        let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
+        let open: Vec<TcpStream> =
+            self.on_client(|| targets.iter().cycle().take(count).map(connect).collect())?;
+        echo(&open)?;
+        Ok(open)
+    }
+
+    /// A series of a service on each of these nodes.
+    fn count(&self, metric: &str, service: &str, nodes: &[usize]) -> Result<Vec<usize>, Box<dyn Error>> {
+        let series = format!("chinthe_service_connections_{metric}{{service=\"{service}\"}}");
+        nodes
+            .iter()
+            .map(|node| Ok(self.node(*node).metric(&series)?.ok_or("no such series")? as usize))
+            .collect()
+    }
+
+    /// Sends 10,000 requests on connections of their own. Each node has to get its share, within 20 %.
+    fn assert_even_shares(&self, nodes: &[usize]) -> Outcome {
+        let (before, targets) = (self.count("total", "web", nodes)?, self.targets(80));
+        let request_at_once = |count| -> io::Result<()> {
+            let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
+            let open = targets.iter().cycle().take(count).map(connect).collect::<io::Result<Vec<_>>>()?;
+            open.iter().try_for_each(|mut stream| stream.write_all(b"GET / HTTP/1.0\r\n\r\n"))?;
+            open.iter().try_for_each(|mut stream| {
+                stream.set_read_timeout(Some(PATIENCE))?;
+                stream.read_to_end(&mut Vec::new()).map(drop)
+            })
+        };
+        let began = Instant::now();
+        self.on_client(|| (0..200).try_for_each(|_| request_at_once(50)))?;
+        let shares: Vec<usize> =
+            self.count("total", "web", nodes)?.iter().zip(before).map(|(now, before)| now - before).collect();
+        let mean = 10_000 / nodes.len();
+        eprintln!("shares: {shares:?}, in {:?}", began.elapsed());
+        assert!(shares.iter().all(|share| share.abs_diff(mean) <= mean / 5), "{shares:?}");
+        Ok(())
+    }
+}
+
+fn config(nodes: usize, vip: [IpAddr; 2], is_routed: bool, options: &str) -> String {
+    let mut text = String::from("[cluster]\nname = 'all'\nseeds = []\n");
+    let mut add = |line: std::fmt::Arguments<'_>| writeln!(text, "{line}").expect("a String has no limit");
+    for node in 1..=nodes {
+        let address = if is_routed { format!("10.0.{node}.2") } else { format!("192.168.56.{}", 20 + node) };
+        add(format_args!("nodes.ha{node} = '{address}'"));
+    }
+    add(format_args!("[[vip]]\nname = 'vi_1'\naddresses = ['{}', '{}']\n{options}", vip[0], vip[1]));
+    add(format_args!("priority = {{ ha1 = 102, ha2 = 101 }}\ntrack = [{{ service = 'web', weight = 5 }}]"));
+    add(format_args!("{}", if is_routed { "announce = 'route'" } else { "interface = 'eth1'" }));
+    for (name, port, protocol) in [
+        ("web", 80, "tcp"),
+        ("sessions", SESSIONS_PORT, "tcp"),
+        ("echo", ECHO_PORT, "tcp"),
+        ("datagrams", ECHO_PORT, "udp"),
+    ] {
+        add(format_args!("[[service]]\nname = '{name}'\nlisten = ['0.0.0.0:{port}', '[::]:{port}']"));
+        add(format_args!(
+            "protocol = '{protocol}'\ncheck = {{ type = 'tcp' }}\ntimeout = {{ client = '5m', server = '5m' }}"
+        ));
+        add(format_args!("backend = [{{ name = 'web1', address = '192.168.56.11:{port}' }}]"));
+    }
+    text
+}
+
+/// Lets web1 return all bytes and datagrams. The threads end with the test.
+fn serve_echoes(lab: &Lab) -> Outcome {
+    let address = ("0.0.0.0", ECHO_PORT);
+    let (listener, socket) = lab
+        .machine("web1")?
+        .namespace()
+        .within(|| Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?)))?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    thread::spawn(move || {
+        let mut buffer = [0; 1500];
+        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
+            let _ = socket.send_to(&buffer[..length], from);
+        }
+    });
+    Ok(())
+}
+
+/// Sends a block on each connection, and compares what comes back.
+fn echo(open: &[TcpStream]) -> Outcome {
+    let block: Vec<u8> = (0..BLOCK).map(|at| (at % 251) as u8).collect();
+    open.iter().try_for_each(|mut stream| stream.write_all(&block))?;
+    for mut stream in open {
+        let mut received = vec![0; BLOCK];
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.read_exact(&mut received).map_err(|error| format!("{stream:?}: {error}"))?;
+        assert!(received == block, "{stream:?} has changed the bytes");
+    }
+    Ok(())
+}
+
+/// A join, a drain, upgrades, a move and a power-off, under 1,000 open connections.
+fn changes(sandbox: Sandbox, nodes: usize, speaker: Option<Speaker>, mtu: u32) -> Outcome {
+    let Some(cluster) = Cluster::prepare(sandbox, nodes, speaker, mtu, "active = 'all'")? else {
+        return Ok(());
+    };
+    let (lab, all) = (&cluster.lab, (1..=nodes).collect::<Vec<_>>());
+    let without = |gone: usize| (1..=nodes).filter(|node| *node != gone).collect::<Vec<_>>();
+    lab.nodes()[..nodes - 1].iter().try_for_each(Node::start)?;
+    cluster.await_shares(&without(nodes))?;
+    cluster.await_holder(1)?;
+    let targets = cluster.targets(SESSIONS_PORT);
+    let sessions = cluster.on_client(|| Sessions::open_to(&targets, 1000, Duration::from_millis(300)))?;
+    let mut open = cluster.connect(40)?;
+    // The time limit allows a repeated SYN.
+    let plan = ClientPlan {
+        interval: Duration::from_millis(10),
+        timeout: Duration::from_secs(5),
+        ..ClientPlan::of(cluster.targets(80)[0])
+    };
+    let mut client = lab.client(plan)?;
+    let began = Instant::now();
+    let mut continue_all = |after: &str| -> Outcome {
+        let since = Instant::now();
+        eprintln!("{:.1?}: {after}", since - began);
+        lab.wait_for(&format!("progress after {after}"), PATIENCE, || sessions.have_progressed_since(since))?;
+        echo(&open).map_err(|error| format!("after {after}: {error}"))?;
+        open.extend(cluster.connect(10)?);
+        Ok(())
+    };
+    continue_all("the start")?;
+
+    cluster.node(nodes).start()?;
+    cluster.await_shares(&all)?;
+    continue_all("a join")?;
+    cluster.tell(1, "drain --node ha1")?;
+    cluster.await_shares(&without(1))?;
+    continue_all("a drain")?;
+    for node in [1, 2, 3] {
+        cluster.tell(node, "upgrade")?;
+    }
+    continue_all("upgrades")?;
+    cluster.tell(1, "ready --node ha1")?;
+    cluster.await_shares(&all)?;
+    cluster.await_holder(1)?;
+    continue_all("a return")?;
+    cluster.tell(1, "move vi_1 ha2")?;
+    cluster.await_holder(2)?;
+    continue_all("a move")?;
+    client.finish();
+    assert_eq!(client.total().failed(), 0, "{:?}", client.total());
+    cluster.assert_even_shares(&all)?;
+    cluster.await_well()?;
+
+    let lost = cluster.count("active", "sessions", &[2])?[0];
+    let mut client = lab.client(ClientPlan { timeout: Duration::from_millis(900), ..plan })?;
+    lab.wait_for("an answer", PATIENCE, || client.total().answered() > 0)?;
+    if cluster.is_routed {
+        racks::silence(2)?;
+    } else {
+        cluster.node(2).machine().unplug()?;
+    }
+    let died_at = Instant::now();
+    cluster.node(2).power_off()?;
+    cluster.await_shares(&without(2))?;
+    let recovered_at = Instant::now();
+    lab.wait_for("more answers", PATIENCE, || client.tally(recovered_at).answered() > 100)?;
+    client.finish();
+    let failed = client.exchanges(died_at).into_iter().filter(|exchange| exchange.outcome.is_err());
+    let outage =
+        failed.map(|exchange| exchange.started.saturating_duration_since(died_at)).max().unwrap_or_default();
+    let survivors = sessions.finish();
+    eprintln!(
+        "the last failed connection began {outage:?} after the power-off; the node had {lost}; {survivors:?}"
+    );
+    assert!(outage < Duration::from_secs(2), "{outage:?}");
+    assert!(lost > 0 && survivors.survived == survivors.all - lost, "{survivors:?}, the node had {lost}");
+    Ok(())
+}
+
+fn cookies_and_datagrams(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, None)? else { return Ok(()) };
+    let monitor = cluster.lab.arp_monitor(VIP)?;
+    for node in cluster.lab.nodes() {
+        // The value 2 means always.
+        host::set(node.machine(), "ipv4/tcp_syncookies", "2")?;
+    }
+    let open = cluster.connect(60)?;
+    for node in cluster.lab.nodes() {
+        let saved = save_rules(&cluster.lab, node)?;
+        for words in [["flush", "ruleset"], ["--file", &saved]] {
+            node.machine().command("nft").args(words).succeed()?;
+            echo(&open)?;
+        }
+    }
+    for target in cluster.targets(ECHO_PORT) {
+        let before = cluster.count("total", "datagrams", &[1, 2, 3])?;
+        for _ in 0..60 {
+            let socket = cluster
+                .on_client(|| UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }))?;
+            socket.connect(target).and_then(|()| socket.set_read_timeout(Some(PATIENCE)))?;
+            socket.send(b"hello")?;
+            assert_eq!(socket.recv(&mut [0; 16])?, 5);
+        }
+        let after = cluster.count("total", "datagrams", &[1, 2, 3])?;
+        assert!(after.iter().zip(&before).all(|(after, before)| after > before), "{before:?}, {after:?}");
+    }
+    assert!(cluster.count("active", "echo", &[1, 2, 3])?.iter().all(|count| *count > 0));
+    assert!(monitor.requests() > 0 && monitor.double_answers() == 0, "{:?}", monitor.doubles());
+    assert_eq!(cluster.node(2).metric("chinthe_vip_share{vip=\"vi_1\"}")?, Some(1.0 / 3.0));
+    assert!(cluster.tell(2, "status")?.contains("ha1 33 %, ha2 33 %, ha3 33 %"));
+    assert!(cluster.node(2).get("/")?.contains("ha1 33 %, ha2 33 %, ha3 33 %"));
+    Ok(())
+}
+
+fn unreachable_nodes(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, None)? else { return Ok(()) };
+    let ha3 = cluster.node(3);
+    let doctor = |status| {
+        ha3.command().args(["doctor", "--node", "ha3", "--config"]).arg(ha3.config()).exit_with(&[status])
+    };
+    cluster.await_well()?;
+    doctor(0)?;
+
+    // The switch admits only a machine's own address as the source.
+    on_hub(&format!(
+        "nft 'table netdev switch {{ chain port {{ type filter hook ingress device ha3 priority 0; ip saddr {VIP} drop; }}; }}'"
+    ))?;
+    cluster.await_shares(&[1, 2])?;
+    cluster.connect(30)?;
+    assert!(doctor(1)?.contains("`ha3` gets no share of `vi_1`"));
+    let is_degraded = || cluster.node(1).command().arg("status").exit_with(&[3]).is_ok();
+    cluster.lab.wait_for("the holder to report it", PATIENCE, is_degraded)?;
+    on_hub("nft delete table netdev switch")?;
+    cluster.await_shares(&[1, 2, 3])?;
+
+    // The holder's firewall closes a port. It still spreads.
+    let closed = format!("insert rule inet firewall input tcp dport {ECHO_PORT} drop");
+    cluster.node(1).machine().command("nft").arg(closed).succeed()?;
+    cluster.await_shares(&[2, 3])?;
+    cluster.connect(30)?;
+    host::load_firewall(cluster.node(1))?;
+    cluster.await_shares(&[1, 2, 3])?;
+    cluster.await_well()
+}
+
+fn ended_routes(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
+    let (lab, ha1, ha2) = (&cluster.lab, cluster.node(1), cluster.node(2));
+    cluster.await_well()?;
+    ha2.command().args(["doctor", "--node", "ha2", "--config"]).arg(ha2.config()).succeed()?;
+    let tunnel = "ip link add chinthe0 type vxlan id 77 dstport 7782";
+    lab.machine("web1")?.command("sh").args(["-c", tunnel]).succeed()?;
+    save_rules(lab, ha2)?;
+
+    // A frame for all machines, with the type for experiments, and a counter behind the tunnel.
+    let frame = [&[8, 0, 0, 0, 0, 0, 77, 0][..], &[0xff; 6], &[2; 6], &[0x88, 0xb5], &[0; 46]].concat();
+    let counter = "table netdev test { chain frames { type filter hook ingress device chinthe0 priority 0; ether type 0x88b5 counter; }; }";
+    ha2.machine().command("nft").arg(counter).succeed()?;
+    let send = || UdpSocket::bind("0.0.0.0:0")?.send_to(&frame, "10.0.2.2:7782");
+    cluster.on_client(send)?;
+    ha1.machine().namespace().within(send)?;
+    let listing = || ha2.machine().command("nft").arg("list table netdev test").succeed().expect("nft works");
+    lab.wait_for("the node's frame", PATIENCE, || !listing().contains("packets 0"))?;
+    assert!(listing().contains("packets 1 "), "{}", listing());
+
+    let open = cluster.connect(30)?;
+    ha2.machine().command("ip").args(["link", "delete", "chinthe0"]).succeed()?;
+    let has_vip =
+        || ha2.machine().command("ip").arg("address").succeed().is_ok_and(|all| all.contains("10.99.0.1/"));
+    lab.wait_for("another tunnel", PATIENCE, has_vip)?;
+    cluster.await_shares(&[1, 2, 3])?;
+    drop(open);
+
+    for node in [2, 1] {
+        cluster.node(node).stop_daemon()?;
+        cluster.await_shares(&[3 - node, 3])?;
+        cluster.node(node).cont()?;
+        cluster.await_shares(&[1, 2, 3])?;
+    }
+    ha2.kill9_both()?;
+    cluster.await_shares(&[1, 3])?;
+    ha1.terminate()?;
+    cluster.await_shares(&[3])?;
+    cluster.connect(10)?;
+    ha1.wait_exit(PATIENCE)?;
+    for node in [ha1, ha2] {
+        lab.wait_for("the VIP to be gone", PATIENCE, || !scene::has_address(node.machine(), cluster.vip[0]))?;
+    }
+    assert!(!ha1.machine().command("ip").arg("link").succeed()?.contains("chinthe"));
+    assert!(!ha1.machine().command("nft").arg("list tables").succeed()?.contains("chinthe"));
+    Ok(())
+}
+
+fn routed_holder(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::prepare(sandbox, 3, Some(Speaker::Bird), 1500, "")? else { return Ok(()) };
+    let lab = &cluster.lab;
+    lab.nodes().iter().try_for_each(Node::start)?;
+    cluster.await_holder(1)?;
+    racks::await_routes(lab, &[1])?;
+    cluster.await_well()?;
+    let mut open = cluster.connect(10)?;
+    for next in [2, 3, 1] {
+        cluster.tell(1, &format!("move vi_1 ha{next}"))?;
+        racks::await_routes(lab, &[next])?;
+        echo(&open)?;
+        open.extend(cluster.connect(10)?);
+    }
+    drop(open);
+    cluster.tell(1, "move vi_1 --home")?;
+
+    // The holder's routing daemon ends, which only the path checks show.
+    cluster.await_well()?;
+    let is_checked =
+        || cluster.node(1).status().is_ok_and(|status| status["vips"][0]["path_checks"].is_object());
+    lab.wait_for("a path check", PATIENCE, is_checked)?;
+    cluster.node(1).machine().command("birdc").args(["-s", "/run/chinthe/bird.ctl", "down"]).succeed()?;
+    racks::await_routes(lab, &[2])?;
+    cluster.connect(2)?;
+
+    // A reload lets all nodes serve.
+    for node in lab.nodes() {
+        fs::write(node.config(), config(3, cluster.vip, true, "active = 'all'"))?;
+    }
+    cluster.tell(2, "reload --cluster")?;
+    racks::await_routes(lab, &[2, 3])?;
+    cluster.connect(20).map(drop)
+}
+
+fn lab_script() -> Outcome {
+    let printed = std::process::Command::new(scene::CHINTHE).args(["lab", "--script", "scale"]).succeed()?;
+    assert!(
+        printed.contains("ha2, ha3, ha4 get 33 %") && printed.contains("200 of 200 open connections"),
+        "{printed}"
+    );
+    Ok(())
+}
