@@ -18,6 +18,7 @@ mod paths;
 mod picture;
 mod process;
 mod report;
+mod scale;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -81,6 +82,9 @@ struct Options {
     /// Only measure what path checks cost at rest, in network namespaces. A measurement lasts ten times `--seconds`.
     #[arg(long)]
     paths: bool,
+    /// Only measure how the capacity grows with `active = "all"`, in network namespaces. It needs root.
+    #[arg(long)]
+    scale: bool,
     /// Only measure what `leastconn` and the connection log cost, in about a minute.
     #[arg(long)]
     costs: bool,
@@ -107,9 +111,10 @@ fn main() -> Result<()> {
         return instructions::proxy(&arguments[1..]);
     }
     let options = Options::parse();
-    if options.kernel {
+    if options.kernel || options.scale {
         let (rounds, seconds) = if options.smoke { (1, 0.2) } else { (options.rounds, options.seconds) };
-        return kernel::main(rounds, Duration::from_secs_f64(seconds));
+        let measure = if options.kernel { kernel::main } else { scale::main };
+        return measure(rounds, Duration::from_secs_f64(seconds));
     }
     if options.paths {
         let (rounds, seconds) =
