@@ -1,0 +1,30 @@
+# /etc/kubernetes/manifests/chinthe.yaml, the same on each machine of the control plane.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: chinthe
+  namespace: kube-system
+spec:
+  hostNetwork: true
+  priorityClassName: system-node-critical
+  # Open connections have 30 s to end.
+  terminationGracePeriodSeconds: 45
+  containers:
+    - name: chinthe
+      image: localhost/chinthe:0.2.0
+      imagePullPolicy: Never
+      securityContext:
+        capabilities:
+          add: [NET_ADMIN, NET_RAW]
+      livenessProbe:
+        httpGet: { host: 127.0.0.1, port: 7781, path: /livez }
+        timeoutSeconds: 5
+      volumeMounts:
+        - { name: config, mountPath: /etc/chinthe, readOnly: true }
+        # The socket for `chinthe status` on the machine.
+        - { name: socket, mountPath: /run/chinthe }
+  volumes:
+    - name: config
+      hostPath: { path: /etc/chinthe, type: Directory }
+    - name: socket
+      hostPath: { path: /run/chinthe, type: DirectoryOrCreate }
