@@ -66,6 +66,7 @@ mod random;
 #[allow(dead_code, reason = "the simulator uses the other functions")]
 #[path = "../sim/random.rs"]
 mod random_numbers;
+mod recipes;
 mod refusals;
 mod reload;
 mod reload_vips;
@@ -146,6 +147,7 @@ fn main() -> ExitCode {
             systemd::TESTS,
             strangers::TESTS,
             refusals::TESTS,
+            recipes::tests(),
             cluster::TESTS,
             cluster_reload::TESTS,
             control_loop::TESTS,

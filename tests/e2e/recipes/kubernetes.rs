@@ -1,0 +1,112 @@
+//! The recipe for Kubernetes, with etcd, kube-apiserver and curl. A kubelet runs chinthe on ha1 as the static pod.
+
+use std::error::Error;
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command};
+
+use chinthe_lab::{Lab, Node, Sandbox};
+use serde_json::Value;
+
+use super::client::{Client, work_through};
+use super::{is_root, machines, move_vip, serve, shipped, start_etcd, wait_for};
+use crate::harness::{Outcome, is_installed, peers_are_required};
+use crate::host;
+use crate::program::Program;
+use crate::scene::{CHINTHE, holder};
+
+const CONFIG_MAPS: &str = "https://192.168.56.69:6443/api/v1/namespaces/default/configmaps";
+
+pub(super) fn test(sandbox: Sandbox) -> Outcome {
+    if Command::new("kube-apiserver").arg("--version").succeed().is_err() {
+        assert!(!peers_are_required(), "kube-apiserver is missing");
+        println!(
+            "skipped: kube-apiserver is missing; `tests/run --recipes` installs it if it finds micromamba"
+        );
+        return Ok(());
+    }
+    let needs = [
+        ("etcd", "etcd-server"),
+        ("containerd", "containerd"),
+        ("crun", "crun"),
+        ("curl", "curl"),
+        ("openssl", "openssl"),
+    ];
+    if !needs.iter().all(|(program, package)| is_installed(program, package)) || !is_root(&sandbox) {
+        return Ok(());
+    }
+    let folder = sandbox.folder();
+    let lab = machines(sandbox, "kubernetes", 0)?;
+    let request = "req -x509 -key key.pem -subj /CN=api \
+                   -addext subjectAltName=IP:192.168.56.69 -out certificate.pem";
+    for arguments in ["ecparam -genkey -noout -name prime256v1 -out key.pem", request] {
+        Command::new("openssl").args(arguments.split(' ')).current_dir(folder).succeed()?;
+    }
+    fs::write(folder.join("tokens.csv"), "secret,admin,admin,system:masters\n")?;
+    for node in lab.nodes() {
+        host::open(node, &["tcp dport { 2379, 2380 }".into()])?;
+        start_etcd(&lab, node)?;
+    }
+    let [ha1, ha2, ha3] = lab.nodes() else { return Err("the recipe has three nodes".into()) };
+    let mut kubelet =
+        ha1.machine().command(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/recipes/kubelet"));
+    kubelet.arg(CHINTHE).args([ha1.config(), ha1.secret(), &shipped("kubernetes/pod.yaml")]);
+    serve(&lab, ha1, "kubelet", &mut kubelet)?;
+    ha2.start()?;
+    ha3.start()?;
+    wait_for("a holder without any API server", || Ok(holder(ha1).ok_or("no holder")?))?;
+    let mut servers = Vec::new();
+    for node in lab.nodes() {
+        servers.push(start_api_server(&lab, node, folder)?);
+    }
+    move_vip(&lab, "api", ha1)?;
+    let curl = format!(
+        "curl -fsS --max-time 20 --cacert {}/certificate.pem --oauth2-bearer secret {CONFIG_MAPS}",
+        folder.display()
+    );
+    let create = r#"-o /dev/null --json "{\"metadata\": {\"name\": \"$NUMBER\"}}""#;
+    let client = Client::start(&lab, "writer", &format!("{curl} {create}"))?;
+
+    work_through(&[&client], "an API server is killed", || Ok(servers[1].kill()?))?;
+    // The kubelets of the control plane use the VIP, too, although their own machines have a server at this port.
+    for node in lab.nodes() {
+        wait_for("an answer on a node", || {
+            Ok(node.machine().command("sh").args(["-c", &curl]).succeed()?)
+        })?;
+    }
+    work_through(&[&client], "the holder loses its power", || Ok(ha1.power_off()?))?;
+    client.assert_nothing_lost(|| {
+        let list: Value =
+            serde_json::from_str(&lab.machine("client")?.command("sh").args(["-c", &curl]).succeed()?)?;
+        let names = list["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|item| item["metadata"]["name"].as_str());
+        Ok(names.collect::<Vec<_>>().join("\n"))
+    })
+}
+
+/// Starts an API server as kubeadm does: on all addresses, and with the etcd of its own machine. Waits until it is ready.
+fn start_api_server(lab: &Lab, node: &Node, folder: &Path) -> Result<Child, Box<dyn Error>> {
+    let (address, folder) = (node.machine().address(), folder.display());
+    let options = format!(
+        "--etcd-servers=http://{address}:2379 --advertise-address={address} --service-cluster-ip-range=10.96.0.0/16 \
+         --tls-cert-file={folder}/certificate.pem --tls-private-key-file={folder}/key.pem \
+         --authorization-mode=RBAC --token-auth-file={folder}/tokens.csv --service-account-issuer=https://kubernetes.default.svc \
+         --service-account-key-file={folder}/key.pem --service-account-signing-key-file={folder}/key.pem"
+    );
+    // An API server derives its identity from the host's name.
+    let mut command = node.machine().command("unshare");
+    command.args([
+        "--uts",
+        "sh",
+        "-c",
+        &format!("hostname {} && exec kube-apiserver \"$@\"", node.name()),
+        "sh",
+    ]);
+    let server = serve(lab, node, "kube-apiserver", command.args(options.split(' ')))?;
+    let arguments = ["-fsS", "--max-time", "20", "--insecure", "https://127.0.0.1:6443/readyz"];
+    wait_for("the API server", || Ok(node.machine().command("curl").args(arguments).succeed()?))?;
+    Ok(server)
+}

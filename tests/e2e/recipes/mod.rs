@@ -1,0 +1,159 @@
+//! The recipes of `config/recipes`, each with its real software. A client works through the failure of a backend and the power-off of
+//! a node. The tests print the interruptions that the recipes' pages show.
+
+mod client;
+mod cloud;
+mod dns;
+mod galera;
+mod http;
+mod kubernetes;
+mod patroni;
+
+use std::error::Error;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
+
+use crate::checks::run;
+use crate::harness::{Outcome, Test};
+use crate::program::Program;
+use crate::scene::{CHINTHE, holder};
+
+const TESTS: &[Test] = &[
+    recipe("recipes::dns_answers_over_udp_and_tcp_through_each_fault", dns::test),
+    recipe("recipes::http_with_an_unchanged_haproxy_answers_through_each_fault", http::haproxy),
+    recipe("recipes::http_with_an_unchanged_nginx_answers_through_each_fault", http::nginx),
+    recipe("recipes::cloud_routes_the_floating_address_to_each_new_holder", cloud::test),
+    recipe("recipes::patroni_keeps_every_acknowledged_write_and_idle_sessions", patroni::test),
+    recipe("recipes::galera_has_one_writer_and_keeps_every_acknowledged_write", galera::test),
+    recipe("recipes::kubernetes_keeps_its_api_and_every_acknowledged_object", kubernetes::test),
+];
+
+/// The time limit for conditions. Databases start and elect slowly on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// The pause between two tests of a condition. Most of them start a program.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The folders that the recipes' files name. The machines share one disk, so each uses its own `/run/chinthe` instead.
+const FOLDERS: [&str; 6] = [
+    "/etc/chinthe",
+    "/etc/ssl/private",
+    "/usr/local/bin",
+    "/var/lib/etcd",
+    "/var/lib/postgresql",
+    "/var/run/postgresql",
+];
+
+const fn recipe(name: &'static str, body: fn(Sandbox) -> Outcome) -> Test {
+    Test::inside(name, body).alone().within(Duration::from_secs(900))
+}
+
+/// The tests, if `tests/run --recipes` has selected them.
+pub(crate) fn tests() -> &'static [Test] {
+    if env::var_os("CHINTHE_RECIPES").is_some() { TESTS } else { &[] }
+}
+
+/// The path of a file in `config/recipes`.
+fn shipped(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("config/recipes").join(file)
+}
+
+/// The text of a recipe's file, with the lab's folders.
+fn read(file: &str) -> Result<String, Box<dyn Error>> {
+    let text = fs::read_to_string(shipped(file))?;
+    Ok(FOLDERS.iter().fold(text, |text, folder| text.replace(folder, "/run/chinthe")))
+}
+
+/// The text of a recipe's file, with the name and the address of a machine in place of the placeholders.
+fn read_for(machine: &Machine, file: &str) -> Result<String, Box<dyn Error>> {
+    let address = machine.address().to_string();
+    Ok(read(file)?.replace("THIS_NODE", machine.name()).replace("THIS_ADDRESS", &address))
+}
+
+/// Copies a recipe's file with its permissions into a machine's `/run/chinthe`.
+fn install(machine: &Machine, file: &str) -> Outcome {
+    let copy = machine.run_folder().join(Path::new(file).file_name().ok_or("a file has a name")?);
+    fs::write(&copy, read_for(machine, file)?)?;
+    let is_program = fs::metadata(shipped(file))?.permissions().mode() & 0o100 != 0;
+    Ok(fs::set_permissions(copy, fs::Permissions::from_mode(if is_program { 0o755 } else { 0o644 }))?)
+}
+
+/// Creates the machines of a recipe. The test starts the daemons.
+fn machines(sandbox: Sandbox, recipe: &str, backends: usize) -> Result<Lab, Box<dyn Error>> {
+    // The files of three databases don't fit into the sandbox's default size.
+    Command::new("mount").args(["--options-mode=ignore", "-o", "remount,size=2g", "/run"]).succeed()?;
+    let text = read(&format!("{recipe}/chinthe.toml"))?;
+    let findings =
+        Command::new(CHINTHE).arg("check").arg(shipped(recipe).join("chinthe.toml")).exit_with(&[0])?;
+    assert!(!findings.contains("warning"), "{findings}");
+    let nodes = text.lines().filter(|line| line.starts_with("ha")).count();
+    let builder = Lab::builder(sandbox).program(CHINTHE).nodes(nodes).backends(backends);
+    Ok(builder.config(ConfigSource::Text(text)).without_daemons().start()?)
+}
+
+/// Whether root has created the sandbox. Databases and containers need further users.
+fn is_root(sandbox: &Sandbox) -> bool {
+    if sandbox.user_namespace() {
+        println!("skipped: the recipe needs a second user, which only root can provide");
+    }
+    !sandbox.user_namespace()
+}
+
+/// Starts a server. A test that fails prints the end of its log.
+fn serve(lab: &Lab, node: &Node, name: &str, command: &mut Command) -> Result<Child, Box<dyn Error>> {
+    run(command, &lab.logs().join(format!("{}-{name}.log", node.name())))
+}
+
+/// Starts a node's member of the etcd cluster.
+fn start_etcd(lab: &Lab, node: &Node) -> Outcome {
+    let settings = read_for(node.machine(), "patroni/etcd.env")?;
+    let settings =
+        settings.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
+    serve(lab, node, "etcd", node.machine().command("etcd").envs(settings))?;
+    Ok(())
+}
+
+/// Repeats `attempt` until it succeeds. After the time limit, returns its last error.
+fn wait_for<T>(
+    what: &str,
+    mut attempt: impl FnMut() -> Result<T, Box<dyn Error>>,
+) -> Result<T, Box<dyn Error>> {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match attempt() {
+            Ok(value) => return Ok(value),
+            Err(e) if Instant::now() > end => {
+                return Err(format!("waited {PATIENCE:?} for {what}: {e}").into());
+            }
+            Err(_) => thread::park_timeout(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Waits until `chinthe status` reports no problem on any node, and all report the same holder. Returns the holder.
+fn await_well(lab: &Lab) -> Result<&Node, Box<dyn Error>> {
+    wait_for("a cluster without problems", || {
+        let name = holder(&lab.nodes()[0]).ok_or("no holder")?;
+        for node in lab.nodes() {
+            node.command().arg("status").succeed()?;
+            if holder(node).as_ref() != Some(&name) {
+                return Err("the nodes report different holders".into());
+            }
+        }
+        Ok(lab.node(&name)?)
+    })
+}
+
+/// Makes a node the holder, so that its power-off ends both the VIP and a backend.
+fn move_vip(lab: &Lab, vip: &str, node: &Node) -> Outcome {
+    await_well(lab)?;
+    node.command().args(["move", vip, node.name()]).succeed()?;
+    wait_for("the move", || {
+        (await_well(lab)?.name() == node.name()).then_some(()).ok_or("another holder".into())
+    })
+}

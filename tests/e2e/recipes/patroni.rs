@@ -1,0 +1,126 @@
+//! The recipe for `PostgreSQL`, with Patroni, etcd and psql.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use chinthe_lab::{Lab, Node, Sandbox};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::client::{Client, work_through};
+use super::{await_well, is_root, machines, move_vip, read_for, serve, start_etcd, wait_for};
+use crate::checks::{as_postgres, postgres_programs};
+use crate::harness::{Outcome, is_installed};
+use crate::host;
+use crate::program::Program;
+
+/// Longer than the default of `timeout.client` and `timeout.server`.
+const IDLE_SECONDS: u32 = 52;
+
+pub(super) fn test(sandbox: Sandbox) -> Outcome {
+    let needs =
+        [("patroni", "patroni"), ("etcd", "etcd-server"), ("pg_ctlcluster", "postgresql"), ("curl", "curl")];
+    let is_possible =
+        needs.iter().all(|(program, package)| is_installed(program, package)) && is_root(&sandbox);
+    let Some(programs) = postgres_programs().filter(|_| is_possible) else { return Ok(()) };
+    let lab = machines(sandbox, "patroni", 0)?;
+    for node in lab.nodes() {
+        host::open(node, &["tcp dport { 2379, 2380, 5432, 8008 }".into()])?;
+        start_etcd(&lab, node)?;
+        start_patroni(&lab, node, &programs)?;
+        node.start()?;
+    }
+    let psql = |host: &str, port: u16, arguments: &str| {
+        let server = format!("host={host} port={port} user=postgres password=change-me");
+        format!("{}/psql -XAtq -v ON_ERROR_STOP=1 '{server}' {arguments}", programs.display())
+    };
+    let at_vip = |port, statement: &str| psql("192.168.56.69", port, &format!("-c \"{statement}\""));
+    let shell = |script: String| -> Result<Command, Box<dyn Error>> {
+        let mut command = lab.machine("client")?.command("sh");
+        command.args(["-c", &script]);
+        Ok(command)
+    };
+    let [primary, standby, other] = await_roles(&lab)?;
+    await_well(&lab)?;
+    wait_for("the table", || {
+        Ok(shell(at_vip(5000, "CREATE TABLE IF NOT EXISTS numbers (n integer)"))?.succeed()?)
+    })?;
+    let insert = "INSERT INTO numbers VALUES ($NUMBER) RETURNING inet_server_addr()";
+    let writer = Client::start(&lab, "writer", &at_vip(5000, insert))?;
+    let reader = Client::start(&lab, "reader", &at_vip(5001, "SELECT inet_server_addr()"))?;
+    let address = |node: &Node| node.machine().address().to_string();
+    writer.await_answers([address(primary)])?;
+    reader.await_answers([address(standby), address(other)])?;
+
+    work_through(&[&writer, &reader], "a switchover", || {
+        let mut patronictl = primary.machine().command("patronictl");
+        patronictl.args(["-c", "/run/chinthe/patroni.yml", "switchover", "--force"]);
+        patronictl.args(["--candidate", standby.name()]);
+        // Patroni refuses a candidate that answers late.
+        wait_for("the switchover", || {
+            if !has_role(standby, "primary") {
+                patronictl.succeed()?;
+            }
+            has_role(standby, "primary").then_some(()).ok_or("the replica is not promoted".into())
+        })
+    })?;
+    writer.await_answers([address(standby)])?;
+
+    let [.., replica] = await_roles(&lab)?;
+    work_through(&[&writer, &reader], "a replica's PostgreSQL is killed", || {
+        let file = fs::read_to_string(replica.machine().run_folder().join("patroni/postmaster.pid"))?;
+        let process = Pid::from_raw(file.lines().next().unwrap_or_default().parse()?).ok_or("no process")?;
+        Ok(kill_process(process, Signal::KILL)?)
+    })?;
+
+    let [primary, _, other] = await_roles(&lab)?;
+    move_vip(&lab, "postgres", primary)?;
+    // A session at each replica, through a node that keeps its power. One of the two stays a replica.
+    let idle = format!("-c 'SELECT inet_server_addr()' -c '\\! sleep {IDLE_SECONDS}' -c 'SELECT 1'");
+    let lost_replicas = || other.log_text().matches("backend.down service=\"replicas\"").count();
+    let (lost_before, mut sessions) = (lost_replicas(), BTreeMap::new());
+    wait_for("a session at each replica", || {
+        let mut command = shell(psql(&address(other), 5001, &idle))?;
+        let output =
+            command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?.stdout.ok_or("no output")?;
+        let mut lines = BufReader::new(output).lines();
+        sessions.insert(lines.next().ok_or("no answer")??, lines);
+        (sessions.len() == 2).then_some(()).ok_or("only one replica answers".into())
+    })?;
+    work_through(&[&writer, &reader], "the primary, which also holds the VIP, loses its power", || {
+        Ok(primary.power_off()?)
+    })?;
+    writer.assert_nothing_lost(|| Ok(shell(at_vip(5000, "SELECT n FROM numbers"))?.succeed()?))?;
+    let has_survived = sessions.values_mut().any(|lines| lines.next().is_some());
+    // On an overloaded machine the health check of the remaining replica can fail, too. That rightly closes its session.
+    assert!(has_survived || lost_replicas() > lost_before + 1, "both idle sessions have ended");
+    Ok(())
+}
+
+fn start_patroni(lab: &Lab, node: &Node, programs: &Path) -> Outcome {
+    let folder = node.machine().run_folder();
+    let settings = read_for(node.machine(), "patroni/patroni.yml")?;
+    fs::write(
+        folder.join("patroni.yml"),
+        settings.replace("/usr/lib/postgresql/15/bin", &programs.to_string_lossy()),
+    )?;
+    Command::new("chmod").arg("1777").arg(folder).succeed()?;
+    let mut patroni = as_postgres(node.machine(), Path::new("patroni"));
+    serve(lab, node, "patroni", patroni.arg("/run/chinthe/patroni.yml").env("HOME", "/run/chinthe"))?;
+    Ok(())
+}
+
+/// Waits until Patroni has a primary, a synchronous replica and another replica. Returns them in this order.
+fn await_roles(lab: &Lab) -> Result<[&Node; 3], Box<dyn Error>> {
+    let find =
+        |role| lab.nodes().iter().find(|node| has_role(node, role)).ok_or(format!("no node is {role}"));
+    wait_for("the roles", || Ok([find("primary")?, find("synchronous")?, find("asynchronous")?]))
+}
+
+fn has_role(node: &Node, role: &str) -> bool {
+    let url = format!("http://{}:8008/{role}", node.machine().address());
+    node.machine().command("curl").args(["-fsS", "--max-time", "5", &url]).succeed().is_ok()
+}
