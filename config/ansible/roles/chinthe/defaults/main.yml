@@ -1,0 +1,10 @@
+# ../../../README.md explains these variables.
+chinthe_file: "{{ playbook_dir }}/chinthe.toml"
+chinthe_packages: "{{ playbook_dir }}/packages"
+chinthe_secret: "{{ lookup('ansible.builtin.password', playbook_dir ~ '/secret', length=48, chars=['ascii_letters', 'digits']) }}"
+chinthe_firewall: true
+chinthe_firewalld_zones: []
+chinthe_nodes: []
+chinthe_clients: []
+chinthe_scrapers: "{{ chinthe_clients }}"
+chinthe_wait_seconds: 120

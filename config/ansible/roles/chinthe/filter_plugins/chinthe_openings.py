@@ -1,0 +1,87 @@
+"""The filter `chinthe_openings`: the packets that a firewall has to accept for a configuration of chinthe."""
+
+import ipaddress
+
+from ansible.errors import AnsibleFilterError
+
+try:
+    import tomllib
+except ImportError:  # before Python 3.11
+    import tomli as tomllib
+
+PEER_PORT = "7780"
+BEACON_PORT = "7781"
+BEACON_GROUP = "239.255.77.81"
+# The nodes pass packets of clients to each other through this port.
+TUNNEL_PORT = "7782"
+
+
+def split_port(text):
+    """Host and port of `192.0.2.1:80`, `[::1]:80` or `*:8000-8099`. The port is empty if there is none."""
+    if "]:" in text or text.count(":") == 1:
+        host, port = text.rsplit(":", 1)
+        return host.strip("[]"), port
+    return text.strip("[]"), ""
+
+
+def parse_network(text):
+    """None for a host name."""
+    try:
+        return ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        return None
+
+
+def normalize_sources(texts):
+    """Addresses and networks in the form in which the firewalls list them."""
+    sources = []
+    for text in texts:
+        network = parse_network(text)
+        if network is None or network.prefixlen == 0:
+            raise AnsibleFilterError(f"`{text}` is no address or network. hint: [] means all clients")
+        sources.append(str(network.network_address if network.num_addresses == 1 else network))
+    return sources
+
+
+def find_nodes(cluster):
+    """The nodes' addresses in the file. Empty if they are unknown."""
+    named = list(cluster.get("nodes", {}).values())
+    seeds = [split_port(seed)[0] for seed in cluster["seeds"]]
+    addresses = [seed for seed in seeds if parse_network(seed)]
+    return named + addresses if named or addresses == seeds else []
+
+
+def is_loopback(host):
+    network = parse_network(host)
+    return network is not None and network.is_loopback
+
+
+def chinthe_openings(text, nodes, clients, scrapers):
+    """`rules` have protocol, port, source and destination. An empty source or destination means all."""
+    config = tomllib.loads(str(text))
+    nodes = normalize_sources(nodes or find_nodes(config["cluster"]))
+    # The path checks come from the nodes.
+    clients = normalize_sources(clients) + nodes if clients else [""]
+    scrapers = normalize_sources(scrapers) or [""]
+
+    ports = [("udp", PEER_PORT, nodes)]
+    if any(vip.get("active") == "all" or vip.get("announce") == "route" for vip in config.get("vip", [])):
+        ports.append(("udp", TUNNEL_PORT, nodes))
+    if "node_port" in config.get("admin", {}):
+        ports.append(("tcp", str(config["admin"]["node_port"]), scrapers))
+    for service in config.get("service", []):
+        for host, port in map(split_port, service["listen"]):
+            if service.get("enabled", True) and not is_loopback(host):
+                ports.append((service.get("protocol", "tcp"), port, clients))
+
+    openings = {(protocol, port, source, "") for protocol, port, sources in ports for source in sources}
+    openings.add(("udp", BEACON_PORT, "", BEACON_GROUP))
+    return {
+        "has_nodes": bool(nodes),
+        "rules": [dict(zip(("protocol", "port", "source", "destination"), opening)) for opening in sorted(openings)],
+    }
+
+
+class FilterModule:
+    def filters(self):
+        return {"chinthe_openings": chinthe_openings}

@@ -1,0 +1,30 @@
+- name: Reload all nodes or none
+  ansible.builtin.command: /usr/bin/chinthe reload --cluster
+  register: chinthe_reload
+  run_once: true
+  changed_when: chinthe_reload.rc == 0
+  failed_when: false
+
+# Otherwise a node would read the refused file at its next start.
+- name: Go back to the previous file
+  when: chinthe_reload.rc != 0
+  block:
+    - name: Restore the previous file
+      ansible.builtin.command:
+        cmd: mv /etc/chinthe/chinthe.toml.previous /etc/chinthe/chinthe.toml
+        removes: /etc/chinthe/chinthe.toml.previous
+
+    # Each node alone, because a dead node prevents a reload of the cluster.
+    - name: Reload the previous file
+      ansible.builtin.command: /usr/bin/chinthe reload
+      changed_when: true
+
+    - name: Report the refusal
+      ansible.builtin.fail:
+        msg: "The cluster has refused the new file, and uses the previous one.\n{{ chinthe_reload.stdout }}\n{{ chinthe_reload.stderr }}"
+      run_once: true
+
+- name: Remove the previous file
+  ansible.builtin.file:
+    path: /etc/chinthe/chinthe.toml.previous
+    state: absent
