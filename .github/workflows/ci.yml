@@ -25,6 +25,10 @@ jobs:
         run: |
           rustup toolchain install --profile minimal "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
           cargo install --locked cargo-deny
+      - name: Install actionlint
+        run: |
+          go install github.com/rhysd/actionlint/cmd/actionlint@latest
+          echo "$(go env GOPATH)/bin" >>"$GITHUB_PATH"
       # The only check that needs the internet, so `.ci/run` doesn't have it.
       - name: Look for known vulnerabilities
         run: cargo deny --locked check advisories
