@@ -76,10 +76,12 @@
     owner: root
     mode: "644"
 
-# One at a time, because `doctor` uses the ports of the cluster.
+# One at a time, because `doctor` uses the ports of the cluster. Backends may start later: those of Kubernetes need the VIP first.
 - name: Check the host before the start
   ansible.builtin.command: /usr/bin/chinthe doctor
+  register: chinthe_doctor
   changed_when: false
+  failed_when: chinthe_doctor.stdout_lines | select('match', 'error ') | reject('match', 'error +backend ') | list | length > 0
   throttle: 1
   when: not chinthe_before.is_running
 
