@@ -71,7 +71,10 @@ ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
     mkdir -p "$WORK"/home/chinthe/target
     cp -r config "$WORK/home/chinthe"
     cp -rl "$PACKAGES/1" "$WORK/home/chinthe/target/package"
+    # A backend that doesn't run yet is no reason to stop.
+    on web2 systemctl stop nginx
     as_administrator "cd ~/chinthe; $(sh_blocks config/ansible/README.md 'The first run')"
+    on web2 systemctl start nginx
 
     for name in ha1 ha2; do
         await on $name chinthe status
@@ -172,9 +175,17 @@ ansible_upgrades_both_packages_in_the_running_processes() {
 
 ansible_adds_a_node_changes_the_secret_and_closes_old_ports() {
     local name
-    boot_with_ssh ha3 192.168.56.23
     echo 'ha3 ansible_host=192.168.56.23' >>"$CLUSTER/inventory.ini"
     sed 's/^ha2 = .*/&\nha3 = "192.168.56.23"/; s/ha2 = 100/&, ha3 = 99/' config/post.toml >"$CLUSTER/chinthe.toml"
+    # No node gets the file while one is unreachable.
+    fails run_playbook
+    has_file ha1 "$WORK/accepted.toml"
+    boot_with_ssh ha3 192.168.56.23
+    # `doctor` prevents the start of a node whose port is in use.
+    on ha3 systemctl start nginx
+    fails run_playbook --limit ha3
+    grep 'error .*:80.* in use by another program' "$WORK/ansible.log"
+    on ha3 systemctl stop nginx
     "$PACKAGES/1/chinthe" secret >"$CLUSTER/secret"
     # The change of the secret also has to work with fewer forks than nodes.
     run_playbook --forks 1 --extra-vars "'{chinthe_clients: [192.168.56.0/30]}'"
