@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The long tests build the latest release tag.
+          # The long tests build the previous version.
           fetch-depth: 0
       - name: Install the oldest supported Rust and cargo-deny
         run: |
