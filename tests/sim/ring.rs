@@ -52,6 +52,7 @@ pub(crate) fn follow(world: &World, vip: usize, first: usize, owner: usize) -> F
 /// Lets time pass. No packet for one of the `owners` may cause a reset. Returns for how long some were dropped.
 fn watch(world: &mut World, owners: &[usize], time: Duration) -> Duration {
     let (end, step, mut dropped) = (world.now + time, Duration::from_millis(1), Duration::ZERO);
+    let mut last_holder = None;
     while world.now < end {
         world.run_to(world.now + step);
         // Packets arrive at the holder, and at the nodes to which it spreads them.
@@ -59,7 +60,9 @@ fn watch(world: &mut World, owners: &[usize], time: Duration) -> Duration {
         let serving = holder.and_then(|holder| world.machines[holder].daemon.as_ref());
         let serving =
             serving.iter().flat_map(|daemon| daemon.core.vips()[0].serving_nodes()).map(|id| id.0 as usize);
-        let firsts = serving.chain(holder).filter(|first| accepts(world, *first, 0));
+        // Until the next holder has announced itself, they arrive at the last one.
+        last_holder = holder.or(last_holder);
+        let firsts = serving.chain(last_holder).filter(|first| accepts(world, *first, 0));
         let fates: Vec<_> = firsts
             .flat_map(|first| owners.iter().map(move |owner| (first, *owner)))
             .map(|(first, owner)| (follow(world, 0, first, owner), first, owner))
@@ -129,4 +132,12 @@ fn the_connections_of_seven_old_holders_continue() {
     }
     assert_eq!(converged(&world), Ok(vec![Some(7)]));
     assert_eq!(watch(&mut world, &Vec::from_iter(0..8), SECOND), Duration::ZERO);
+
+    // Old holders get the VIP back, and their kernels are slow.
+    for holder in (0..7).rev() {
+        world.machines[holder].kernel.delay = Duration::from_millis(20);
+        set_state(&mut world, holder, AdminState::Ready, 2);
+        watch(&mut world, &Vec::from_iter(0..8), SECOND * 2);
+        assert!(world.machines[holder].answers(0));
+    }
 }

@@ -354,7 +354,9 @@ impl VipInstance {
     }
 
     fn is_in_ring(&self) -> bool {
-        self.is_draining || self.settings().is_all_active && self.role().holds
+        // An old holder that gets the VIP back has connections before it is known as the holder.
+        let returns = matches!(self.state, Acquiring { decided_at, .. } if self.membership.has_joined_before(decided_at));
+        returns || self.is_draining || self.settings().is_all_active && self.role().holds
     }
 
     /// The delays of repeated hand-backs.

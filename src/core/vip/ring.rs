@@ -95,6 +95,10 @@ impl Membership {
         is_due
     }
 
+    pub(super) fn has_joined_before(&self, time: Time) -> bool {
+        self.joined_at.is_some_and(|at| at < time)
+    }
+
     /// The other nodes may have gone past this one while it ran late.
     pub(super) fn record_stall(&mut self, late: Duration, context: &ElectionContext<'_>) {
         let interval = context.node.timing.interval;
