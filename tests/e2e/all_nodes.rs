@@ -28,6 +28,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("all_nodes::a_node_that_clients_would_not_reach_gets_no_share", unreachable_nodes).within(LONG),
     Test::inside("all_nodes::the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger", ended_routes).within(LONG),
     Test::inside("all_nodes::one_holder_with_a_route_keeps_its_connections_when_the_vip_moves", routed_holder).within(LONG),
+    Test::inside("all_nodes::routed_vips_come_and_go_also_in_the_subnet_of_the_nodes", second_routed_vip),
     Test::outside("all_nodes::in_the_lab_a_node_joins_and_leaves_under_open_connections", lab_script).alone(),
 ];
 
@@ -448,6 +449,30 @@ fn routed_holder(sandbox: Sandbox) -> Outcome {
     cluster.tell(2, "reload --cluster")?;
     racks::await_routes(lab, &[2, 3])?;
     cluster.connect(20).map(drop)
+}
+
+fn second_routed_vip(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
+    let (open, first) = (cluster.connect(20)?, config(3, cluster.vip, true, "active = 'all'"));
+    let reload = |text: &str| -> Outcome {
+        cluster.lab.nodes().iter().try_for_each(|node| fs::write(node.config(), text))?;
+        Ok(cluster.tell(1, "reload --cluster").map(drop)?)
+    };
+    for address in ["10.0.1.77", "10.99.0.2"] {
+        let vip = format!("name = 'vi_2'\naddress = '{address}'\nactive = 'all'\nannounce = 'route'");
+        reload(&format!("{first}[[vip]]\n{vip}\nplacement = 'address'\n"))?;
+        let count_routes =
+            || on_hub(&format!("ip route show {address}")).expect("ip works").matches("rack").count();
+        cluster.lab.wait_for("the routes", PATIENCE, || count_routes() == 3)?;
+        let target = SocketAddr::new(address.parse()?, ECHO_PORT);
+        let connect = |_| TcpStream::connect_timeout(&target, PATIENCE);
+        echo(&cluster.on_client(|| (0..30).map(connect).collect::<io::Result<Vec<_>>>())?)?;
+        cluster.await_well()?;
+    }
+    reload(&first)?;
+    cluster.await_shares(&[1, 2, 3])?;
+    cluster.await_well()?;
+    echo(&open)
 }
 
 fn lab_script() -> Outcome {

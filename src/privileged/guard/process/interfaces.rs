@@ -8,13 +8,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use super::reporter::{KernelError, Reporter, and_more};
-use crate::guard::address::tunnel::ANCHOR;
 use crate::guard::address::{Change, InterfaceAddress, Kernel, Link};
 use crate::guard::clock::now;
 use crate::guard::echo::Echo;
 use crate::guard::neighbours::Neighbours;
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::rule::interface_name;
+use chinthe_config::TUNNEL;
 use chinthe_core::guard::{GuardVip, Report, VipReport};
 use chinthe_core::{LinkState, Mac, Time};
 
@@ -125,7 +125,9 @@ impl Interface {
             Some(State { link, addresses }) => (Some(link), addresses),
             None => (None, Vec::new()),
         };
-        own.retain(|address| !is_vip(&address.ip) && address.ip != ANCHOR);
+        // On the tunnel, only the link-local address is not the guard's.
+        let is_guards = |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
+        own.retain(|address| !is_vip(&address.ip) && !is_guards(address.ip));
         // The node's own address is the preferred source.
         own.sort_by_key(|address| address.ip != node);
         let before = self.open.as_ref().map_or(&[][..], |open| &open.own);
@@ -269,7 +271,11 @@ impl Interfaces {
             let interface = all.iter().position(|known| known.name == vip.interface).unwrap_or(all.len());
             if interface == all.len() {
                 let mut new = Interface::new(&vip.interface, &config.vips);
-                let is_vip = |address: &IpAddr| config.vips.iter().any(|vip| vip.addresses.contains(address));
+                // The former ones are about to be removed, which is no loss.
+                let is_vip = |address: &IpAddr| {
+                    config.vips.iter().any(|vip| vip.addresses.contains(address))
+                        || config.former_addresses.contains(address)
+                };
                 new.adapt(State::read(&kernel, &vip.interface).await?, config.address, is_vip)?;
                 all.push(new);
             }

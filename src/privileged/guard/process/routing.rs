@@ -13,6 +13,7 @@ use super::reporter::Reporter;
 use crate::guard::address::{Batch, Kernel, Neighbour, Refusals, Tables};
 use crate::guard::clock::now;
 use crate::guard::source_routing;
+use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 
 /// How often the kernel's tables are read. The guard doesn't follow reports of routes: a routing daemon causes too many.
@@ -68,7 +69,9 @@ impl Routing {
     pub(super) fn start_if_due(&mut self, interfaces: &Interfaces) {
         if self.deadline().is_some_and(|at| now() >= at) {
             (self.read_at, self.is_outdated) = (now(), false);
-            let vips = interfaces.all.iter().map(|interface| (interface.index(), interface.vips.clone()));
+            // The answers of a VIP with a route leave as those of the node do, and never through the tunnel.
+            let networks = interfaces.all.iter().filter(|interface| interface.name != TUNNEL);
+            let vips = networks.map(|interface| (interface.index(), interface.vips.clone()));
             let survey = survey(interfaces.kernel.clone(), vips.collect(), self.table_numbers.clone());
             self.running = Some(tokio::spawn(survey));
         }
