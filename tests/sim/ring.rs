@@ -95,7 +95,7 @@ fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
         let (drain_time, gossip) = (Some(SECOND * 60), Some(SECOND / 5));
         let common = Common { is_all_active: true, drain_time, gossip, ..Common::defaults(majority) };
         let mut world = cluster_with(nodes, 1, &common);
-        let all = Vec::from_iter(0..nodes);
+        let all = (0..nodes).collect::<Vec<_>>();
         assert_eq!((serving(&mut world, 0), watch(&mut world, &all, SECOND)), (nodes, Duration::ZERO));
 
         set_state(&mut world, 0, AdminState::Drain, 1);
@@ -128,16 +128,16 @@ fn the_connections_of_seven_old_holders_continue() {
     let mut world = cluster_with(8, 1, &Common { drain_time: Some(SECOND * 60), ..Common::defaults(false) });
     for holder in 0..7 {
         set_state(&mut world, holder, AdminState::Drain, 1);
-        watch(&mut world, &Vec::from_iter(0..=holder), SECOND);
+        watch(&mut world, &(0..=holder).collect::<Vec<_>>(), SECOND);
     }
     assert_eq!(converged(&world), Ok(vec![Some(7)]));
-    assert_eq!(watch(&mut world, &Vec::from_iter(0..8), SECOND), Duration::ZERO);
+    assert_eq!(watch(&mut world, &(0..8).collect::<Vec<_>>(), SECOND), Duration::ZERO);
 
     // Old holders get the VIP back, and their kernels are slow.
     for holder in (0..7).rev() {
         world.machines[holder].kernel.delay = Duration::from_millis(20);
         set_state(&mut world, holder, AdminState::Ready, 2);
-        watch(&mut world, &Vec::from_iter(0..8), SECOND * 2);
+        watch(&mut world, &(0..8).collect::<Vec<_>>(), SECOND * 2);
         assert!(world.machines[holder].answers(0));
     }
 }

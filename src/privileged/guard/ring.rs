@@ -232,7 +232,7 @@ impl Moves {
         let (version, rings) = (Version::ALL[usize::from(family == Family::Ipv6)], self.rings(family));
         let has_rules = installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
         let mut batch = if has_rules { Batch::new(family, name) } else { Batch::rewrite(family, name) };
-        add_sets(&mut batch, version, &Vec::from_iter(self.addresses_in(family)), &rings, lifetime);
+        add_sets(&mut batch, version, &self.addresses_in(family).collect::<Vec<_>>(), &rings, lifetime);
         if !has_rules {
             add_copying(&mut batch, version, &rings, lifetime);
             add_chains(&mut batch, version, lifetime);
@@ -440,7 +440,9 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             Some((hook, priority)) => batch.add_base_chain(name, "filter", &batch.hook(hook, priority)),
             None => batch.add_chain(name),
         }
-        rules.into_iter().for_each(|(rule, verdict)| batch.add_rule(name, &rule.verdict(verdict)));
+        for (rule, verdict) in rules {
+            batch.add_rule(name, &rule.verdict(verdict));
+        }
     };
     let (accept, drop, jump) = (Verdict::Accept, Verdict::Drop, Verdict::Jump);
 

@@ -66,7 +66,9 @@ pub(super) fn table(
         batch.add_set(&version.named("reached"), NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
     }
     let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
-    vips.iter().for_each(|vip| interfaces.entry(&vip.interface).or_default().push(vip));
+    for vip in vips {
+        interfaces.entry(&vip.interface).or_default().push(vip);
+    }
     for (number, (link, vips)) in interfaces.into_iter().enumerate() {
         let arrival = format!("arrival{number}");
         let hook = batch.hook(INGRESS.0, INGRESS.1.cast_signed()).name(3, &link.name);
@@ -178,7 +180,7 @@ fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
 
 fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
     let addresses =
-        vips.iter().flat_map(|vip| vip.addresses.first()).filter(|address| version.has(**address));
+        vips.iter().filter_map(|vip| vip.addresses.first()).filter(|address| version.has(**address));
     let addresses: Vec<IpAddr> = addresses.copied().collect();
     let Some(foreign) = addresses.first().map(|vip| octets(spread_check::foreign_address(*vip))) else {
         return;

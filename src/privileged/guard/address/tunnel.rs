@@ -38,8 +38,9 @@ const LOCAL_METRIC: u32 = 9;
 
 /// The link-layer address of a node's tunnel. It is locally administered, and follows from the node's address.
 pub(in crate::guard) fn tunnel_mac(node: IpAddr) -> Mac {
-    let [a, b, c, d, e, ..] = member_id(&node.to_string()).0.to_be_bytes();
-    Mac([0x02, a, b, c, d, e])
+    let mut mac = [0x02; 6];
+    mac[1..].copy_from_slice(&member_id(&node.to_string()).0.to_be_bytes()[..5]);
+    Mac(mac)
 }
 
 /// Adds the tunnel of the node with this address. It is down.

@@ -102,7 +102,9 @@ impl Spreading {
             tables.set(Part::Spreading, table);
             self.installed = vips;
             // The new table has forgotten the answers.
-            checks.values_mut().for_each(|check| check.is_sent = false);
+            for check in checks.values_mut() {
+                check.is_sent = false;
+            }
         }
         if self.installed.is_empty() || now() < self.step_at {
             return;
@@ -124,7 +126,7 @@ impl Spreading {
                 self.step = Step::List;
             }
             Step::List => {
-                self.step = Step::Read(spreading::list_reached(&name).map(|list| tables.request(list)))
+                self.step = Step::Read(spreading::list_reached(&name).map(|list| tables.request(list)));
             }
             Step::Read(listings) => {
                 // The kernel answers in the order of the requests.

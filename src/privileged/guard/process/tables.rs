@@ -17,7 +17,7 @@ pub(super) struct Tables {
     reporter: Reporter,
     /// Fails if the kernel has no `nf_tables`.
     kernel: io::Result<(Requests, Changes)>,
-    tables: BTreeMap<Part, Table>,
+    by_part: BTreeMap<Part, Table>,
 }
 
 struct Table {
@@ -40,7 +40,7 @@ impl Tables {
     pub(super) fn open(instance: u8, reporter: Reporter) -> Self {
         let kernel =
             Changes::open().and_then(|changes| Ok((Requests::start("tables", Some(NETFILTER))?, changes)));
-        Self { instance: TableName::of_instance(instance), reporter, kernel, tables: BTreeMap::new() }
+        Self { instance: TableName::of_instance(instance), reporter, kernel, by_part: BTreeMap::new() }
     }
 
     pub(super) fn name(&self, part: Part) -> TableName {
@@ -49,8 +49,8 @@ impl Tables {
 
     /// Installs a table if it has changed. `None` removes it, also one of an earlier guard.
     pub(super) fn set(&mut self, part: Part, content: Option<Batch>) {
-        if self.tables.get(&part).is_none_or(|table| table.content != content) {
-            self.tables.insert(part, Table { content, installation: None });
+        if self.by_part.get(&part).is_none_or(|table| table.content != content) {
+            self.by_part.insert(part, Table { content, installation: None });
             self.install(part);
         }
     }
@@ -63,9 +63,9 @@ impl Tables {
     /// Reports refusals, and installs tables again that another program has changed. `rules_changed`: the kernel has reported changes
     /// of its firewall rules.
     pub(super) fn maintain(&mut self, rules_changed: bool) {
-        let parts: Vec<Part> = self.tables.keys().copied().collect();
+        let parts: Vec<Part> = self.by_part.keys().copied().collect();
         for part in &parts {
-            let Some(table) = self.tables.get_mut(part) else { continue };
+            let Some(table) = self.by_part.get_mut(part) else { continue };
             if let Some(answer) = table.installation.as_mut().and_then(PendingAnswer::take) {
                 table.installation = None;
                 self.report(*part, answer.and_then(Answer::accepted).err().as_ref());
@@ -73,14 +73,14 @@ impl Tables {
         }
         let Some((requests, changes)) = self.kernel.as_ref().ok().filter(|_| rules_changed) else { return };
         let names: Vec<TableName> = parts.iter().map(|part| self.name(*part)).collect();
-        let changed = changes.read(&names, &[requests.port()]);
-        for part in parts.into_iter().filter(|part| changed.contains(&describe(*part).0)) {
+        let families = changes.read(&names, &[requests.port()]);
+        for part in parts.into_iter().filter(|part| families.contains(&describe(*part).0)) {
             self.install(part);
         }
     }
 
     pub(super) async fn remove(&self) {
-        for (part, _) in self.tables.iter().filter(|(_, table)| table.content.is_some()) {
+        for (part, _) in self.by_part.iter().filter(|(_, table)| table.content.is_some()) {
             if let Some(removal) = self.request(self.removal(*part).encode()) {
                 let _ = removal.wait().await;
             }
@@ -95,13 +95,13 @@ impl Tables {
         if let Err(error) = &self.kernel {
             return self.report(part, Some(error));
         }
-        let content = self.tables.get(&part).and_then(|table| table.content.as_ref());
+        let content = self.by_part.get(&part).and_then(|table| table.content.as_ref());
         let installation = self.request(content.map_or_else(|| self.removal(part).encode(), Batch::encode));
-        self.tables.entry(part).and_modify(|table| table.installation = installation);
+        self.by_part.entry(part).and_modify(|table| table.installation = installation);
     }
 
     fn report(&self, part: Part, error: Option<&io::Error>) {
-        if self.tables.get(&part).is_some_and(|table| table.content.is_some()) {
+        if self.by_part.get(&part).is_some_and(|table| table.content.is_some()) {
             let reason = error.map(|error| format!("the rules for {}: {error}", describe(part).2));
             self.reporter.add(&Report::Rejected(part, reason));
         }
