@@ -70,9 +70,10 @@ const ARP_SENDER: u32 = 14;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 
 /// The time to live of a packet that has made a full circle. With each step that is left it is one more.
-const LAST_TTL: u8 = 129;
-/// The lowest and the highest time to live in the ring.
-pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([LAST_TTL], [first_ttl(Ring::MAX_STEPS)]);
+const LAST_TTL: u8 = 136;
+/// The lowest and the highest time to live in the ring. It begins below [`LAST_TTL`]: while the route to the next node changes, a copy can
+/// take the default route, and routers subtract from it, too. If it then looked like a client's packet, it would circle forever.
+pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
 /// The kernel's search for a connection also tries a listener. It gets this TCP port for that, where it finds none.
 const UNUSED_PORT: u16 = 7780;
 
@@ -433,7 +434,7 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Dur
 fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let to = |set| version.target(Rule::new()).in_set(set);
     let has_steps_left = |rule| version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1);
-    let is_back = |rule| version.ttl(rule).within(&[LAST_TTL], &[LAST_TTL]);
+    let is_back = |rule| version.ttl(rule).within(&TTL_RANGE.0, &[LAST_TTL]);
     let has_connection = || Rule::new().only_to_transparent_connection(version.number.into(), UNUSED_PORT);
     let mut chain = |name: &str, hook: Option<(u32, i32)>, rules: Vec<(Rule, Verdict<'_>)>| {
         match hook {
