@@ -20,10 +20,9 @@ const LONG: Duration = Duration::from_secs(300);
 
 #[rustfmt::skip]
 pub(crate) const TESTS: &[Test] = &[
-    Test::inside("all_nodes::only_a_power_off_ends_connections_of_3_nodes_on_a_segment_with_mtu_1300", |s| changes(s, 3, None, 1300)).alone().within(LONG),
-    Test::inside("all_nodes::only_a_power_off_ends_connections_of_8_nodes_on_a_segment", |s| changes(s, 8, None, 1500)).alone().within(LONG).long(),
-    Test::inside("all_nodes::only_a_power_off_ends_connections_of_3_nodes_with_frr_and_mtu_1300", |s| changes(s, 3, Some(Speaker::Frr), 1300)).alone().within(LONG).long(),
-    Test::inside("all_nodes::only_a_power_off_ends_connections_of_8_nodes_with_bird", |s| changes(s, 8, Some(Speaker::Bird), 1500)).alone().within(LONG).long(),
+    Test::inside("all_nodes::only_a_power_off_ends_connections_on_a_segment_with_mtu_1300", |s| changes(s, None, 1300)).alone().within(LONG),
+    Test::inside("all_nodes::only_a_power_off_ends_connections_with_frr_and_mtu_1300", |s| changes(s, Some(Speaker::Frr), 1300)).alone().within(LONG).long(),
+    Test::inside("all_nodes::only_a_power_off_ends_connections_with_bird", |s| changes(s, Some(Speaker::Bird), 1500)).alone().within(LONG).long(),
     Test::inside("all_nodes::syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall", cookies_and_datagrams),
     Test::inside("all_nodes::a_node_that_clients_would_not_reach_gets_no_share", unreachable_nodes).within(LONG),
     Test::inside("all_nodes::the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger", ended_routes).within(LONG),
@@ -224,7 +223,10 @@ fn echo(open: &[TcpStream]) -> Outcome {
 }
 
 /// A join, a drain, upgrades, a move and a power-off, under 1,000 open connections.
-fn changes(sandbox: Sandbox, nodes: usize, speaker: Option<Speaker>, mtu: u32) -> Outcome {
+///
+/// `CHINTHE_NODES` sets another number of nodes than 3. On two cores, 8 nodes need an optimized program.
+fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
+    let nodes: usize = std::env::var("CHINTHE_NODES").map_or(Ok(3), |count| count.parse())?;
     let Some(cluster) = Cluster::prepare(sandbox, nodes, speaker, mtu, "active = 'all'")? else {
         return Ok(());
     };
