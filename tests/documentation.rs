@@ -1,6 +1,7 @@
 //! The Markdown files: every command, configuration and link in them works, and their generated tables are up to date.
 
 mod markdown;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -439,9 +439,9 @@ mod tests {
         })
     }
 
-    #[test]
-    fn each_message_is_decoded_as_it_was_encoded() {
-        for message in [
+    /// Add new examples at the end: the stored messages have this order.
+    fn examples() -> Vec<Message> {
+        vec![
             Message::Advertisement(advertisement()),
             Message::Advertisement(Advertisement {
                 broadcast_sequence: None,
@@ -477,8 +477,27 @@ mod tests {
                 expected_nodes: 5,
                 vips: vec![VipId(2), VipId(3)],
             }),
-        ] {
+        ]
+    }
+
+    #[test]
+    fn each_message_is_decoded_as_it_was_encoded() {
+        for message in examples() {
             assert_eq!(decode(&encode(&message)), Ok(message));
+        }
+    }
+
+    /// That version reads a message of this one if the new bytes only follow the old ones.
+    #[test]
+    fn the_messages_of_version_0_2_0_are_read_and_written() {
+        let hex = |message: &Message| encode(message).iter().map(|byte| format!("{byte:02x}")).collect();
+        let present: Vec<String> = examples().iter().map(hex).collect();
+        let stored = include_str!("../../tests/versions/0.2.0/messages.txt");
+        assert!(!stored.is_empty() && stored.lines().count() <= present.len());
+        for ((old, new), message) in stored.lines().zip(&present).zip(examples()) {
+            assert!(new.starts_with(old), "the present messages are:\n{}", present.join("\n"));
+            let bytes = (0..old.len()).step_by(2).map(|at| u8::from_str_radix(&old[at..at + 2], 16).unwrap());
+            assert_eq!(decode(&bytes.collect::<Vec<u8>>()), Ok(message));
         }
     }
 

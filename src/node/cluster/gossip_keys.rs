@@ -365,7 +365,8 @@ mod tests {
     }
 
     #[test]
-    fn a_published_override_parses_to_the_same_override() {
+    fn a_published_override_has_the_text_of_version_0_2_0_and_parses_to_the_same_override() {
+        let mut stored = include_str!("../../../tests/versions/0.2.0/overrides.txt").lines();
         let backend = OverrideTarget::Backend { service: "myweb".into(), backend: "web1".into() };
         let everywhere = OverrideTarget::Everywhere { backend: "web1".into() };
         let node = OverrideTarget::Node { node: "ha1".into() };
@@ -381,7 +382,7 @@ mod tests {
         ] {
             let entry = entry(setting, expires);
             let value = override_value(&target, &entry);
-            assert!(value.is_ascii(), "{value}");
+            assert_eq!(Some(&*value), stored.next());
             assert_eq!(parse_override(&value, CLOCKS), Some((target, entry)));
         }
     }
