@@ -3,6 +3,7 @@
 //! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
 //! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
 
+use super::ring::Version;
 use crate::netlink::nf_tables::{Batch, Family, TableName};
 use crate::netlink::octets;
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
@@ -21,20 +22,24 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     batch.add_base_chain("answers", "filter", &batch.hook(OUTPUT, PRIORITY));
     for port in ports {
         let (vip, listener) = (port.address, port.listener());
-        let (family, source, target) = if vip.is_ipv4() { (2, 12, 16) } else { (10, 8, 24) };
+        let version = Version::ALL[usize::from(vip.is_ipv6())];
         let with_vip_at = |offset| {
-            let rule = Rule::new().meta_is(Meta::Family, &[family]);
+            let rule = Rule::new().meta_is(Meta::Family, &[version.number]);
             let rule = rule.bytes_are(Header::Network, offset, &octets(vip.ip()));
             rule.meta_is(Meta::IpProtocol, &[port.transport.number()])
         };
         // A node without the VIP may be a router on the way to its holder.
-        let to_vip = with_vip_at(target)
+        let to_vip = with_vip_at(version.target_offset)
             .bytes_are(Header::Transport, 2, &vip.port().to_be_bytes())
             .only_to_this_host();
         batch.add_rule("arrival", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {
-            let answer = with_vip_at(source).bytes_are(Header::Transport, 0, &listener.port().to_be_bytes());
+            let answer = with_vip_at(version.source_offset).bytes_are(
+                Header::Transport,
+                0,
+                &listener.port().to_be_bytes(),
+            );
             batch.add_rule("answers", &answer.set_udp_source_port(vip.port()));
         }
     }
