@@ -125,9 +125,9 @@ impl Interface {
             Some(State { link, addresses }) => (Some(link), addresses),
             None => (None, Vec::new()),
         };
-        // On the tunnel, only the link-local address is not the guard's.
-        let is_guards = |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
-        own.retain(|address| !is_vip(&address.ip) && !is_guards(address.ip));
+        // The guard has added all addresses of the tunnel, except the link-local one of IPv6.
+        let is_from_guard = |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
+        own.retain(|address| !is_vip(&address.ip) && !is_from_guard(address.ip));
         // The node's own address is the preferred source.
         own.sort_by_key(|address| address.ip != node);
         let before = self.open.as_ref().map_or(&[][..], |open| &open.own);
@@ -271,7 +271,7 @@ impl Interfaces {
             let interface = all.iter().position(|known| known.name == vip.interface).unwrap_or(all.len());
             if interface == all.len() {
                 let mut new = Interface::new(&vip.interface, &config.vips);
-                // The former ones are about to be removed, which is no loss.
+                // The guard is about to remove former VIPs. That must not look like the loss of an own address.
                 let is_vip = |address: &IpAddr| {
                     config.vips.iter().any(|vip| vip.addresses.contains(address))
                         || config.former_addresses.contains(address)
