@@ -94,6 +94,8 @@ pub enum Input {
     ProxyFull(bool),
     /// The member whose ports this node checks, and the result. `None` if it has no such checks.
     PortsChecked(Option<(MemberId, Verdict)>),
+    /// See [`Advertisement::default_routes`].
+    DefaultRoutes(u8),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its address is in use. Ignored if a
     /// member may hold it, or if a majority has to agree.
     Adopt(VipId),

@@ -62,6 +62,8 @@ pub struct Advertisement {
     pub guard_runs: bool,
     /// How many services have a usable backend on the sender.
     pub usable_services: u16,
+    /// For how many IP versions of its VIPs with `active = "all"` the sender has a default route: 0 to 2.
+    pub default_routes: u8,
     /// The state of each VIP on the sender.
     pub vips: Vec<VipAdvertisement>,
     /// When the sender last received an advertisement from each other member.

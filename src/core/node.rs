@@ -37,6 +37,8 @@ pub(crate) struct NodeState {
     pub(crate) transfers: TransferWait,
     /// The member whose ports this node checks, and the result.
     pub(crate) checked_ports: Option<(MemberId, Verdict)>,
+    /// See [`Advertisement::default_routes`](crate::Advertisement::default_routes).
+    pub(crate) default_routes: u8,
     /// Clients wait at a limit of connections. Only known while a path check fails.
     pub(crate) is_proxy_full: bool,
     /// The number of the last advertisement.
@@ -77,6 +79,7 @@ impl NodeState {
             readiness: Readiness::new(settings.expected_peers, timing.interval, settings.sync_timeout, now),
             transfers: TransferWait::default(),
             checked_ports: None,
+            default_routes: 0,
             is_proxy_full: false,
             sequence: 0,
             fence_closes_at: now,
@@ -158,7 +161,8 @@ impl NodeState {
     /// Whether the ports of a node are open, according to the node before it in the ring. `None` if no node checks them.
     pub(crate) fn verdict_on_ports(&self, id: MemberId, now: Time) -> Option<Verdict> {
         let others = self.members.responsive(now).filter_map(|(_, member)| member.advertisement().ports);
-        others.chain(self.checked_ports).find(|(checked, _)| *checked == id).map(|(_, verdict)| verdict)
+        let verdicts = others.chain(self.checked_ports).filter(|(checked, _)| *checked == id);
+        verdicts.map(|(_, verdict)| verdict).min_by_key(|verdict| *verdict != Verdict::Down)
     }
 
     /// Datagrams lost in one direction, per thousand.

@@ -23,11 +23,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// quick acknowledgements the kernel delays the last segment of the handshake, and with a linger time of zero the close
 /// sends a reset instead.
 pub(super) async fn handshake(address: SocketAddr) -> Result<(), HealthCheckFailure> {
-    handshake_with(socket_for(address)?, address).await
-}
-
-pub(super) fn socket_for(address: SocketAddr) -> std::io::Result<TcpSocket> {
-    if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    handshake_with(socket?, address).await
 }
 
 /// A [`handshake`] with a socket that has further options.

@@ -70,8 +70,8 @@ pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, H
 }
 
 /// Sends the datagram of a path check, and waits for the answer of the proxy or of the kernel's rules.
-pub(super) async fn check_path(address: SocketAddr) -> Result<(), HealthCheckFailure> {
-    let socket = connect(address).await?;
+pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result<(), HealthCheckFailure> {
+    socket.connect(address).await?;
     socket.send(path_check::QUESTION).await?;
     match receive(&socket).await {
         // See `path_check::PASSED_CODE`.

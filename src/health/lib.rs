@@ -46,7 +46,7 @@ pub use self::commands::{CommandFailure, is_script, writable_file};
 pub use self::failure::HealthCheckFailure;
 pub use self::names::LookupResult;
 pub use self::notify::{Commands, NotifyFailure, StateChange};
-pub use self::paths::{PathCheck, PathOutcome};
+pub use self::paths::{PathCheck, PathOutcome, PathSource};
 pub use self::protocols::fuzz;
 pub use self::service_records::look_up_blocking;
 pub use self::tls::read_client_certificates;

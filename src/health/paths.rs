@@ -4,12 +4,14 @@
 //! rules answer a datagram. A UDP backend would receive one, so its host gets a TCP handshake, and may refuse it.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-use socket2::SockRef;
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{HealthCheckFailure, HealthReport, Reporter, Task, connection, datagrams};
@@ -27,32 +29,48 @@ const ATTEMPT_TIME: Duration = Duration::from_millis(75);
 /// The time for the last attempt of a round, which is enough for a distant or busy machine.
 const LAST_ATTEMPT_TIME: Duration = Duration::from_millis(400);
 
-/// The source ports of checks that reach a backend from the VIP's address. A forwarded connection keeps its client's port, and
-/// clients use higher ones. So a check doesn't take the port of a connection whose entry `conntrack -F` has removed.
-const FIRST_PORT: u16 = 24_576;
-const PORTS: u16 = 4096;
-
 /// The check of one address.
 ///
 /// | `address` | `source` | `backends` |
 /// |---|---|---|
-/// | a port of the proxy | `None` | empty |
-/// | a port that the kernel forwards | `None` | those of the service |
-/// | a backend behind such a port | the VIP | empty |
+/// | a port of the proxy | `Any` | empty |
+/// | the same at a VIP that this node has, too | `Own` | empty |
+/// | a port that the kernel forwards | `Any` | those of the service |
+/// | a backend behind such a port | `Vip` | empty |
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathCheck {
     /// Where clients connect.
     pub address: SocketAddr,
     /// TCP or UDP.
     pub transport: Transport,
-    /// The address from which the check connects; `None` lets the kernel choose.
-    pub source: Option<IpAddr>,
+    /// The address from which the check connects.
+    pub source: PathSource,
     /// The backends behind `address`, if the kernel forwards its connections.
     pub backends: Vec<SocketAddr>,
     /// The time until the first check.
     pub delay: Duration,
     /// The time between two checks; more than zero.
     pub interval: Duration,
+}
+
+/// The address from which a path check connects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathSource {
+    /// The kernel chooses one.
+    Any,
+    /// An address of a VIP that this node holds.
+    Vip(IpAddr),
+    /// An own address of this node, and the hop limit by which the ring's rules choose the way: see [`path_check::HOP_LIMIT`].
+    Own(IpAddr, u8),
+}
+
+impl PathSource {
+    fn address(self) -> Option<IpAddr> {
+        match self {
+            Self::Any => None,
+            Self::Vip(address) | Self::Own(address, _) => Some(address),
+        }
+    }
 }
 
 /// The result of a path check.
@@ -141,7 +159,7 @@ impl PathCheck {
             return PathOutcome::Fails(failure);
         }
         for backend in self.backends.iter().cycle().take(BACKEND_ATTEMPTS) {
-            if timeout(ATTEMPT_TIME, self.handshake(*backend, None)).await == Ok(Ok(())) {
+            if timeout(ATTEMPT_TIME, self.handshake(*backend, PathSource::Any)).await == Ok(Ok(())) {
                 return PathOutcome::Fails(failure);
             }
         }
@@ -151,12 +169,15 @@ impl PathCheck {
     async fn attempt(&self) -> Result<(), HealthCheckFailure> {
         match (self.transport, self.source) {
             (Transport::Tcp, _) => self.handshake(self.address, self.source).await,
-            (Transport::Udp, None) => datagrams::check_path(self.address).await,
-            (Transport::Udp, source) => self.ask_host(source).await,
+            (Transport::Udp, PathSource::Vip(_)) => self.ask_host(self.source).await,
+            (Transport::Udp, _) => {
+                let socket = self.open(self.address, self.source, Type::DGRAM)?;
+                datagrams::check_path(UdpSocket::from_std(socket.into())?, self.address).await
+            }
         }
     }
 
-    async fn ask_host(&self, source: Option<IpAddr>) -> Result<(), HealthCheckFailure> {
+    async fn ask_host(&self, source: PathSource) -> Result<(), HealthCheckFailure> {
         match self.handshake(self.address, source).await {
             Err(HealthCheckFailure::Refused) => Ok(()),
             result => result,
@@ -166,27 +187,34 @@ impl PathCheck {
     /// Whether the host of a UDP backend doesn't answer TCP from the node's own address either. Then its silence says nothing.
     async fn finds_host_silent(&self) -> bool {
         self.transport == Transport::Udp
-            && self.source.is_some()
-            && timeout(LAST_ATTEMPT_TIME, self.ask_host(None)).await != Ok(Ok(()))
+            && matches!(self.source, PathSource::Vip(_))
+            && timeout(LAST_ATTEMPT_TIME, self.ask_host(PathSource::Any)).await != Ok(Ok(()))
     }
 
-    async fn handshake(&self, address: SocketAddr, source: Option<IpAddr>) -> Result<(), HealthCheckFailure> {
-        let socket = connection::socket_for(address)?;
+    async fn handshake(&self, address: SocketAddr, source: PathSource) -> Result<(), HealthCheckFailure> {
+        let socket = self.open(address, source, Type::STREAM)?;
+        connection::handshake_with(TcpSocket::from_std_stream(socket.into()), address).await
+    }
+
+    fn open(&self, address: SocketAddr, source: PathSource, kind: Type) -> io::Result<Socket> {
+        let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+        let hop_limit = if let PathSource::Own(_, limit) = source { limit } else { path_check::HOP_LIMIT };
         match address {
-            SocketAddr::V4(_) => SockRef::from(&socket).set_ttl_v4(path_check::HOP_LIMIT.into())?,
-            SocketAddr::V6(_) => SockRef::from(&socket).set_unicast_hops_v6(path_check::HOP_LIMIT.into())?,
+            SocketAddr::V4(_) => socket.set_ttl_v4(hop_limit.into())?,
+            SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into())?,
         }
-        if source.is_some() || !self.backends.is_empty() {
-            let source = source.unwrap_or(datagrams::any_address(address));
-            socket.bind((source, next_port()).into()).or_else(|_| socket.bind((source, 0).into()))?;
+        if source != PathSource::Any || kind == Type::STREAM && !self.backends.is_empty() {
+            let source = source.address().unwrap_or(datagrams::any_address(address));
+            let bind = |port| socket.bind(&SocketAddr::new(source, port).into());
+            bind(next_port()).or_else(|_| bind(0))?;
         }
-        connection::handshake_with(socket, address).await
+        Ok(socket)
     }
 
     /// Whether packets to the address leave this machine. A backup need not have an address in the network of a VIP, and an old
     /// holder would answer its own check until its guard has removed the VIP.
     fn has_route(&self) -> bool {
-        let source = self.source.unwrap_or(datagrams::any_address(self.address));
+        let source = self.source.address().unwrap_or(datagrams::any_address(self.address));
         std::net::UdpSocket::bind((source, 0))
             .and_then(|socket| socket.connect(self.address).and_then(|()| socket.local_addr()))
             .is_ok_and(|own| own.ip() != self.address.ip())
@@ -197,7 +225,8 @@ impl PathCheck {
 fn next_port() -> u16 {
     static USED: AtomicU16 = AtomicU16::new(0);
     let start = (std::process::id() as u16).wrapping_mul(1021);
-    FIRST_PORT + USED.fetch_add(1, Ordering::Relaxed).wrapping_add(start) % PORTS
+    let ports = path_check::PORTS;
+    ports.start() + USED.fetch_add(1, Ordering::Relaxed).wrapping_add(start) % ports.len() as u16
 }
 
 #[cfg(test)]
@@ -212,16 +241,16 @@ mod tests {
         let ip = Ipv4Addr::new(127, 0, 0, 2);
         let listener = TcpListener::bind((ip, 0)).unwrap();
         // A socket that doesn't listen keeps other programs from the port.
-        let unused = connection::socket_for(listener.local_addr().unwrap()).unwrap();
+        let unused = TcpSocket::new_v4().unwrap();
         unused.bind((ip, 0).into()).unwrap();
         let (open, closed) = (listener.local_addr().unwrap(), unused.local_addr().unwrap());
         let refused = PathOutcome::Fails(HealthCheckFailure::Refused);
         for (address, backends, source, expected) in [
-            (open, vec![closed], None, PathOutcome::Works),
-            (closed, vec![], None, refused.clone()),
-            (closed, vec![closed, open], None, refused),
-            (closed, vec![closed], None, PathOutcome::NoBackend),
-            (open, vec![], Some([192, 0, 2, 1].into()), PathOutcome::Impossible),
+            (open, vec![closed], PathSource::Any, PathOutcome::Works),
+            (closed, vec![], PathSource::Any, refused.clone()),
+            (closed, vec![closed, open], PathSource::Any, refused),
+            (closed, vec![closed], PathSource::Any, PathOutcome::NoBackend),
+            (open, vec![], PathSource::Vip([192, 0, 2, 1].into()), PathOutcome::Impossible),
         ] {
             let (delay, interval) = (Duration::ZERO, ATTEMPT_TIME);
             let check = PathCheck { address, transport: Transport::Tcp, source, backends, delay, interval };
@@ -233,8 +262,14 @@ mod tests {
     async fn an_answer_from_the_own_machine_does_not_count() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let (address, delay, interval) = (listener.local_addr().unwrap(), Duration::ZERO, ATTEMPT_TIME);
-        let check =
-            PathCheck { address, transport: Transport::Tcp, source: None, backends: vec![], delay, interval };
+        let check = PathCheck {
+            address,
+            transport: Transport::Tcp,
+            source: PathSource::Any,
+            backends: vec![],
+            delay,
+            interval,
+        };
         let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let report: Reporter = Arc::new(move |report| drop(sender.send(report)));
         let mut checks = PathChecks::new();

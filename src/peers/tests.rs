@@ -35,6 +35,7 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         leaving: false,
         guard: Incarnation([guard; 16]),
         guard_runs: true,
+        default_routes: 0,
         usable_services: 0,
         ports: None,
         hang_timeout: Duration::from_millis(250),

@@ -46,7 +46,16 @@ pub mod tunnel {
 /// What distinguishes a path check from a client.
 pub mod path_check {
     /// The TTL or hop limit of its TCP packets. Operating systems begin with 64, 128 or 255.
+    ///
+    /// On a node that has the VIP itself, the ring's rules send such a packet along the default route.
     pub const HOP_LIMIT: u8 = 223;
+
+    /// The same for a packet that they send to the next node of the ring.
+    pub const HOP_LIMIT_TO_NEXT: u8 = 224;
+
+    /// The source ports of checks that need one. A forwarded connection keeps its client's port, and clients use higher ones. So a check
+    /// doesn't take the port of a connection whose entry `conntrack -F` has removed.
+    pub const PORTS: std::ops::RangeInclusive<u16> = 24_576..=28_671;
 
     /// Its datagram to a UDP service.
     pub const QUESTION: &[u8] = b"chinthe path check?";

@@ -149,6 +149,7 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
     });
     out.push(advertisement.ports.map_or(0, |(_, verdict)| verdict as u8 + 1));
     out.extend(advertisement.ports.iter().flat_map(|(member, _)| member.0.to_be_bytes()));
+    out.extend(Some(advertisement.default_routes).filter(|count| *count > 0));
 }
 
 fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeError> {
@@ -178,6 +179,7 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeErro
             0 => None,
             number => Some((MemberId(input.u64()?), verdict(number - 1))),
         },
+        default_routes: input.u8().unwrap_or(0),
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
     if is_valid { Ok(advertisement) } else { Err(DecodeError::Malformed) }
@@ -392,6 +394,7 @@ mod tests {
             leaving: false,
             guard: Incarnation([9; 16]),
             guard_runs: true,
+            default_routes: 0,
             usable_services: 0,
             ports: Some((MemberId(9), Verdict::Up)),
             hang_timeout: Duration::from_millis(250),

@@ -25,6 +25,8 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("all_nodes::only_a_power_off_ends_connections_with_bird", |s| changes(s, Some(Speaker::Bird), 1500)).alone().within(LONG).long(),
     Test::inside("all_nodes::syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall", cookies_and_datagrams),
     Test::inside("all_nodes::a_node_that_clients_would_not_reach_gets_no_share", unreachable_nodes).within(LONG),
+    Test::inside("all_nodes::status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip", lost_routes).within(LONG),
+    Test::inside("all_nodes::the_connections_of_a_removed_port_continue_on_all_nodes", removed_port),
     Test::inside("all_nodes::the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger", ended_routes).within(LONG),
     Test::inside("all_nodes::one_holder_with_a_route_keeps_its_connections_when_the_vip_moves", routed_holder).within(LONG),
     Test::inside("all_nodes::routed_vips_come_and_go_also_in_the_subnet_of_the_nodes", second_routed_vip),
@@ -115,6 +117,13 @@ impl Cluster {
             self.lab.nodes().iter().try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
         }
         Ok(())
+    }
+
+    /// Waits until each node's status is degraded, with this text.
+    fn await_problem(&self, text: &str) -> Outcome {
+        let reports =
+            |node: &Node| node.command().arg("status").exit_with(&[3]).is_ok_and(|all| all.contains(text));
+        Ok(self.lab.wait_for(text, PATIENCE, || self.lab.nodes().iter().all(reports))?)
     }
 
     fn on_client<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> Result<T, Box<dyn Error>> {
@@ -360,14 +369,74 @@ fn unreachable_nodes(sandbox: Sandbox) -> Outcome {
     on_hub("nft delete table netdev switch")?;
     cluster.await_shares(&[1, 2, 3])?;
 
-    // The holder's firewall closes a port. It still spreads.
-    let closed = format!("insert rule inet firewall input tcp dport {ECHO_PORT} drop");
-    cluster.node(1).machine().command("nft").arg(closed).succeed()?;
-    cluster.await_shares(&[2, 3])?;
-    cluster.connect(30)?;
-    host::load_firewall(cluster.node(1))?;
+    // A holder without a share still spreads.
+    let rule = |rule: String| (format!("nft insert rule inet firewall input iif != lo {rule} drop"), "true");
+    for (number, (fault, repair), finding) in [
+        (1, rule(format!("tcp dport {ECHO_PORT}")), "can't reach `echo` through `vi_1`"),
+        (2, rule(format!("ip daddr {VIP} tcp dport 80")), "can't reach `web` through `vi_1`"),
+        (
+            3,
+            rule(format!("ip6 daddr {TARGET_IPV6} udp dport {ECHO_PORT}")),
+            "can't reach `datagrams` through `vi_1`",
+        ),
+        (
+            2,
+            ("ip route delete default".into(), "ip route add default via 192.168.56.1"),
+            "lacks a default route",
+        ),
+    ] {
+        let run = |script: &str| cluster.node(number).machine().command("sh").args(["-ec", script]).succeed();
+        run(&fault)?;
+        cluster.await_shares(&[1, 2, 3].into_iter().filter(|other| *other != number).collect::<Vec<_>>())?;
+        cluster.connect(30)?;
+        cluster.await_problem(finding)?;
+        run(repair)?;
+        host::load_firewall(cluster.node(number))?;
+        cluster.await_shares(&[1, 2, 3])?;
+        cluster.await_well()?;
+    }
+    Ok(())
+}
+
+fn lost_routes(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
+    cluster.await_well()?;
+    let closed = format!("insert rule inet firewall input iif != lo ip daddr {} drop", cluster.vip[0]);
+    cluster.node(3).machine().command("nft").arg(closed).succeed()?;
+    cluster.await_shares(&[1, 2])?;
+    cluster.await_problem("on `ha3`")?;
+    host::load_firewall(cluster.node(3))?;
     cluster.await_shares(&[1, 2, 3])?;
+
+    let switch_sessions = |nodes: &[usize], word: &str| {
+        let birdc = |node| cluster.node(node).machine().command("birdc");
+        nodes.iter().try_for_each(|node| {
+            birdc(*node).args(["-s", "/run/chinthe/bird.ctl", word, "all"]).succeed().map(drop)
+        })
+    };
+    switch_sessions(&[1, 2, 3], "disable")?;
+    cluster.await_problem("by way of its router")?;
+    // The router sends the checks of this node back to it.
+    switch_sessions(&[2], "enable")?;
+    racks::await_routes(&cluster.lab, &[2])?;
     cluster.await_well()
+}
+
+fn removed_port(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start(sandbox, None)? else { return Ok(()) };
+    let open = cluster.connect(40)?;
+    let text = config(3, cluster.vip, false, "active = 'all'");
+    let text = text.replace(&format!("['0.0.0.0:{ECHO_PORT}', '[::]:{ECHO_PORT}']"), "['0.0.0.0:9002']");
+    for node in cluster.lab.nodes() {
+        fs::write(node.config(), &text)?;
+        host::prepare(node)?;
+    }
+    cluster.tell(1, "reload --cluster")?;
+    cluster.await_well()?;
+    let [target, _] = cluster.targets(ECHO_PORT);
+    let refusal = cluster.on_client(|| Ok(TcpStream::connect_timeout(&target, PATIENCE)))?;
+    assert_eq!(refusal.map(drop).map_err(|error| error.kind()), Err(io::ErrorKind::ConnectionRefused));
+    echo(&open)
 }
 
 fn ended_routes(sandbox: Sandbox) -> Outcome {

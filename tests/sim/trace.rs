@@ -70,6 +70,7 @@ impl Trace {
             | Input::Neighbour { .. }
             | Input::PathChecked { .. }
             | Input::PortsChecked(_)
+            | Input::DefaultRoutes(_)
             | Input::Adopt(_)
             | Input::Offer { .. }
             | Input::OwnAddress(_)

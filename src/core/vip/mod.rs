@@ -326,6 +326,11 @@ impl VipInstance {
         is_checked && self.membership.is_reached == Some(false)
     }
 
+    /// Whether this node gets no share, because it lacks a default route that another candidate has.
+    pub fn lacks_default_route(&self) -> bool {
+        self.membership.lacks_default_route
+    }
+
     fn role(&self) -> Role {
         Role {
             mac: self.candidate.mac,

@@ -22,7 +22,7 @@ use crate::event::Output;
 use crate::guard::{Ring, Shares};
 use crate::ids::{MemberId, VipId};
 use crate::members::Member;
-use crate::message::{Mac, VipAdvertisement};
+use crate::message::{Advertisement, Mac, VipAdvertisement};
 use crate::settings::VipSettings;
 use crate::time::Time;
 use crate::timing::HOLD_RENEWAL;
@@ -50,6 +50,8 @@ pub(crate) struct Membership {
     pub(super) serves: bool,
     /// Whether the packets that the holder spreads arrive here. `None` before the first result.
     pub(crate) is_reached: Option<bool>,
+    #[serde(skip)]
+    pub(super) lacks_default_route: bool,
     /// Until when the guard announces the route.
     pub(crate) routed_until: Option<Time>,
     /// The other members.
@@ -129,6 +131,8 @@ impl Membership {
 
         let others: Vec<_> =
             others.into_iter().filter(|other| !other.is_skipped && other.vip.serves).collect();
+        self.lacks_default_route =
+            vip.is_all_active && role.is_candidate && lacks_default_route(vip.id, context);
         self.serves = vip.is_all_active && self.may_serve(vip, role, others.is_empty(), context);
         self.serving = others.iter().map(|other| other.id).chain(self.serves.then_some(context.me)).collect();
         let macs = others.iter().map(|other| other.vip.mac).chain(self.serves.then_some(role.mac));
@@ -270,17 +274,29 @@ fn last_seen_by_others(id: MemberId, context: &ElectionContext<'_>) -> Time {
     receipts.map(|(at, _)| at).max().unwrap_or(Time::ZERO)
 }
 
-/// Whether nothing shows that this node serves clients worse than another candidate: its ports are open, and it has backends for
-/// as many services.
+/// Whether nothing shows that this node serves clients worse than another candidate: its ports are open, it has backends for
+/// as many services, and its answers find clients in other networks.
 pub(super) fn is_fit(vip: VipId, context: &ElectionContext<'_>) -> bool {
-    let ElectionContext { now, me, node, members, .. } = *context;
-    let usable = node.services.count_usable();
-    let is_better = |member: &Member| {
-        let advertisement = member.advertisement();
-        advertisement.usable_services > usable
-            && advertisement.config == node.settings.config
-            && member.advertised(vip).is_some_and(|vip| vip.state != VipState::Initialize)
-    };
-    node.verdict_on_ports(me, now) != Some(Verdict::Down)
-        && !members.responsive(now).any(|(_, member)| is_better(member))
+    let usable = context.node.services.count_usable();
+    context.node.verdict_on_ports(context.me, context.now) != Some(Verdict::Down)
+        && !other_candidates(vip, context).any(|other| other.usable_services > usable)
+        && !lacks_default_route(vip, context)
+}
+
+/// If no node has a default route, the clients are on the nodes' own networks.
+fn lacks_default_route(vip: VipId, context: &ElectionContext<'_>) -> bool {
+    other_candidates(vip, context).any(|other| other.default_routes > context.node.default_routes)
+}
+
+/// The advertisements of the other holders and candidates that have this node's configuration.
+fn other_candidates<'a>(
+    vip: VipId,
+    context: &ElectionContext<'a>,
+) -> impl Iterator<Item = &'a Advertisement> {
+    let config = context.node.settings.config;
+    let members = context.members.responsive(context.now).map(|(_, member)| member);
+    members
+        .filter(move |member| member.advertised(vip).is_some_and(|vip| vip.state != VipState::Initialize))
+        .map(Member::advertisement)
+        .filter(move |advertisement| advertisement.config == config)
 }

@@ -113,6 +113,7 @@ impl Node {
             leaving: false,
             guard: Incarnation::default(),
             guard_runs: true,
+            default_routes: 0,
             usable_services: 0,
             ports: None,
             hang_timeout: Duration::from_millis(250),

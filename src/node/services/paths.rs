@@ -5,17 +5,19 @@
 //! | is one of two that the core chooses for a VIP | each service through that VIP |
 //! | holds a VIP | the backends of services with `forward = "kernel"`, from the VIP's address |
 //! | could hold a VIP | the proxy's ports on the next node of a ring |
+//! | is in the ring of a VIP that all serve | instead of those, each service through that VIP on the next node; with a route also through the router |
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use chinthe_config::{self as config, Config, Forward, Transport};
+use chinthe_config::{self as config, Active, Announce, Config, Forward, Transport};
 use chinthe_core::{Core, Holder, Input, Member, MemberId, PathFailure, ServiceId, Time, Verdict, VipId};
-use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome};
+use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome, PathSource};
 use chinthe_report::status::{PathFault, Problem};
-use chinthe_wire::vip_id;
+use chinthe_wire::{path_check, spread_check, vip_id};
 
 /// The time between two checks through a VIP. With the 1.8 s of a failure, a hand-over follows within 5 s of a fault.
 const VIP_INTERVAL: Duration = Duration::from_millis(1200);
@@ -26,7 +28,7 @@ const NODE_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(4);
 const CHECKS_PER_SECOND: usize = 20;
 /// A range can have thousands of ports, and only its first ones are checked.
 const PORTS_PER_SERVICE: usize = 8;
-/// How often the kernel's table of connections is read.
+/// How often the kernel's table of connections is read, and its routes are tried.
 const TABLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the firewall's chains are read while a check of this node fails.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,6 +47,10 @@ enum Way {
     Vip { vip: VipId, leader: VipId, holder: Holder },
     /// To a node's own address. Each failure of a VIP begins another `round`.
     Node { member: MemberId, round: u64 },
+    /// Through a VIP that all serve, to the next node of its ring.
+    Ring { vip: VipId, member: MemberId },
+    /// Through such a VIP, to any node to which the router has a route.
+    Router { vip: VipId },
     /// From a VIP to a backend.
     Backend { vip: VipId, source: IpAddr },
 }
@@ -68,6 +74,9 @@ pub(crate) struct Paths {
     inputs: Vec<Input>,
     /// The size of the kernel's table of connections, while it is full.
     full_table: Option<u64>,
+    /// For the addresses of VIPs that all serve: the own address from which this node reaches their networks.
+    sources: BTreeMap<IpAddr, IpAddr>,
+    default_routes: u8,
     table_due: Time,
     /// The firewall's chains that drop packets. Empty unless a check of this node fails.
     pub(crate) dropping_chains: Vec<String>,
@@ -84,14 +93,19 @@ impl Paths {
     ) -> Option<BTreeMap<u64, PathCheck>> {
         if now >= self.table_due {
             (self.full_table, self.table_due) = (full_table(), now + TABLE_INTERVAL);
+            (self.sources, self.default_routes) = try_routes(config);
         }
         let has_alarm = core.has_failed_path();
         self.round += u64::from(has_alarm && !self.has_alarm);
         self.has_alarm = has_alarm;
 
+        let in_rings = in_rings(core, config, &self.sources, now);
+        let to_next_node =
+            if in_rings.is_empty() { to_next_node(core, config, self.round, now) } else { Vec::new() };
         let kinds = [
             (through_vips(core, config, now), VIP_INTERVAL),
-            (to_next_node(core, config, self.round, now), NODE_INTERVAL),
+            (in_rings, VIP_INTERVAL),
+            (to_next_node, NODE_INTERVAL),
             (to_backends(core, config), BACKEND_INTERVAL),
         ];
         let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
@@ -134,8 +148,10 @@ impl Paths {
                 Way::Vip { leader, holder, .. } => {
                     holds.entry(leader).or_insert((holder, Vec::new())).1.push(outcome);
                 }
-                Way::Node { member, .. } => ports.entry(member).or_default().push(outcome),
-                Way::Backend { .. } => {}
+                Way::Node { member, .. } | Way::Ring { member, .. } => {
+                    ports.entry(member).or_default().push(outcome);
+                }
+                Way::Router { .. } | Way::Backend { .. } => {}
             }
         }
         let views = core.vips().iter().map(|vip| {
@@ -143,9 +159,10 @@ impl Paths {
                 holds.get(&vip.id()).and_then(|(holder, outcomes)| Some((*holder, verdict(outcomes)?)));
             Input::PathChecked { vip: vip.id(), view }
         });
-        let ports = ports.iter().find_map(|(member, outcomes)| Some((*member, verdict(outcomes)?)));
-        let inputs: Vec<Input> =
-            views.chain([Input::PortsChecked(ports), Input::ProxyFull(is_proxy_full)]).collect();
+        let ports = ports.iter().filter_map(|(member, outcomes)| Some((*member, verdict(outcomes)?)));
+        let ports = Input::PortsChecked(ports.min_by_key(|(_, verdict)| *verdict != Verdict::Down));
+        let others = [ports, Input::ProxyFull(is_proxy_full), Input::DefaultRoutes(self.default_routes)];
+        let inputs: Vec<Input> = views.chain(others).collect();
         let before = std::mem::replace(&mut self.inputs, inputs);
         let changed = self.inputs.iter().enumerate().filter(|(at, input)| before.get(*at) != Some(input));
         changed.map(|(_, input)| input.clone()).collect()
@@ -170,7 +187,7 @@ impl Paths {
     pub(crate) fn results(&self, id: VipId) -> BTreeMap<ServiceId, bool> {
         let mut results = BTreeMap::new();
         for (path, entry) in &self.entries {
-            if matches!(path.way, Way::Vip { vip, .. } if vip == id)
+            if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
                 && let Some(outcome) =
                     entry.outcome.as_ref().filter(|outcome| **outcome != PathOutcome::Impossible)
             {
@@ -194,10 +211,13 @@ impl Paths {
                 PathFailure::Avoided => Problem::PathAvoided { vip: vip.name() },
             })
         }));
-        let unreached = core.vips().iter().filter(|vip| vip.misses_spread_packets());
-        problems.extend(
-            unreached.map(|vip| Problem::PathFails { fault: PathFault::Spreading { vip: vip.name() } }),
-        );
+        for vip in core.vips() {
+            let faults = [
+                vip.misses_spread_packets().then(|| PathFault::Spreading { vip: vip.name() }),
+                vip.lacks_default_route().then(|| PathFault::DefaultRoute { vip: vip.name() }),
+            ];
+            problems.extend(faults.into_iter().flatten().map(|fault| Problem::PathFails { fault }));
+        }
         problems.extend(self.full_table.map(|size| Problem::ConnectionTableFull { size }));
         problems
     }
@@ -229,13 +249,10 @@ fn fault<'a>(path: &Path, outcome: &PathOutcome, core: &'a Core) -> Option<PathF
     let (service, address) = (core.service(path.service)?.name(), path.address);
     let name = |member| core.members().get(member).map(Member::name);
     Some(match path.way {
-        Way::Vip { vip, holder, .. } => PathFault::Vip {
-            service,
-            address,
-            vip: core.vip(vip)?.name(),
-            holder: name(holder.member)?,
-            reason,
-        },
+        Way::Vip { vip, holder: Holder { member, .. }, .. } | Way::Ring { vip, member } => {
+            PathFault::Vip { service, address, vip: core.vip(vip)?.name(), member: name(member)?, reason }
+        }
+        Way::Router { vip } => PathFault::Router { service, address, vip: core.vip(vip)?.name(), reason },
         Way::Node { member, .. } => PathFault::Node { service, address, member: name(member)?, reason },
         Way::Backend { source, .. } => PathFault::Backend { service, address, source, reason },
     })
@@ -269,6 +286,74 @@ fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck
     checks
 }
 
+fn in_rings(
+    core: &Core,
+    config: &Config,
+    sources: &BTreeMap<IpAddr, IpAddr>,
+    now: Time,
+) -> Vec<(Path, PathCheck)> {
+    let mut checks = Vec::new();
+    for vip in config.vips.iter().filter(|vip| vip.active == Active::All) {
+        let next = core.next_to_check(vip.id, now);
+        let next = next.map(|member| (Way::Ring { vip: vip.id, member }, path_check::HOP_LIMIT_TO_NEXT));
+        let is_announced = vip.announce == Announce::Route
+            && core
+                .vip(vip.id)
+                .is_some_and(|own| own.ring().next.is_some() && !own.serving_nodes().is_empty());
+        let router = is_announced.then_some((Way::Router { vip: vip.id }, path_check::HOP_LIMIT));
+        for (way, hop_limit) in next.into_iter().chain(router) {
+            for service in checked_services(config) {
+                checks.extend(frontends(service, vip).filter_map(|address| {
+                    let source = PathSource::Own(*sources.get(&address.ip())?, hop_limit);
+                    Some((
+                        Path { way, service: service.id, address },
+                        PathCheck { source, ..check(service, address) },
+                    ))
+                }));
+            }
+        }
+    }
+    checks
+}
+
+/// Returns [`Paths::sources`] and [`Paths::default_routes`].
+fn try_routes(config: &Config) -> (BTreeMap<IpAddr, IpAddr>, u8) {
+    let addresses = |vip: &config::Vip| vip.addresses.iter().map(|address| address.ip).collect::<Vec<_>>();
+    let served = config.vips.iter().filter(|vip| vip.active == Active::All && vip.checks_spreading);
+    let source_for = |target: IpAddr| {
+        let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        socket
+            .connect((target, spread_check::PORT))
+            .and_then(|()| socket.local_addr())
+            .ok()
+            .map(|own| own.ip())
+    };
+    let (mut sources, mut far_away) = (BTreeMap::new(), BTreeMap::new());
+    let vips = LazyCell::new(|| config.vips.iter().flat_map(addresses).collect::<BTreeSet<_>>());
+    for vip in served {
+        let checked = checked_services(config).flat_map(|service| frontends(service, vip)).map(|at| at.ip());
+        for ip in checked.collect::<BTreeSet<_>>() {
+            let foreign = spread_check::foreign_address(ip);
+            let by_default_route = *far_away.entry(foreign).or_insert_with(|| source_for(foreign));
+            // The route to the VIP itself ends on this machine.
+            let source = match vip.announce {
+                Announce::Arp => neighbours_of(ip).filter(|ip| !vips.contains(ip)).find_map(source_for),
+                Announce::Route => by_default_route,
+            };
+            sources.extend(source.filter(|source| !vips.contains(source)).map(|source| (ip, source)));
+        }
+    }
+    (sources, far_away.values().flatten().count() as u8)
+}
+
+/// The addresses that differ from one in a single bit of the last byte.
+fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
+    (0..8).map(move |bit| match address {
+        IpAddr::V4(address) => IpAddr::V4((address.to_bits() ^ 1 << bit).into()),
+        IpAddr::V6(address) => IpAddr::V6((address.to_bits() ^ 1 << bit).into()),
+    })
+}
+
 fn to_next_node(core: &Core, config: &Config, round: u64, now: Time) -> Vec<(Path, PathCheck)> {
     let Some((member, ip)) = core.ports_to_check(now) else { return Vec::new() };
     let checks = checked_services(config).flat_map(|service| {
@@ -290,7 +375,7 @@ fn to_backends(core: &Core, config: &Config) -> Vec<(Path, PathCheck)> {
         for (vip, source) in sources {
             checks.extend(of_same_version(&backends, source).into_iter().map(|address| {
                 let path = Path { way: Way::Backend { vip, source }, service: service.id, address };
-                (path, PathCheck { source: Some(source), ..check(service, address) })
+                (path, PathCheck { source: PathSource::Vip(source), ..check(service, address) })
             }));
         }
     }
@@ -329,7 +414,14 @@ fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> Vec<SocketAddr> {
 
 fn check(service: &config::Service, address: SocketAddr) -> PathCheck {
     let (delay, interval) = (Duration::ZERO, VIP_INTERVAL);
-    PathCheck { address, transport: service.transport, source: None, backends: Vec::new(), delay, interval }
+    PathCheck {
+        address,
+        transport: service.transport,
+        source: PathSource::Any,
+        backends: Vec::new(),
+        delay,
+        interval,
+    }
 }
 
 /// The size of the kernel's table of tracked connections, if it is full. Some entries expire all the time, so 99 % count as full.

@@ -27,6 +27,9 @@
 //! A node passes a packet on as a copy. The copies pass the host's output chains without connection tracking, so a firewall can drop them. The rules record whether
 //! copies are made, and whether any leave.
 //!
+//! A node in the ring would answer its own path checks. So the rules send these out, and deliver the answers, which the kernel would refuse
+//! because their sender is one of its own addresses.
+//!
 //! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
 //! elements expire after some seconds.
 
@@ -48,6 +51,7 @@ use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, adopt_socket, octets};
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
+use chinthe_wire::{path_check, spread_check};
 
 /// The kernel's hooks: before the search for a route, and ARP from this machine.
 const ARRIVAL: u32 = 0;
@@ -109,6 +113,10 @@ impl Version {
 
     pub(super) fn is_ipv4(self) -> bool {
         self.address.0 == TYPE_IPV4
+    }
+
+    fn any_address(self) -> IpAddr {
+        if self.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
     }
 
     pub(super) fn has(self, address: IpAddr) -> bool {
@@ -478,9 +486,38 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         .fold(to("passed_on").meta_is(Meta::IpProtocol, &[version.too_big.0]), |rule, (offset, byte)| {
             rule.bytes_are(Header::Transport, offset, &[*byte])
         });
-    // A packet with SYN begins a connection, which belongs to this node.
-    let arriving = vec![(to("moved").only_after_syn(), jump("classify")), (too_big, jump("too_big"))];
-    chain("arrival", Some((ARRIVAL, BEFORE_TRACKING)), arriving);
+
+    let loopback = interface_name("lo");
+    let own_check = |hop_limit| {
+        version
+            .ttl(to("passed_on"))
+            .within(&[hop_limit], &[hop_limit])
+            .meta_is(Meta::InputInterface, &loopback)
+    };
+    let far_away = octets(spread_check::foreign_address(version.any_address()));
+    let [first, last] = [path_check::PORTS.start(), path_check::PORTS.end()].map(|port| port.to_be_bytes());
+    // A copy through the loopback interface passes without a look at its sender.
+    let returned = |rule: Rule, port_offset| {
+        let rule = rule.load(Header::Transport, port_offset, 2, 0).within(&first, &last);
+        let rule = rule.load_meta(Meta::InputInterface, 0).differs_from(&loopback);
+        version.target(rule.only_from_this_host().only_to_this_host()).copy_towards()
+    };
+    let from_vip = version.source(Rule::new()).in_set("passed_on");
+    chain("to_next", None, vec![(Rule::new(), jump("copy")), (Rule::new(), drop)]);
+    chain(
+        "arrival",
+        Some((ARRIVAL, BEFORE_TRACKING)),
+        vec![
+            (own_check(path_check::HOP_LIMIT_TO_NEXT), jump("to_next")),
+            (own_check(path_check::HOP_LIMIT).load_bytes(&far_away).copy_towards(), drop),
+            // The router can send a check back to this node.
+            (returned(to("passed_on"), 0), drop),
+            (returned(from_vip, 2), drop),
+            // A packet with SYN begins a connection, which belongs to this node.
+            (to("moved").only_after_syn(), jump("classify")),
+            (too_big, jump("too_big")),
+        ],
+    );
 
     chain("unknown", None, vec![(is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))]);
     chain(
@@ -491,6 +528,9 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
 
     // A node that stops has closed its listeners, and a reload may have removed a service.
     chain("unclaimed", None, vec![(has_connection(), jump("keep")), (Rule::new(), jump("pass_on"))]);
+    // So a client's packet goes round, too, unless a program here listens on its port.
+    chain("closed", None, vec![(Rule::new().only_to_socket(), accept), (Rule::new(), jump("pass_on"))]);
+    let from_client = version.ttl(to("passed_on")).outside(&TTL_RANGE.0, &TTL_RANGE.1);
     // Packets from other networks pass: this node may be their router.
     let interface = version.address.1 / 4;
     let from_its_network =
@@ -501,6 +541,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         vec![
             (has_steps_left(to("moved")).only_after_syn(), jump("unclaimed")),
             (from_its_network.only_to_another_host(), drop),
+            (from_client.only_after_syn().only_to_this_host(), jump("closed")),
         ],
     );
 

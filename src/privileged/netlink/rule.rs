@@ -123,6 +123,7 @@ const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
 const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
+const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
@@ -185,7 +186,12 @@ impl Rule {
 
     /// Continues if bytes of the packet differ from the value.
     pub(crate) fn bytes_are_not(self, header: Header, offset: u32, value: &[u8]) -> Self {
-        self.load(header, offset, value.len() as u32, 0).compare_with(NFT_CMP_NEQ, value)
+        self.load(header, offset, value.len() as u32, 0).differs_from(value)
+    }
+
+    /// Continues if the loaded value is another one.
+    pub(crate) fn differs_from(self, value: &[u8]) -> Self {
+        self.compare_with(NFT_CMP_NEQ, value)
     }
 
     /// Copies bytes of the packet into the registers from number `register` on.
@@ -209,6 +215,12 @@ impl Rule {
         let store = Attributes::new().number(2, Header::Network as u32).number(3, offset).number(4, length);
         let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, IPV4_CHECKSUM);
         self.expression("payload", &store)
+    }
+
+    /// Continues if the packet is for a connection or a listener of any program.
+    pub(crate) fn only_to_socket(self) -> Self {
+        let load = Attributes::new().number(1, NFT_SOCKET_TRANSPARENT).number(2, NFT_REG32_00);
+        self.expression("socket", &load).at_least(&[0])
     }
 
     /// Continues if the packet is for a connection or a listener with the option `IP_TRANSPARENT`.
@@ -309,6 +321,11 @@ impl Rule {
         self.expression("dup", &Attributes::new().number(1, NFT_REG32_00).number(2, NFT_REG32_00 + interface))
     }
 
+    /// Sends a copy of the packet, with the same addresses, along the route to the loaded address.
+    pub(crate) fn copy_towards(self) -> Self {
+        self.expression("dup", &Attributes::new().number(1, NFT_REG32_00))
+    }
+
     /// Copies what is known of the connection into the registers from number `register` on.
     pub(crate) fn load_tracked(self, what: Tracked, register: u32) -> Self {
         let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what as u32);
@@ -401,19 +418,22 @@ impl Rule {
 
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
-        self.compare_target_with_own(NFT_CMP_EQ)
+        self.compare_with_own(NFTA_FIB_F_DADDR, NFT_CMP_EQ)
+    }
+
+    /// Continues if the packet's sender is one of this machine's own addresses.
+    pub(crate) fn only_from_this_host(self) -> Self {
+        self.compare_with_own(NFTA_FIB_F_SADDR, NFT_CMP_EQ)
     }
 
     /// Continues if the packet is for none of this machine's own addresses.
     pub(crate) fn only_to_another_host(self) -> Self {
-        self.compare_target_with_own(NFT_CMP_NEQ)
+        self.compare_with_own(NFTA_FIB_F_DADDR, NFT_CMP_NEQ)
     }
 
-    fn compare_target_with_own(self, comparison: u32) -> Self {
-        let load = Attributes::new()
-            .number(1, NFT_REG32_00)
-            .number(2, NFT_FIB_RESULT_ADDRTYPE)
-            .number(3, NFTA_FIB_F_DADDR);
+    fn compare_with_own(self, address: u32, comparison: u32) -> Self {
+        let load =
+            Attributes::new().number(1, NFT_REG32_00).number(2, NFT_FIB_RESULT_ADDRTYPE).number(3, address);
         self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
     }
 

@@ -58,8 +58,10 @@ pub enum InterfaceFault {
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs, reason = "the description of a variant covers its obvious fields")]
 pub enum PathFault<'a> {
-    /// This node doesn't reach a service through a VIP.
-    Vip { service: &'a str, address: SocketAddr, vip: &'a str, holder: &'a str, reason: &'a str },
+    /// This node doesn't reach a service through a VIP that another node holds or serves.
+    Vip { service: &'a str, address: SocketAddr, vip: &'a str, member: &'a str, reason: &'a str },
+    /// This node doesn't reach a service through the router, which should have routes to a VIP that all serve.
+    Router { service: &'a str, address: SocketAddr, vip: &'a str, reason: &'a str },
     /// This node doesn't reach a service at the address of another one.
     Node { service: &'a str, address: SocketAddr, member: &'a str, reason: &'a str },
     /// This holder doesn't reach a backend from the address of a VIP.
@@ -68,6 +70,8 @@ pub enum PathFault<'a> {
     Unresolved { vip: &'a str },
     /// The packets that the holder of a VIP passes on don't arrive on this node.
     Spreading { vip: &'a str },
+    /// This node lacks a default route that other nodes which serve a VIP have.
+    DefaultRoute { vip: &'a str },
     /// A check from or to this node fails, and these chains of its firewall drop packets.
     Firewall(&'a [String]),
 }
@@ -523,10 +527,24 @@ impl Problem<'_> {
 /// The subject, the message and the hint of a fault that `node` sees.
 fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &'static str) {
     match fault {
-        PathFault::Vip { service, address, vip, holder, reason } => (
+        PathFault::Vip { service, address, vip, member, reason } => (
             service,
-            format!("`{node}` can't reach `{service}` through `{vip}` ({address}) on `{holder}`: {reason}"),
-            "look at the holder's firewall and routes; if they admit clients but not nodes, set `path_check = false` for the service",
+            format!("`{node}` can't reach `{service}` through `{vip}` ({address}) on `{member}`: {reason}"),
+            "look at that node's firewall and routes; if they admit clients but not nodes, set `path_check = false` for the service",
+        ),
+        PathFault::Router { service, address, vip, reason } => (
+            service,
+            format!(
+                "`{node}` can't reach `{service}` through `{vip}` ({address}) by way of its router: {reason}"
+            ),
+            "look at the BGP sessions of the nodes, and at the router's routes to the VIP",
+        ),
+        PathFault::DefaultRoute { vip } => (
+            vip,
+            format!(
+                "`{node}` lacks a default route that other nodes have, so it can't answer all clients of `{vip}`"
+            ),
+            "compare `ip route` and `ip -6 route` on the nodes; meanwhile the others serve the clients",
         ),
         PathFault::Node { service, address, member, reason } => (
             service,
