@@ -166,6 +166,10 @@ impl Core {
         }
         match input {
             Input::Received { from, address, incarnation, message, age } => {
+                // A stall in the middle of a round shows only here.
+                if pacing::is_stall(age, node.timing.interval) {
+                    node.stalled_at = Some(now);
+                }
                 self.receive(from, address, incarnation, message, now - age, now);
             }
             Input::GuardResigned { of, resignation } => self.receive_guard_resignation(of, resignation, now),

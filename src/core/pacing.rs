@@ -28,7 +28,7 @@ impl Pacing {
     /// of other nodes and of the guard proves nothing, because their messages may not have been read yet.
     pub fn wake(&mut self, core: &Core, deadline: Time, now: Time) -> Option<Duration> {
         (self.deadline, self.woke_at) = (deadline, now);
-        Some(now.since(deadline)).filter(|late| *late > LATE.max(core.interval() / 2))
+        Some(now.since(deadline)).filter(|late| is_stall(*late, core.interval()))
     }
 
     /// Whether the core gets [`Input::Deadline`](crate::Input::Deadline), now that the loop has read its inputs.
@@ -41,6 +41,11 @@ impl Pacing {
         self.is_deadline_postponed = is_due && is_long_read && !self.is_deadline_postponed;
         is_due && !self.is_deadline_postponed
     }
+}
+
+/// Whether the loop has stalled, if it does something this late.
+pub(crate) fn is_stall(late: Duration, interval: Duration) -> bool {
+    late > LATE.max(interval / 2)
 }
 
 /// The progress of a node that stops.

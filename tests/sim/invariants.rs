@@ -233,7 +233,8 @@ impl Invariants {
         let connected_since = world.network.connected_since(a, b);
         let mut reunited = connected_since.max(back_since).max(world.network.healed_at);
         let is_whole = |index: usize| self.whole_since[index].is_some_and(|since| since <= reunited);
-        let allowed = if is_whole(a) && is_whole(b) {
+        let late = u32::from(!is_whole(a)) + u32::from(!is_whole(b));
+        let allowed = if late == 0 {
             // After a network split the worse holder releases the VIP when it receives the better one.
             advertisement_time(world) + ROUND_TRIPS + world.wake_up_delay
         } else {
@@ -254,7 +255,8 @@ impl Invariants {
             if (is_new(a) || is_new(b)) && others().any(is_cut_off) {
                 reunited = since;
             }
-            advertisement_time(world) + leftover_time(world) + ROUND_TRIPS + world.wake_up_delay
+            // Each of the two can be late once: the better one before it advertises, and the worse one before it releases the VIP.
+            advertisement_time(world) + leftover_time(world) * late + ROUND_TRIPS + world.wake_up_delay
         };
         // A hindered guard ends later what a fault has begun.
         if since <= reunited + allowed {

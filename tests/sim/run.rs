@@ -288,7 +288,8 @@ fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Op
     let Scenario { common, faults, .. } = scenario;
     let checks = common.check_interval.unwrap_or_default() * (common.rise.max(common.fall) + 1);
     let limit = world.timing.longest_lease() + SETTLE_TIME + common.interval * 10 + checks;
-    let is_any_barred = (0..world.machines.len()).any(|machine| world.is_barred(machine));
+    let is_any_barred = |world: &World| (0..world.machines.len()).any(|machine| world.is_barred(machine));
+    let was_any_barred = is_any_barred(world);
     world.run_to(world.now + faults.overrides_expire_after());
     if common.backends > 0 {
         world.run_to(world.now + REACH_DELAY);
@@ -298,7 +299,8 @@ fn wait_for_convergence(scenario: &Scenario, world: &mut World) -> Result<Vec<Op
     if world.machines.iter().any(|machine| machine.reaches.contains(&false)) && converged(world).is_err() {
         world.run_to(world.now + RETURN_TIME);
     }
-    if is_any_barred {
+    // A stalled node notices the last removal only after the healing.
+    if was_any_barred || is_any_barred(world) {
         world.run_to(world.now + BARRED + limit + scenario.extra_time());
     }
     if common.damped && converged(world).is_err() {

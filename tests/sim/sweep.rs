@@ -99,7 +99,22 @@ const GUARD_FAILURES: [u64; 6] = [0x73d, 0x8b4, 0x8da, 0xd28, 0xdbe, 0x1327];
 /// * `0x2e4b`: two holders resigned at the same moment, and each named the other one as its successor.
 /// * `0x18960`: after a stall, a node took its VIP again before it had read that a late node held it.
 /// * `0x2fafcc2`: a new node knew only the dead holder, and ignored the ARP replies of the late one that had replaced it.
-const OVERLOAD_FAILURES: [u64; 3] = [0x2e4b, 0x18960, 0x02fa_fcc2];
+/// * `0x3939851`: a short lease shortened the time for which the guard opened the fence, and a renewal then extended only the hold.
+/// * `0x3950f2e`: after a resignation, a node ignored a late second holder because of its lower term.
+/// * `0x395316c`: a third node's report of the better holder was too old for most of each interval.
+/// * `0x395455f`: a spread VIP waited for a node whose hand-back was delayed, although others had none.
+/// * `0x395315d`, `0x393c8ef`: a packet loss of 40 % began just before the holder's daemon stopped, and all probes were lost.
+/// * `0x3a2da57`: a new guard added an address that was gone, although another node held the VIP by then.
+/// * `0x3a4718f`: a daemon stalled in the middle of a round, and then took an old resignation for a new one.
+/// * `0x3b2137f`: a new node knew of a better one only from a holder that had hung since.
+/// * `0x3954c60`, `0x3a45f76`, `0x3a472f2`: the test itself was wrong: a node can notice a removed address after the healing, and two
+///   holders can be late one after the other.
+#[rustfmt::skip]
+#[allow(clippy::unreadable_literal, reason = "as the simulator prints them")]
+const OVERLOAD_FAILURES: &[u64] = &[
+    0x2e4b, 0x18960, 0x2fafcc2, 0x3939851, 0x3950f2e, 0x395316c, 0x395455f, 0x395315d, 0x393c8ef, 0x3a2da57, 0x3a4718f, 0x3b2137f,
+    0x3954c60, 0x3a45f76, 0x3a472f2,
+];
 
 #[test]
 fn sweep() {
@@ -136,7 +151,7 @@ fn seeds_that_failed_once_do_not_fail_again() {
         (&RELOAD_FAILURES[..], Features::Reloads),
         (&ATTACKER_FAILURES[..], Features::Attacker),
         (&GUARD_FAILURES[..], Features::GuardFaults),
-        (&OVERLOAD_FAILURES[..], Features::Overload),
+        (OVERLOAD_FAILURES, Features::Overload),
     ] {
         for seed in seeds {
             assert_eq!(run(*seed, features, Trace::silent()).failure, None, "seed {seed:#x}, {features:?}");

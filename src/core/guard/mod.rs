@@ -426,7 +426,12 @@ impl Guard {
         let ranges =
             (0..count).step_by(ADDRESSES_PER_ACTION).map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
         let probes = ranges.clone().map(|range| Step::Act(Action::Probe(vip, range, target)));
-        self.then(probes.chain([Step::ReportProbed(vip)]));
+        // A packet loss that has just begun is not measured yet, and a late daemon answers no query. So each probe to one machine is
+        // sent twice, unless the guard is busy with many VIPs.
+        let second = (target.mac.is_some() && self.vips.len() <= ADDRESSES_PER_ACTION).then(|| {
+            Step::Act(Action::Probe(vip, 0..count.min(1), ProbeTarget { is_broadcast: false, ..target }))
+        });
+        self.then(probes.chain(second).chain([Step::ReportProbed(vip)]));
         if self.vips[vip].take_ping(now) {
             self.then(ranges.map(|range| Step::Act(Action::Ping(vip, range))));
         }

@@ -122,12 +122,13 @@ impl GuardedVip {
 
     /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no fence.
     pub fn fence_open_for(&self, now: Time) -> Option<Duration> {
-        Some(match self.hold.as_ref()?.until.since(now) {
-            // The kernel still has the addresses, and another node may have them too.
-            Duration::ZERO => Duration::ZERO,
-            // The fence closes a little after the end of the hold, as it does with beacons.
-            left => left + FENCE_MARGIN,
-        })
+        let hold = self.hold.as_ref()?;
+        // After its end, the kernel still has the addresses, and another node may have them too.
+        if now >= hold.until {
+            return Some(Duration::ZERO);
+        }
+        // The fence closes a little after the ordered end, as it does with beacons. A lease that ends earlier may still be renewed.
+        Some(hold.ordered_until.since(now) + FENCE_MARGIN)
     }
 
     /// Whether the kernel has leases or rules for the VIP.

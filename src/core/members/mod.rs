@@ -501,12 +501,11 @@ impl Members {
         };
         self.values().any(|member| {
             let recent = member.advertisement.interval * RESPONSIVE_INTERVALS;
-            member.advertisement.last_seen.iter().any(|seen| {
-                seen.member != me
-                    && seen.address > address
-                    && now.since(member.advertised_at - seen.age) < recent
-                    && is_unreachable(seen.member)
-            })
+            // The only report can be that of a hung daemon, whose guard resigns after `hang_timeout`.
+            let is_current = now.since(member.advertised_at) < recent + member.advertisement.hang_timeout;
+            let mut seen = member.advertisement.last_seen.iter().filter(|seen| seen.age < recent);
+            is_current
+                && seen.any(|seen| seen.member != me && seen.address > address && is_unreachable(seen.member))
         })
     }
 
@@ -557,6 +556,11 @@ impl Member {
     pub fn advertised(&self, vip: VipId) -> Option<&VipAdvertisement> {
         let vips = &self.advertisement.vips;
         vips.binary_search_by_key(&vip, |advertised| advertised.vip).ok().map(|at| &vips[at])
+    }
+
+    /// When the member acquired a VIP that it advertises as held.
+    pub(super) fn holds_since(&self, vip: VipId) -> Option<Time> {
+        Some(self.advertised_at - self.advertised(vip)?.held_for)
     }
 
     /// Whether a new advertisement has arrived from the member since a moment.

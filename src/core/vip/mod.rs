@@ -104,6 +104,8 @@ pub struct VipInstance {
     pub(super) membership: Membership,
     /// When the current hold began.
     held_since: Option<Time>,
+    /// When the latest hold of any node began, as far as this node has followed it.
+    latest_hold_began_at: Time,
     /// When the last hold ended.
     resigned_at: Option<Time>,
     /// Since when this holder knows of a second one.
@@ -197,6 +199,7 @@ impl VipInstance {
             is_draining: false,
             membership: Membership::default(),
             held_since: None,
+            latest_hold_began_at: Time::ZERO,
             resigned_at: None,
             contested_since: None,
             outputs: Vec::new(),

@@ -240,9 +240,11 @@ impl<'a> Ranking<'a> {
     /// A second holder that this node doesn't receive. A member that receives both holders reports it as the better one.
     pub(super) fn unreachable_holder(&self, last_backup_sequence: u64) -> Option<MemberId> {
         self.members.alive(self.now).find_map(|(_, member)| {
-            let holder = self.members.holder_reported_by(member, self.vip, self.context.me, self.now)?;
+            // Measured from now, a report could be too old for most of each interval.
+            let reported_at = member.advertised_at();
+            let holder = self.members.holder_reported_by(member, self.vip, self.context.me, reported_at)?;
             // A member that doesn't know yet that this node holds the VIP hasn't compared the two.
-            let sequence = member.recent_sequence_of(self.context.me, self.now)?;
+            let sequence = member.recent_sequence_of(self.context.me, reported_at)?;
             (sequence > last_backup_sequence).then_some(holder)
         })
     }

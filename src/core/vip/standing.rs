@@ -286,7 +286,7 @@ impl Candidate {
             let policy = &self.settings.preempt_policy;
             let connections: u64 =
                 context.node.services.tracked_by(&self.settings).map(Service::connections).sum();
-            let is_damped = policy.damped && self.damping.delayed_until(target, now).is_some();
+            let is_damped = self.is_hand_back_delayed(target, now);
             // While the cluster starts, a still better node may follow.
             let is_early = context.node.readiness.has_just_started(now);
             if is_damped || is_early || policy.connections_below.is_some_and(|limit| connections >= limit) {
@@ -295,6 +295,10 @@ impl Candidate {
             self.damping.record_hand_over(target, now);
         }
         Some((if self.moved_to == Some(target) { Cause::Moved } else { Cause::Priority }, target))
+    }
+
+    pub(super) fn is_hand_back_delayed(&self, to: MemberId, now: Time) -> bool {
+        self.settings.preempt_policy.damped && self.damping.delayed_until(to, now).is_some()
     }
 
     /// The successor of a holder that has to release the VIP: a node that can acquire it at once, if there is one.

@@ -34,7 +34,7 @@ impl VipInstance {
                 };
                 self.candidate.peak_priority = self.candidate.priority();
                 self.candidate.path.begin_hold();
-                self.held_since = Some(context.now);
+                (self.held_since, self.latest_hold_began_at) = (Some(context.now), context.now);
                 self.state = Holding { until: end, last_backup_sequence: context.node.sequence };
                 self.report_transition(VipState::Backup, cause, Some(phases), context.now);
             }
@@ -310,6 +310,8 @@ impl VipInstance {
     /// Another node holds the VIP. An acquisition continues only if that node will yield to this one.
     fn follow(&mut self, holder: MemberId, context: &ElectionContext<'_>) {
         self.candidate.damping.record_holder(holder, context.now);
+        let began_at = context.members.get(holder).and_then(|member| member.holds_since(self.id()));
+        self.latest_hold_began_at = self.latest_hold_began_at.max(began_at.unwrap_or_default());
         self.agreement.end_attempt();
         if let Acquiring { give_up_at, .. } = self.state {
             if context.now < give_up_at && self.contest(holder, context) == Contest::Won {
@@ -351,7 +353,8 @@ impl VipInstance {
             return if has_lasted(RELAY_TIME) { Contest::Lost } else { Contest::Open };
         };
         let other_term = member.advertised(self.id()).map_or(0, |advertised| advertised.term);
-        if self.agreement.is_outvoted(self.term, other_term, context) {
+        // Without a guard this node can't know whether it still has the address. The next guard would add it again.
+        if !context.node.guard_runs || self.agreement.is_outvoted(self.term, other_term, context) {
             return Contest::Lost;
         }
         match self.ranking(context).contest(member, self.held_for(context.now)) {
@@ -436,7 +439,9 @@ impl VipInstance {
     fn has_other_holder(&self, context: &ElectionContext<'_>) -> bool {
         let holder = context.members.holder(self.id(), context.now).and_then(|id| context.members.get(id));
         holder.is_some_and(|holder| {
+            // Terms don't order the holds of nodes that were late or cut off.
             holder.is_responsive(context.now)
+                || holder.has_advertised_since(self.latest_hold_began_at)
                 || holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term)
         })
     }
