@@ -288,6 +288,11 @@ fn late_answer(service: &Service<'_>) -> Outcome {
             asked.is_some()
         })?;
         let (client, session) = asked.ok_or("no question")?;
+        // The session has had an answer before, and the client keeps its socket.
+        server.send_to(&[1], session)?;
+        client.set_read_timeout(Some(PATIENCE))?;
+        client.recv(&mut [0])?;
+        client.send(b"?").and_then(|_| server.recv(&mut [0]))?;
         service.configure(&options, &[2])?;
         service.session(2)?;
         server.send_to(&[1], session)?;

@@ -29,11 +29,20 @@ const CTA_MARK: u16 = 8;
 const CTA_ID: u16 = 12;
 const CTA_NAT_DST: u16 = 13;
 const CTA_MARK_MASK: u16 = 21;
+/// In a tuple.
+const CTA_TUPLE_ZONE: u16 = 3;
+
+/// No packet is in this zone. So an entry whose first direction has it matches only answers.
+const UNUSED_ZONE: u16 = 7780;
+/// How long such an entry lasts, in seconds.
+const ANSWER_TIME: u32 = 1;
 
 /// Bits of `CTA_STATUS`: an answer was seen, the handshake is complete, and the entry is in use.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const IPS_ASSURED: u32 = 1 << 2;
 const IPS_CONFIRMED: u32 = 1 << 3;
+/// Packets don't restart the entry's timeout.
+const IPS_FIXED_TIMEOUT: u32 = 1 << 10;
 
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
@@ -162,9 +171,9 @@ fn tcp_state(entry: &[u8]) -> Option<u8> {
     attributes(tcp, 1).next()?.first().copied()
 }
 
-/// The transport, the source and the target of one direction.
+/// The transport, the source and the target of one direction, unless it has a zone of its own.
 fn read_tuple(entry: &[u8], kind: u16) -> Option<(Transport, SocketAddr, SocketAddr)> {
-    let tuple = attributes(entry, kind).next()?;
+    let tuple = attributes(entry, kind).find(|tuple| attributes(tuple, CTA_TUPLE_ZONE).next().is_none())?;
     let (addresses, ports) = (attributes(tuple, 1).next()?, attributes(tuple, 2).next()?);
     let number = attributes(ports, 1).next()?;
     let transport = [Transport::Tcp, Transport::Udp].into_iter().find(|known| number == [known.number()])?;
@@ -216,7 +225,12 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
         let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
         let (kind, flags, attributes) = match change {
             KernelChange::Add(connection) => {
-                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection))
+                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection, 0))
+            }
+            KernelChange::PassLastAnswers(connection) => {
+                let zone = directed(transport, client, frontend).bytes(CTA_TUPLE_ZONE, &UNUSED_ZONE.to_be_bytes());
+                let entry = Attributes::new().nested(CTA_TUPLE_ORIG, &zone).number(CTA_TIMEOUT, ANSWER_TIME);
+                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(entry, connection, IPS_FIXED_TIMEOUT))
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
@@ -230,19 +244,24 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     bytes
 }
 
-/// Completes the entry of a connection that another node forwards.
-fn established(entry: Attributes, connection: &Connection) -> Attributes {
+/// Completes the entry of a connection that has begun elsewhere. `status` has further bits of `CTA_STATUS`.
+fn established(entry: Attributes, connection: &Connection, status: u32) -> Attributes {
     let Connection { transport, client, frontend, backend, source_port } = *connection;
     entry
         // The answer as it is without translation. The kernel applies the two translations to it.
         .append(&tuple(CTA_TUPLE_REPLY, transport, frontend, client))
-        .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED)
+        .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED | status)
         .append(&state(transport, Attributes::new().bytes(1, &[TCP_CONNTRACK_ESTABLISHED])))
         .nested(CTA_NAT_DST, &translation(backend))
         .nested(CTA_NAT_SRC, &translation(SocketAddr::new(frontend.ip(), source_port)))
 }
 
 fn tuple(kind: u16, transport: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {
+    Attributes::new().nested(kind, &directed(transport, from, to))
+}
+
+/// The content of a tuple.
+fn directed(transport: Transport, from: SocketAddr, to: SocketAddr) -> Attributes {
     let addresses = match (from.ip(), to.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
             Attributes::new().bytes(1, &from.octets()).bytes(2, &to.octets())
@@ -253,7 +272,7 @@ fn tuple(kind: u16, transport: Transport, from: SocketAddr, to: SocketAddr) -> A
         .bytes(1, &[transport.number()])
         .bytes(2, &from.port().to_be_bytes())
         .bytes(3, &to.port().to_be_bytes());
-    Attributes::new().nested(kind, &Attributes::new().nested(1, &addresses).nested(2, &ports))
+    Attributes::new().nested(1, &addresses).nested(2, &ports)
 }
 
 fn translation(to: SocketAddr) -> Attributes {

@@ -23,7 +23,7 @@ use chinthe_wire::random;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Task};
-use super::reconcile::{ANSWER_TIME, Expected, Repair};
+use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, missing_setting};
 use super::table::{FAMILY, Table};
@@ -354,15 +354,14 @@ impl Forwarder {
         entries.retain(|entry| !self.is_wrong_guess(entry));
         let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
-        let mut has_postponed = false;
         for entry in entries.iter().filter(|entry| entry.state != EntryState::Ended) {
             if self.expected.is_overridden(entry) {
                 findings.overridden = Some(entry.key.frontend);
             }
-            let age = self.replica.began(entry.key).map(|at| began.saturating_duration_since(at));
-            match self.expected.repair(entry, age) {
-                Some(Repair::Remove) => self.replica.end(entry.key),
-                Some(Repair::RemoveLater) => has_postponed = true,
+            match self.expected.repair(entry) {
+                Some(Repair::Remove) => {
+                    self.replica.end(entry.key, entry.forwarded().map(|entry| entry.connection));
+                }
                 Some(Repair::Renew) => self.replica.renew(entry.key),
                 None => {}
             }
@@ -380,7 +379,7 @@ impl Forwarder {
         let time = began.elapsed();
         self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
         let interval = (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
-        self.compare_at = began + if has_postponed { ANSWER_TIME } else { interval };
+        self.compare_at = began + interval;
         self.change_kernel()
     }
 

@@ -22,16 +22,11 @@ pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// A copy with less time left is renewed, so that it exists at a takeover.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(60);
 
-/// How long a new UDP session stays with a backend that it has to leave, so that the first answer reaches its client.
-pub(super) const ANSWER_TIME: Duration = Duration::from_secs(1);
-
 /// What an entry needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Repair {
     /// Remove the entry. The client's next packet passes the rules again.
     Remove,
-    /// Look at the entry again after [`ANSWER_TIME`].
-    RemoveLater,
     /// Restart the entry's timeout.
     Renew,
 }
@@ -69,8 +64,8 @@ impl Expected {
         self.held.is_empty()
     }
 
-    /// What a listed entry needs; `None` if it is right. Only an entry that has begun on this node has an `age`.
-    pub(super) fn repair(&self, entry: &KernelEntry, age: Option<Duration>) -> Option<Repair> {
+    /// What a listed entry needs; `None` if it is right.
+    pub(super) fn repair(&self, entry: &KernelEntry) -> Option<Repair> {
         let transport = entry.key.transport;
         let find = |address| self.held.get(&(transport, address));
         let is_session = transport == Transport::Udp;
@@ -85,11 +80,8 @@ impl Expected {
         let Some(frontend) = find(entry.key.frontend) else {
             return entry.time_left.filter(|left| *left < MIN_TIME_LEFT).map(|_| Repair::Renew);
         };
-        if is_session && !frontend.alive.contains(&entry.target) {
-            let awaits_answer = !entry.is_answered && age.is_some_and(|age| age < ANSWER_TIME);
-            return Some(if awaits_answer { Repair::RemoveLater } else { Repair::Remove });
-        }
-        if is_attempt && !frontend.usable.contains(&entry.target) {
+        let has_lost_backend = is_session && !frontend.alive.contains(&entry.target);
+        if has_lost_backend || is_attempt && !frontend.usable.contains(&entry.target) {
             return Some(Repair::Remove);
         }
         let time_left = entry.time_left.filter(|_| entry.is_half_closed)?;
@@ -184,11 +176,8 @@ mod tests {
             ("a masqueraded connection", masqueraded, None),
         ];
         for (name, entry, repair) in rows {
-            assert_eq!(expected.repair(&entry, Some(Duration::ZERO)), repair, "{name}");
+            assert_eq!(expected.repair(&entry), repair, "{name}");
             assert_eq!(expected.is_overridden(&entry), entry == masqueraded, "{name}");
         }
-        let unanswered = KernelEntry { is_answered: false, ..open(Udp, held, gone) };
-        let repairs = [Duration::ZERO, ANSWER_TIME].map(|age| expected.repair(&unanswered, Some(age)));
-        assert_eq!(repairs, [Some(Repair::RemoveLater), Some(Remove)]);
     }
 }

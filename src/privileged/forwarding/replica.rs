@@ -36,13 +36,15 @@ pub enum KernelChange {
     Renew(Key),
     /// Remove the entry.
     Remove(Key),
+    /// Let the answers of a removed UDP session reach its client for a moment. The client's datagrams begin another session.
+    PassLastAnswers(Connection),
 }
 
 impl KernelChange {
     /// The connection that changes.
     pub(super) fn key(&self) -> Key {
         match self {
-            Self::Add(connection) => connection.key(),
+            Self::Add(connection) | Self::PassLastAnswers(connection) => connection.key(),
             Self::AcceptAnySequence(key) | Self::Renew(key) | Self::Remove(key) => *key,
         }
     }
@@ -481,15 +483,12 @@ impl Replica {
         self.count(&known.connection).open += 1;
     }
 
-    /// Removes an entry from the kernel, and ends its connection on all nodes.
-    pub(super) fn end(&mut self, key: Key) {
+    /// Removes an entry from the kernel, and ends its connection on all nodes. `forwarded` is the entry's connection, if it has one.
+    pub(super) fn end(&mut self, key: Key, forwarded: Option<Connection>) {
         self.kernel_changes.push(KernelChange::Remove(key));
+        let session = forwarded.filter(|_| key.transport == Transport::Udp);
+        self.kernel_changes.extend(session.map(KernelChange::PassLastAnswers));
         self.close_everywhere(key);
-    }
-
-    /// When this node's kernel has established a connection.
-    pub(super) fn began(&self, key: Key) -> Option<Instant> {
-        self.open.get(&key)?.began
     }
 
     /// Restarts the timeout of an open connection's entry.
