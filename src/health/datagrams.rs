@@ -75,7 +75,9 @@ pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result
     socket.send(path_check::QUESTION).await?;
     match receive(&socket).await {
         // See `path_check::PASSED_CODE`.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOPROTOOPT) => Ok(()),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOPROTOOPT | Errno::PROTO)) => {
+            Ok(())
+        }
         answer => Ok(answer.map(drop)?),
     }
 }

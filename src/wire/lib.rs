@@ -64,8 +64,12 @@ pub mod path_check {
     pub const ANSWER: &[u8] = b"chinthe path check!";
 
     /// The kernel's answer if it would have forwarded the datagram: ICMP's "protocol unreachable" (RFC 792), which a socket reports as
-    /// `ENOPROTOOPT`. IPv6 has no answer, because Linux would limit its rate.
+    /// `ENOPROTOOPT`.
     pub const PASSED_CODE: u8 = 2;
+
+    /// The same for IPv6: a code of "destination unreachable" that only low-power networks use (RFC 6554 section 6). A socket reports it as
+    /// `EPROTO`. Linux may send only one such message per second to each machine.
+    pub const PASSED_CODE_IPV6: u8 = 7;
 }
 
 /// Random bytes from the kernel, for incarnations and cookies.

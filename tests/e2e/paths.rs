@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fs;
 use std::io::ErrorKind;
-use std::net::{Ipv6Addr, UdpSocket};
+use std::net::{Ipv6Addr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, Machine, Sandbox, holds_within};
@@ -30,6 +30,7 @@ pub(crate) const TESTS: &[Test] = &[
         "paths::a_forwarded_udp_service_is_checked_without_a_datagram_to_its_backend",
         forwarded_datagrams,
     ),
+    Test::inside("paths::an_old_holder_with_open_connections_checks_the_new_one", while_draining),
     Test::inside("paths::no_counter_and_no_order_of_backends_shows_the_checks", unnoticed),
     Test::inside(
         "paths::a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup",
@@ -85,7 +86,6 @@ fn closed_port(sandbox: Sandbox) -> Outcome {
             .succeed()
             .is_ok_and(|text| text.contains("path check succeeds from ha2"))
     })?;
-    // Open connections have to end: while one continues on the old holder, that node can't check the new one.
     drop_packets(scene.lab.machine("ha1")?, "input", "tcp dport 80 tcp flags syn")?;
     scene.await_holder("ha2", PATIENCE)?;
     for node in ["ha1", "ha2"] {
@@ -178,13 +178,32 @@ fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
     await_none(lab, &["ha1", "ha2"])?;
     assert_eq!(scene::holder(ha2).as_deref(), Some("ha1"));
 
-    drop_packets(lab.machine("ha1")?, "forward", "udp dport 514")?;
-    scene.await_holder("ha2", PATIENCE)?;
-    let log = ha2.log_text();
-    assert!(log.contains("can't reach `logs` through `vi_1` (192.168.56.69:514) on `ha1`"));
-    assert!(!log.contains("[fd56::69]:514") && !log.contains("192.168.56.12:514"));
+    for (holder, next, version, address) in
+        [("ha1", "ha2", "ipv4", "192.168.56.69:514"), ("ha2", "ha1", "ipv6", "[fd56::69]:514")]
+    {
+        drop_packets(lab.machine(holder)?, "forward", &format!("meta nfproto {version} udp dport 514"))?;
+        scene.await_holder(next, PATIENCE)?;
+        let log = scene.node(next)?.log_text();
+        assert!(log.contains(&format!("can't reach `logs` through `vi_1` ({address}) on `{holder}`")));
+        assert!(!log.contains("192.168.56.12:514"));
+        accept_packets(lab.machine(holder)?)?;
+        await_none(lab, &["ha1", "ha2"])?;
+    }
     backend.set_nonblocking(true)?;
     assert_eq!(backend.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    Ok(())
+}
+
+fn while_draining(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    let ha1 = lab.node("ha1")?;
+    let _open = lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 80)))?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    drop_packets(lab.machine("ha2")?, "input", &format!("ip daddr {VIP} tcp dport 80"))?;
+    await_problem(&lab, "ha2", "path_fails", &["`ha1` can't reach `myweb` through `vi_1`"])?;
+    accept_packets(lab.machine("ha2")?)?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    assert_eq!(ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")?, Some(1.0));
     Ok(())
 }
 

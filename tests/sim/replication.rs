@@ -163,7 +163,9 @@ impl Cluster {
             match change {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
                 KernelChange::Remove(key) => kernel.remove(&key),
-                KernelChange::AcceptAnySequence(_) | KernelChange::Renew(_) | KernelChange::PassLastAnswers(_) => None,
+                KernelChange::AcceptAnySequence(_)
+                | KernelChange::Renew(_)
+                | KernelChange::PassLastAnswers(_) => None,
             };
         }
         for (to, message) in replica.due_messages(now) {

@@ -395,13 +395,17 @@ impl VipInstance {
         // Other obstacles are faults of this node, which would fail its checks, too.
         let is_working =
             matches!(self.candidate.standing.obstacle, None | Some(Cause::Drain | Cause::Ineligible));
-        let id = members
-            .holder(self.id(), now)
-            .filter(|_| is_working && node.is_ready() && self.is_elsewhere())?;
+        let id = members.holder(self.id(), now).filter(|_| is_working && node.is_ready())?;
         let holder = members.get(id).filter(|holder| holder.is_responsive(now))?;
-        let is_chosen =
-            holder.advertisement().config == node.settings.config && self.ranking(context).checks_path();
-        Some(Holder { member: id, term: holder.advertised(self.id())?.term }).filter(|_| is_chosen)
+        let advertised = holder.advertised(self.id())?;
+        // The checks of an old holder leave through the ring.
+        let precedes_holder = matches!(self.state, Initialize | Following { .. })
+            && !self.settings().is_all_active
+            && self.ring().next == Some(advertised.mac);
+        let is_chosen = holder.advertisement().config == node.settings.config
+            && (self.is_elsewhere() || precedes_holder)
+            && self.ranking(context).checks_path(self.is_draining);
+        is_chosen.then_some(Holder { member: id, term: advertised.term })
     }
 
     /// When the guard removes the addresses unless the hold is renewed. `None` if this node doesn't hold the VIP, or

@@ -75,9 +75,8 @@ pub(crate) fn rebalance_target(
                     .advertised(vip.id())
                     .is_some_and(|advertised| advertised.state == VipState::Active || advertised.acquiring)
             };
-            let is_damped = |vip: &VipInstance| {
-                vip.is_holding() && vip.candidate.is_hand_back_delayed(id, now)
-            };
+            let is_damped =
+                |vip: &VipInstance| vip.is_holding() && vip.candidate.is_hand_back_delayed(id, now);
             equals.push(Share {
                 member: id,
                 held: spread().filter(has).count(),

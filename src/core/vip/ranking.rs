@@ -126,12 +126,13 @@ impl<'a> Ranking<'a> {
         u32::try_from(better.count()).unwrap_or(u32::MAX)
     }
 
-    /// Whether this node is one of those that check the path to the VIP. A node on which the VIP drains can't.
-    pub(super) fn checks_path(&self) -> bool {
+    /// Whether this node is one of those that check the path to the VIP. A node on which the VIP drains can't check all services,
+    /// so it comes last.
+    pub(super) fn checks_path(&self, is_draining: bool) -> bool {
         let mut able = self.members.candidates(self.vip, self.now).filter(|(.., vip)| !vip.in_ring);
         match self.own.standing.obstacle {
-            None => able.filter(|other| self.is_better(other)).count() < CHECKING_NODES,
-            Some(_) => able.next().is_none(),
+            None if !is_draining => able.filter(|other| self.is_better(other)).count() < CHECKING_NODES,
+            None | Some(_) => able.next().is_none(),
         }
     }
 

@@ -74,7 +74,7 @@ pub(crate) struct Paths {
     inputs: Vec<Input>,
     /// The size of the kernel's table of connections, while it is full.
     full_table: Option<u64>,
-    /// For the addresses of VIPs that all serve: the own address from which this node reaches their networks.
+    /// For the addresses of VIPs with a ring: the own address from which this node reaches their networks.
     sources: BTreeMap<IpAddr, IpAddr>,
     default_routes: u8,
     table_due: Time,
@@ -93,7 +93,7 @@ impl Paths {
     ) -> Option<BTreeMap<u64, PathCheck>> {
         if now >= self.table_due {
             (self.full_table, self.table_due) = (full_table(), now + TABLE_INTERVAL);
-            (self.sources, self.default_routes) = try_routes(config);
+            (self.sources, self.default_routes) = try_routes(core, config);
         }
         let has_alarm = core.has_failed_path();
         self.round += u64::from(has_alarm && !self.has_alarm);
@@ -102,16 +102,22 @@ impl Paths {
         let in_rings = in_rings(core, config, &self.sources, now);
         let to_next_node =
             if in_rings.is_empty() { to_next_node(core, config, self.round, now) } else { Vec::new() };
+        // See `path_check::PASSED_CODE_IPV6`.
+        let (limited, through_vips) =
+            through_vips(core, config, &self.sources, now).into_iter().partition(|(_, check)| {
+                check.transport == Transport::Udp && check.address.is_ipv6() && !check.backends.is_empty()
+            });
         let kinds = [
-            (through_vips(core, config, now), VIP_INTERVAL),
-            (in_rings, VIP_INTERVAL),
-            (to_next_node, NODE_INTERVAL),
-            (to_backends(core, config), BACKEND_INTERVAL),
+            (through_vips, VIP_INTERVAL, CHECKS_PER_SECOND),
+            (limited, VIP_INTERVAL, 1),
+            (in_rings, VIP_INTERVAL, CHECKS_PER_SECOND),
+            (to_next_node, NODE_INTERVAL, CHECKS_PER_SECOND),
+            (to_backends(core, config), BACKEND_INTERVAL, CHECKS_PER_SECOND),
         ];
         let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
-        for (checks, interval) in kinds {
-            let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
-            let interval = interval.max(seconds(checks.len() + CHECKS_PER_SECOND - 1));
+        for (checks, interval, per_second) in kinds {
+            let seconds = |count: usize| Duration::from_secs((count / per_second) as u64);
+            let interval = interval.max(seconds(checks.len() + per_second - 1));
             for (index, (path, check)) in checks.into_iter().enumerate() {
                 let check = PathCheck { delay: seconds(index), interval, ..check };
                 let entry = match before.remove(&path) {
@@ -258,14 +264,17 @@ fn fault<'a>(path: &Path, outcome: &PathOutcome, core: &'a Core) -> Option<PathF
     })
 }
 
-fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck)> {
+fn through_vips(
+    core: &Core,
+    config: &Config,
+    sources: &BTreeMap<IpAddr, IpAddr>,
+    now: Time,
+) -> Vec<(Path, PathCheck)> {
     let mut checks = Vec::new();
     for vip in &config.vips {
         let leader = vip_id(vip.elected_as());
         let Some(holder) = core.hold_to_check(leader, now) else { continue };
-        if core.vip(vip.id).is_none_or(|own| !own.is_elsewhere()) {
-            continue;
-        }
+        let Some(own) = core.vip(vip.id) else { continue };
         for service in checked_services(config) {
             let backends = forwarded_backends(core, service);
             // A holder without a backend refuses the clients, and reports that itself.
@@ -273,12 +282,22 @@ fn through_vips(core: &Core, config: &Config, now: Time) -> Vec<(Path, PathCheck
                 || core.service(service.id).is_some_and(|own| own.is_reached_by(holder.member) == Some(true));
             for address in frontends(service, vip) {
                 let backends = of_same_version(&backends, address.ip());
-                // See `path_check::PASSED_CODE`.
-                let has_answer = service.transport == Transport::Tcp || address.is_ipv4();
-                if service.forward == Forward::Proxy || has_answer && !backends.is_empty() && is_served() {
+                let source = match sources.get(&address.ip()) {
+                    _ if own.is_elsewhere() => PathSource::Any,
+                    // This node's own rules would send a check of a forwarded service to a backend.
+                    Some(source) if own.ring().next.is_some() && service.forward == Forward::Proxy => {
+                        let is_routed = vip.announce == Announce::Route;
+                        PathSource::Own(
+                            *source,
+                            if is_routed { path_check::HOP_LIMIT } else { path_check::HOP_LIMIT_TO_NEXT },
+                        )
+                    }
+                    _ => continue,
+                };
+                if service.forward == Forward::Proxy || !backends.is_empty() && is_served() {
                     let path =
                         Path { way: Way::Vip { vip: vip.id, leader, holder }, service: service.id, address };
-                    checks.push((path, PathCheck { backends, ..check(service, address) }));
+                    checks.push((path, PathCheck { source, backends, ..check(service, address) }));
                 }
             }
         }
@@ -317,9 +336,11 @@ fn in_rings(
 }
 
 /// Returns [`Paths::sources`] and [`Paths::default_routes`].
-fn try_routes(config: &Config) -> (BTreeMap<IpAddr, IpAddr>, u8) {
+fn try_routes(core: &Core, config: &Config) -> (BTreeMap<IpAddr, IpAddr>, u8) {
     let addresses = |vip: &config::Vip| vip.addresses.iter().map(|address| address.ip).collect::<Vec<_>>();
-    let served = config.vips.iter().filter(|vip| vip.active == Active::All && vip.checks_spreading);
+    let has_ring = |vip: &&config::Vip| {
+        vip.active == Active::All || core.vip(vip.id).is_some_and(|own| own.ring().next.is_some())
+    };
     let source_for = |target: IpAddr| {
         let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
         socket
@@ -328,13 +349,14 @@ fn try_routes(config: &Config) -> (BTreeMap<IpAddr, IpAddr>, u8) {
             .ok()
             .map(|own| own.ip())
     };
-    let (mut sources, mut far_away) = (BTreeMap::new(), BTreeMap::new());
+    let (mut sources, mut default_routes) = (BTreeMap::new(), BTreeSet::new());
     let vips = LazyCell::new(|| config.vips.iter().flat_map(addresses).collect::<BTreeSet<_>>());
-    for vip in served {
+    for vip in config.vips.iter().filter(has_ring) {
         let checked = checked_services(config).flat_map(|service| frontends(service, vip)).map(|at| at.ip());
         for ip in checked.collect::<BTreeSet<_>>() {
             let foreign = spread_check::foreign_address(ip);
-            let by_default_route = *far_away.entry(foreign).or_insert_with(|| source_for(foreign));
+            let by_default_route = source_for(foreign);
+            default_routes.extend(by_default_route.and(Some(foreign)).filter(|_| vip.active == Active::All));
             // The route to the VIP itself ends on this machine.
             let source = match vip.announce {
                 Announce::Arp => neighbours_of(ip).filter(|ip| !vips.contains(ip)).find_map(source_for),
@@ -343,7 +365,7 @@ fn try_routes(config: &Config) -> (BTreeMap<IpAddr, IpAddr>, u8) {
             sources.extend(source.filter(|source| !vips.contains(source)).map(|source| (ip, source)));
         }
     }
-    (sources, far_away.values().flatten().count() as u8)
+    (sources, default_routes.len() as u8)
 }
 
 /// The addresses that differ from one in a single bit of the last byte.

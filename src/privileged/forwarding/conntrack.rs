@@ -228,9 +228,14 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
                 (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection, 0))
             }
             KernelChange::PassLastAnswers(connection) => {
-                let zone = directed(transport, client, frontend).bytes(CTA_TUPLE_ZONE, &UNUSED_ZONE.to_be_bytes());
+                let zone =
+                    directed(transport, client, frontend).bytes(CTA_TUPLE_ZONE, &UNUSED_ZONE.to_be_bytes());
                 let entry = Attributes::new().nested(CTA_TUPLE_ORIG, &zone).number(CTA_TIMEOUT, ANSWER_TIME);
-                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(entry, connection, IPS_FIXED_TIMEOUT))
+                (
+                    IPCTNL_MSG_CT_NEW,
+                    NLM_F_CREATE | NLM_F_EXCL,
+                    established(entry, connection, IPS_FIXED_TIMEOUT),
+                )
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),

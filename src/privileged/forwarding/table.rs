@@ -431,6 +431,8 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let stray = traffic.from(unknown(traffic.packet())).in_set(&traffic.backends());
     let stray = stray.load(Header::Network, target_offset, address_length, 0).in_set(&traffic.vips());
     let stray = stray.load(Header::Transport, 2, 2, 0).at_least(&FIRST_SOURCE_PORT.to_be_bytes());
+    // The datagram has come as far as a client's does on this host. The backend must not get it.
+    let check = translated(traffic, traffic.path_check(traffic.packet()));
     let mut rules = Vec::new();
     if traffic.transport == Transport::Tcp {
         let continues =
@@ -444,8 +446,6 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
             ("from_vip", from_vip(was_reset, true)),
         ]);
     } else if family == 2 {
-        // The datagram has come as far as a client's does on this host. The backend must not get it.
-        let check = translated(traffic, traffic.path_check(traffic.packet()));
         // Linux limits the rate of all codes except "fragmentation needed". So the answer is made with that code, and gets its own
         // when it leaves. Its MTU is 0, unlike that of a real report.
         let answer = traffic.version.packet(ICMP).bytes_are(Header::Transport, 0, &[UNREACHABLE]);
@@ -455,6 +455,8 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
             ("path_checks", check.reject(FRAGMENTATION_NEEDED)),
             ("own_icmp", answer.set_icmp_kind(UNREACHABLE, path_check::PASSED_CODE)),
         ]);
+    } else {
+        rules.push(("path_checks", check.reject(path_check::PASSED_CODE_IPV6)));
     }
     rules.extend([
         ("unmatched", stray.clone().mark_as_unknown()),

@@ -561,7 +561,7 @@ fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &
             format!(
                 "`{node}` has handed `{vip}` over because its services could not be reached, and no path check has succeeded since"
             ),
-            "try the VIP as a client; a node can't check a VIP while connections from before the move continue on it",
+            "try the VIP as a client; a node can't check forwarded services while connections from before the move continue on it",
         ),
         PathFault::Spreading { vip } => (
             vip,
