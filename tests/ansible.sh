@@ -118,11 +118,16 @@ PYTHON
 ansible_applies_a_changed_file_and_opens_its_ports() {
     local address
     sed -i 's/"0.0.0.0:80"/&, "0.0.0.0:8081", "0.0.0.0:8082-8083"/; $a [admin]\nnode_port = 7781' "$CLUSTER/chinthe.toml"
+    printf '%s\n' '[all:vars]' 'chinthe_backend_ports=["2379-2380/tcp"]' 'chinthe_routers=["192.168.56.1"]' >"$WORK/ports.ini"
     run_playbook --check --diff
     grep -x '+node_port = 7781' "$WORK/ansible.log"
     has_file ha1 config/post.toml
     [[ $(on ha1 ufw show added) != *8082* ]]
-    run_playbook
+    run_playbook --inventory inventory.ini --inventory "$WORK/ports.ini"
+    on ha1 ufw show added | grep 'from 192.168.56.22 to any port 2379:2380 proto tcp'
+    on ha1 ufw show added | grep 'from 192.168.56.1 to any port 179 proto tcp'
+    on ha2 firewall-cmd --list-rich-rules | grep 'source address="192.168.56.21" port port="2379-2380" protocol="tcp"'
+    on ha2 firewall-cmd --list-rich-rules | grep 'source address="192.168.56.1" port port="3784" protocol="udp"'
     for address in 192.168.56.2{1,2}; do
         get $address:8081
         get $address:8083

@@ -7,4 +7,6 @@ chinthe_firewalld_zones: []
 chinthe_nodes: []
 chinthe_clients: []
 chinthe_scrapers: "{{ chinthe_clients }}"
+chinthe_backend_ports: []
+chinthe_routers: []
 chinthe_wait_seconds: 120

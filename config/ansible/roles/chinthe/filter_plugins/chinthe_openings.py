@@ -1,6 +1,7 @@
 """The filter `chinthe_openings`: the packets that a firewall has to accept for a configuration of chinthe."""
 
 import ipaddress
+import re
 
 from ansible.errors import AnsibleFilterError
 
@@ -14,6 +15,8 @@ BEACON_PORT = "7781"
 BEACON_GROUP = "239.255.77.81"
 # The nodes pass packets of clients to each other through this port.
 TUNNEL_PORT = "7782"
+BGP_PORT = "179"
+BFD_PORT = "3784"
 
 
 def split_port(text):
@@ -56,15 +59,25 @@ def is_loopback(host):
     return network is not None and network.is_loopback
 
 
-def chinthe_openings(text, nodes, clients, scrapers):
+def parse_backend_port(text):
+    """Protocol and port of `5432/tcp` or `2379-2380/tcp`."""
+    match = re.fullmatch(r"(\d+(?:-\d+)?)/(tcp|udp)", str(text))
+    if match is None:
+        raise AnsibleFilterError(f"`{text}` in `chinthe_backend_ports` is no port. hint: write `5432/tcp` or `2379-2380/tcp`")
+    return match[2], match[1]
+
+
+def chinthe_openings(text, nodes, clients, scrapers, backend_ports=(), routers=()):
     """`rules` have protocol, port, source and destination. An empty source or destination means all."""
     config = tomllib.loads(str(text))
     nodes = normalize_sources(nodes or find_nodes(config["cluster"]))
     # The path checks come from the nodes.
     clients = normalize_sources(clients) + nodes if clients else [""]
     scrapers = normalize_sources(scrapers) or [""]
+    routers = normalize_sources(routers)
 
-    ports = [("udp", PEER_PORT, nodes)]
+    ports = [("udp", PEER_PORT, nodes), ("tcp", BGP_PORT, routers), ("udp", BFD_PORT, routers)]
+    ports += [(*parse_backend_port(port), nodes) for port in backend_ports]
     if any(vip.get("active") == "all" or vip.get("announce") == "route" for vip in config.get("vip", [])):
         ports.append(("udp", TUNNEL_PORT, nodes))
     if "node_port" in config.get("admin", {}):

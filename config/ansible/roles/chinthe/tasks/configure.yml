@@ -7,7 +7,7 @@
 
 - name: Open ports
   chinthe_firewall: &chinthe_openings
-    openings: "{{ chinthe_text | chinthe_openings(chinthe_nodes, chinthe_clients, chinthe_scrapers) }}"
+    openings: "{{ chinthe_text | chinthe_openings(chinthe_nodes, chinthe_clients, chinthe_scrapers, chinthe_backend_ports, chinthe_routers) }}"
     zones: "{{ chinthe_firewalld_zones }}"
   register: chinthe_opened
   when: chinthe_firewall | bool
