@@ -49,7 +49,8 @@ def read_status(module):
         "is_well": code == 0,
         "members": sum(member["state"] == "alive" for member in status["members"]),
         "problem_kinds": [problem["kind"] for problem in status["problems"]],
-        "problems": [f"{problem['message']} hint: {problem['hint']}" for problem in status["problems"]],
+        # Several nodes can report the same problem.
+        "problems": list(dict.fromkeys(f"{problem['message']} hint: {problem['hint']}" for problem in status["problems"])),
     }
 
 
