@@ -7,6 +7,7 @@ ANSIBLE_TESTS=(
     ansible_sets_up_fresh_machines_behind_ufw_and_firewalld
     ansible_changes_nothing_in_a_second_run
     ansible_opens_the_tunnel_only_for_vips_that_need_it
+    ansible_opens_the_forward_chain_only_for_backends_of_the_kernel
     ansible_applies_a_changed_file_and_opens_its_ports
     ansible_leaves_no_file_that_is_invalid_or_refused
     ansible_stops_an_upgrade_at_the_first_node_that_fails
@@ -112,6 +113,18 @@ for option, expected in [('active = "all"', nodes), ('announce = "route"', nodes
     text = f'[cluster]\nseeds = ["192.0.2.1:7780", "[2001:db8::2]:7780"]\n[[vip]]\n{option}\n'
     rules = chinthe_openings(text, [], [], [])["rules"]
     assert [rule["source"] for rule in rules if (rule["protocol"], rule["port"]) == ("udp", "7782")] == expected, rules
+PYTHON
+}
+
+ansible_opens_the_forward_chain_only_for_backends_of_the_kernel() {
+    PYTHONPATH=config/ansible/roles/chinthe/filter_plugins /usr/bin/python3 -B - <<'PYTHON'
+from chinthe_openings import chinthe_openings
+
+for mode, expected in [("kernel", [("192.0.2.11", "8080")]), ("proxy", [])]:
+    text = f'[cluster]\nseeds = []\n[[service]]\nlisten = ["*:80"]\nforward = "{mode}"\n'
+    text += 'backend = [{ address = "192.0.2.11:8080" }, { address = "web.test:8080" }]\n'
+    rules = chinthe_openings(text, [], [], [])["forwarded"]
+    assert [(rule["destination"], rule["port"]) for rule in rules] == expected, rules
 PYTHON
 }
 

@@ -67,8 +67,23 @@ def parse_backend_port(text):
     return match[2], match[1]
 
 
+def find_forwarded(config, clients):
+    """The packets of `forward = "kernel"`. The forward chain sees them with the backend's address."""
+    for service in config.get("service", []):
+        if service.get("enabled", True) and service.get("forward") == "kernel":
+            for host, port in (split_port(backend["address"]) for backend in service.get("backend", [])):
+                if port and parse_network(host):
+                    for source in clients:
+                        if not source or (":" in source) == (":" in host):
+                            yield service.get("protocol", "tcp"), port, source, normalize_sources([host])[0]
+
+
+def name_fields(openings):
+    return [dict(zip(("protocol", "port", "source", "destination"), opening)) for opening in sorted(set(openings))]
+
+
 def chinthe_openings(text, nodes, clients, scrapers, backend_ports=(), routers=()):
-    """`rules` have protocol, port, source and destination. An empty source or destination means all."""
+    """`rules` and `forwarded` have protocol, port, source and destination. An empty source or destination means all."""
     config = tomllib.loads(str(text))
     nodes = normalize_sources(nodes or find_nodes(config["cluster"]))
     # The path checks come from the nodes.
@@ -91,7 +106,8 @@ def chinthe_openings(text, nodes, clients, scrapers, backend_ports=(), routers=(
     openings.add(("udp", BEACON_PORT, "", BEACON_GROUP))
     return {
         "has_nodes": bool(nodes),
-        "rules": [dict(zip(("protocol", "port", "source", "destination"), opening)) for opening in sorted(openings)],
+        "rules": name_fields(openings),
+        "forwarded": name_fields(find_forwarded(config, clients)),
     }
 
 

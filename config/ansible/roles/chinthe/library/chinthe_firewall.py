@@ -39,6 +39,10 @@ class Firewalld:
             rule += f'destination address="{destination}" '
         return rule + f'port port="{port}" protocol="{protocol}" accept'
 
+    def format_rules(self, openings):
+        # firewalld forwards every connection whose destination was translated.
+        return {self.format_rule(**rule) for rule in openings["rules"]}
+
     def add(self, rules):
         self.run(*("--add-rich-rule=" + rule for rule in rules))
 
@@ -63,13 +67,17 @@ class Ufw:
         origin = f"from {source} " if source else ""
         return f"allow {origin}to {destination or 'any'} port {port} proto {protocol}"
 
+    def format_rules(self, openings):
+        forwarded = {"route " + self.format_rule(**rule) for rule in openings["forwarded"]}
+        return forwarded | {self.format_rule(**rule) for rule in openings["rules"]}
+
     def add(self, rules):
         for rule in rules:
             run(self.module, "ufw", *rule.split(), "comment", "chinthe")
 
     def remove(self, rules):
         for rule in rules:
-            run(self.module, "ufw", "delete", *rule.split())
+            run(self.module, "ufw", *rule.replace("allow", "delete allow", 1).split())
 
 
 def find_firewalls(module):
@@ -97,7 +105,7 @@ def main():
     for firewall in find_firewalls(module):
         if not openings["has_nodes"]:
             module.fail_json(msg="The file doesn't have the addresses of the nodes. hint: set `chinthe_nodes`")
-        wanted = {firewall.format_rule(**rule) for rule in openings["rules"]}
+        wanted = firewall.format_rules(openings)
         missing, others = sorted(wanted - firewall.rules), sorted(firewall.own_rules - wanted)
         opened.update(missing)
         if missing and not module.check_mode:
