@@ -50,3 +50,15 @@
       retries: 60
       delay: 2
       when: not ansible_check_mode
+
+    # Patroni chooses it some seconds later. Only that replica can become the primary.
+    - name: Wait for the synchronous replica
+      ansible.builtin.uri:
+        url: http://{{ ansible_host }}:8008/cluster
+        use_proxy: false
+      register: cluster
+      until: "'sync_standby' in cluster.json.members | default([]) | map(attribute='role')"
+      retries: 60
+      delay: 2
+      run_once: true
+      when: not ansible_check_mode
