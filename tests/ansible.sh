@@ -57,7 +57,6 @@ use_rpm() {
 
 ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
     local name
-    for name in "${!init[@]}"; do [[ $name == web* ]] || destroy "$name"; done
     provision_web_servers
     boot_with_ssh ha1 192.168.56.21
     on ha1 sh -ec 'ufw allow 22/tcp; ufw allow 8081/tcp; ufw --force enable'
@@ -65,7 +64,6 @@ ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
     on ha2 systemctl start firewalld
     await on ha2 firewall-cmd --state
     use_rpm ha2
-    ip neighbour flush dev switch
     is_filtered ha1 192.168.56.21 80
     is_filtered ha2 192.168.56.22 80
 
