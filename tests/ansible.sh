@@ -7,6 +7,7 @@ ANSIBLE_TESTS=(
     ansible_sets_up_fresh_machines_behind_ufw_and_firewalld
     ansible_changes_nothing_in_a_second_run
     ansible_opens_the_tunnel_only_for_vips_that_need_it
+    ansible_opens_the_forward_chain_only_for_backends_of_the_kernel
     ansible_applies_a_changed_file_and_opens_its_ports
     ansible_leaves_no_file_that_is_invalid_or_refused
     ansible_stops_an_upgrade_at_the_first_node_that_fails
@@ -56,7 +57,6 @@ use_rpm() {
 
 ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
     local name
-    for name in "${!init[@]}"; do [[ $name == web* ]] || destroy "$name"; done
     provision_web_servers
     boot_with_ssh ha1 192.168.56.21
     on ha1 sh -ec 'ufw allow 22/tcp; ufw allow 8081/tcp; ufw --force enable'
@@ -64,7 +64,6 @@ ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
     on ha2 systemctl start firewalld
     await on ha2 firewall-cmd --state
     use_rpm ha2
-    ip neighbour flush dev switch
     is_filtered ha1 192.168.56.21 80
     is_filtered ha2 192.168.56.22 80
 
@@ -115,14 +114,31 @@ for option, expected in [('active = "all"', nodes), ('announce = "route"', nodes
 PYTHON
 }
 
+ansible_opens_the_forward_chain_only_for_backends_of_the_kernel() {
+    PYTHONPATH=config/ansible/roles/chinthe/filter_plugins /usr/bin/python3 -B - <<'PYTHON'
+from chinthe_openings import chinthe_openings
+
+for mode, expected in [("kernel", [("192.0.2.11", "8080")]), ("proxy", [])]:
+    text = f'[cluster]\nseeds = []\n[[service]]\nlisten = ["*:80"]\nforward = "{mode}"\n'
+    text += 'backend = [{ address = "192.0.2.11:8080" }, { address = "web.test:8080" }]\n'
+    rules = chinthe_openings(text, [], [], [])["forwarded"]
+    assert [(rule["destination"], rule["port"]) for rule in rules] == expected, rules
+PYTHON
+}
+
 ansible_applies_a_changed_file_and_opens_its_ports() {
     local address
     sed -i 's/"0.0.0.0:80"/&, "0.0.0.0:8081", "0.0.0.0:8082-8083"/; $a [admin]\nnode_port = 7781' "$CLUSTER/chinthe.toml"
+    printf '%s\n' '[all:vars]' 'chinthe_backend_ports=["2379-2380/tcp"]' 'chinthe_routers=["192.168.56.1"]' >"$WORK/ports.ini"
     run_playbook --check --diff
     grep -x '+node_port = 7781' "$WORK/ansible.log"
     has_file ha1 config/post.toml
     [[ $(on ha1 ufw show added) != *8082* ]]
-    run_playbook
+    run_playbook --inventory inventory.ini --inventory "$WORK/ports.ini"
+    on ha1 ufw show added | grep 'from 192.168.56.22 to any port 2379:2380 proto tcp'
+    on ha1 ufw show added | grep 'from 192.168.56.1 to any port 179 proto tcp'
+    on ha2 firewall-cmd --list-rich-rules | grep 'source address="192.168.56.21" port port="2379-2380" protocol="tcp"'
+    on ha2 firewall-cmd --list-rich-rules | grep 'source address="192.168.56.1" port port="3784" protocol="udp"'
     for address in 192.168.56.2{1,2}; do
         get $address:8081
         get $address:8083

@@ -1,6 +1,7 @@
 """The filter `chinthe_openings`: the packets that a firewall has to accept for a configuration of chinthe."""
 
 import ipaddress
+import re
 
 from ansible.errors import AnsibleFilterError
 
@@ -14,6 +15,8 @@ BEACON_PORT = "7781"
 BEACON_GROUP = "239.255.77.81"
 # The nodes pass packets of clients to each other through this port.
 TUNNEL_PORT = "7782"
+BGP_PORT = "179"
+BFD_PORT = "3784"
 
 
 def split_port(text):
@@ -56,15 +59,40 @@ def is_loopback(host):
     return network is not None and network.is_loopback
 
 
-def chinthe_openings(text, nodes, clients, scrapers):
-    """`rules` have protocol, port, source and destination. An empty source or destination means all."""
+def parse_backend_port(text):
+    """Protocol and port of `5432/tcp` or `2379-2380/tcp`."""
+    match = re.fullmatch(r"(\d+(?:-\d+)?)/(tcp|udp)", str(text))
+    if match is None:
+        raise AnsibleFilterError(f"`{text}` in `chinthe_backend_ports` is no port. hint: write `5432/tcp` or `2379-2380/tcp`")
+    return match[2], match[1]
+
+
+def find_forwarded(config, clients):
+    """The packets of `forward = "kernel"`. The forward chain sees them with the backend's address."""
+    for service in config.get("service", []):
+        if service.get("enabled", True) and service.get("forward") == "kernel":
+            for host, port in (split_port(backend["address"]) for backend in service.get("backend", [])):
+                if port and parse_network(host):
+                    for source in clients:
+                        if not source or (":" in source) == (":" in host):
+                            yield service.get("protocol", "tcp"), port, source, normalize_sources([host])[0]
+
+
+def name_fields(openings):
+    return [dict(zip(("protocol", "port", "source", "destination"), opening)) for opening in sorted(set(openings))]
+
+
+def chinthe_openings(text, nodes, clients, scrapers, backend_ports=(), routers=()):
+    """`rules` and `forwarded` have protocol, port, source and destination. An empty source or destination means all."""
     config = tomllib.loads(str(text))
     nodes = normalize_sources(nodes or find_nodes(config["cluster"]))
     # The path checks come from the nodes.
     clients = normalize_sources(clients) + nodes if clients else [""]
     scrapers = normalize_sources(scrapers) or [""]
+    routers = normalize_sources(routers)
 
-    ports = [("udp", PEER_PORT, nodes)]
+    ports = [("udp", PEER_PORT, nodes), ("tcp", BGP_PORT, routers), ("udp", BFD_PORT, routers)]
+    ports += [(*parse_backend_port(port), nodes) for port in backend_ports]
     if any(vip.get("active") == "all" or vip.get("announce") == "route" for vip in config.get("vip", [])):
         ports.append(("udp", TUNNEL_PORT, nodes))
     if "node_port" in config.get("admin", {}):
@@ -78,7 +106,8 @@ def chinthe_openings(text, nodes, clients, scrapers):
     openings.add(("udp", BEACON_PORT, "", BEACON_GROUP))
     return {
         "has_nodes": bool(nodes),
-        "rules": [dict(zip(("protocol", "port", "source", "destination"), opening)) for opening in sorted(openings)],
+        "rules": name_fields(openings),
+        "forwarded": name_fields(find_forwarded(config, clients)),
     }
 
 
