@@ -8,6 +8,7 @@ use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
 use super::super::words::bytes;
 use super::command::Command;
+use super::formats::Formats;
 use super::proxy::{CHECKS, Proxy};
 use super::request::Request;
 use super::rules::{self, CODES, Connect, OTHER_CHECK, Rule, codes_text, parse_address, send_step};
@@ -27,7 +28,7 @@ pub(super) type Timeouts = [Option<Duration>; 2];
 /// The parameter of a server that can't be carried over, with the reason.
 type Refusal = (&'static str, &'static str);
 
-/// What all servers of a section have in common.
+/// The health check of a server, before its parameters apply.
 #[derive(Debug, Clone)]
 pub(super) struct HealthCheck {
     /// Options of `service.check`.
@@ -47,8 +48,9 @@ impl HealthCheck {
         Self { options: Options::default(), connect, rules: Vec::new(), command: None, timeouts }
     }
 
-    /// Reads the lines of a section whose servers have health checks.
+    /// Reads the lines of a section for one of its servers.
     pub(super) fn read(
+        server: &Line,
         (back, lines): (&Proxy<'_>, &[&Line]),
         timeouts: Timeouts,
         surroundings: Surroundings<'_>,
@@ -71,12 +73,13 @@ impl HealthCheck {
         }
         let Some(option) = option else { return check };
         let arguments: Vec<&str> = option.after(2).collect();
+        let mut formats = Formats::new(back.name(), (server.word(0) == "server").then(|| server.word(1)));
         let outcome = match (name, &arguments[..]) {
             ("tcp-check", []) => rules.iter().try_for_each(|line| {
-                check.rules.extend(rules::read(line).map_err(|reason| (*line, reason))?);
+                check.rules.extend(rules::read(line, &mut formats).map_err(|reason| (*line, reason))?);
                 Ok(())
             }),
-            ("httpchk", _) => check.read_http(back, option, &rules),
+            ("httpchk", _) => check.read_http(back, option, &rules, &mut formats),
             ("external-check", []) => {
                 check.command = Command::read(back, lines, service, surroundings.host, report);
                 check.command.as_ref().map(drop).ok_or((option, "it has no `external-check command`"))
@@ -129,13 +132,14 @@ impl HealthCheck {
         back: &Proxy<'_>,
         option: &'s Line,
         lines: &[&'s Line],
+        formats: &mut Formats<'_>,
     ) -> Result<(), (&'s Line, &'static str)> {
         let mut rules = Vec::new();
         // The rules of a section replace the request of an inherited `option httpchk`, too.
         let mut is_inherited = !back.contains(option);
         let mut first_request = None;
         for line in lines {
-            let own = rules::read(line).map_err(|reason| (*line, reason))?;
+            let own = rules::read(line, formats).map_err(|reason| (*line, reason))?;
             if line.word(1) == "disable-on-404" {
                 self.options.set(key::SERVICE_CHECK_DRAIN_STATUS, 404);
             } else if !back.contains(line) {
@@ -145,8 +149,8 @@ impl HealthCheck {
             rules.extend(own);
         }
         let is_replaced = is_inherited && !rules.is_empty();
-        let of_option =
-            Request::of_option(&option.after(2).collect::<Vec<_>>()).map_err(|reason| (option, reason))?;
+        let of_option = Request::of_option(&option.after(2).collect::<Vec<_>>(), formats)
+            .map_err(|reason| (option, reason))?;
         let start = usize::from(matches!(rules.first(), Some(Rule::Connect(_))));
         let request = match (rules.get(start).cloned(), first_request) {
             (Some(Rule::Request(request)), Some(line)) => {

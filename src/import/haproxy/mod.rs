@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!   syntax ── sections ──> proxy (inherits from `defaults`) ──> service ──┬── bind, access
-//!                                                  keywords (tables) ─────┴── server ── health_check ── rules, command
+//!                                                  keywords (tables) ─────┴── server ── health_check ── rules, formats, command
 //! ```
 
 mod access;
 mod bind;
 mod command;
+mod formats;
 mod health_check;
 mod keywords;
 mod logs;

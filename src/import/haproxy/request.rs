@@ -1,6 +1,7 @@
 //! The request of an HTTP check: `option httpchk` and `http-check send`.
 
-use super::rules::{OTHER_CHECK, Words, without_format};
+use super::formats::Formats;
+use super::rules::{OTHER_CHECK, Words};
 
 /// The parts of a request that a line has named.
 #[derive(Debug, Clone, Default)]
@@ -15,7 +16,7 @@ pub(super) struct Request {
 impl Request {
     /// Reads the arguments of `option httpchk`: nothing, the path, or the method, the path, the version and the host. Old files
     /// have headers and a body after the version.
-    pub(super) fn of_option(arguments: &[&str]) -> Result<Self, &'static str> {
+    pub(super) fn of_option(arguments: &[&str], formats: &Formats<'_>) -> Result<Self, &'static str> {
         let mut request = Self::default();
         let (method, path, rest) = match arguments {
             [] => return Ok(request),
@@ -32,13 +33,15 @@ impl Request {
                 request.version = lines.next().map(|version| version.trim().to_owned());
                 for line in lines {
                     let (name, value) = line.split_once(':').ok_or(OTHER_CHECK)?;
-                    request.headers.push((name.to_owned(), without_format(value.trim())?));
+                    request.headers.push((name.to_owned(), formats.expand(value.trim())?));
                 }
                 request.body = Some(body.to_owned()).filter(|body| !body.is_empty());
             }
             [version, host @ ..] if host.len() < 2 => {
                 request.version = Some((*version).to_owned());
-                request.headers.extend(host.iter().map(|host| ("host".to_owned(), (*host).to_owned())));
+                if let [host] = host {
+                    request.headers.push(("host".to_owned(), formats.expand(host)?));
+                }
             }
             _ => return Err(OTHER_CHECK),
         }
@@ -46,18 +49,18 @@ impl Request {
     }
 
     /// Reads the arguments of `http-check send`.
-    pub(super) fn of_rule(mut words: Words<'_>) -> Result<Self, &'static str> {
+    pub(super) fn of_rule(mut words: Words<'_>, formats: &Formats<'_>) -> Result<Self, &'static str> {
         let mut request = Self::default();
         while let Some(word) = words.keyword()? {
             let value = words.value()?.to_owned();
             match word {
                 "meth" => request.method = Some(value),
                 "uri" => request.path = Some(value),
-                "uri-lf" => request.path = Some(without_format(&value)?),
+                "uri-lf" => request.path = Some(formats.expand(&value)?),
                 "ver" => request.version = Some(value),
-                "hdr" => request.headers.push((value, without_format(words.value()?)?)),
+                "hdr" => request.headers.push((value, formats.expand(words.value()?)?)),
                 "body" => request.body = Some(value),
-                "body-lf" => request.body = Some(without_format(&value)?),
+                "body-lf" => request.body = Some(formats.expand(&value)?),
                 _ => {}
             }
         }
@@ -78,7 +81,10 @@ impl Request {
     /// The text that haproxy sends.
     pub(super) fn text(&self) -> String {
         let method = self.method.as_deref().unwrap_or("OPTIONS");
-        let (path, body) = (self.path.as_deref().unwrap_or("/"), self.body.as_deref().unwrap_or_default());
+        let (path, body) = (
+            self.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/"),
+            self.body.as_deref().unwrap_or_default(),
+        );
         let is_old = self.version.as_deref().is_none_or(|version| version < "HTTP/1.1");
         let mut lines = vec![format!("{method} {path} HTTP/1.{}", u8::from(!is_old))];
         // The header is left out if it names what the version does anyway.

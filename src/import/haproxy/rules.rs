@@ -8,16 +8,16 @@ use super::super::patterns::{from_pcre, literal};
 use super::super::report::contains;
 use super::super::toml_text::{quoted, step, step_with};
 use super::super::words::bytes;
+use super::formats::Formats;
 use super::request::Request;
 use super::syntax::Line;
 
 pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the same";
-const NO_FORMAT: &str = "chinthe doesn't evaluate log formats";
 
 const CONNECT: &str = "default port addr send-proxy ssl sni alpn linger comment";
 
 /// The rules that are converted, each with the keywords that it can have. No other keyword is read.
-const RULES: [(&str, &str); 12] = [
+const RULES: [(&str, &str); 16] = [
     ("tcp-check connect", CONNECT),
     ("tcp-check send", "comment"),
     ("tcp-check send-lf", "comment"),
@@ -28,14 +28,18 @@ const RULES: [(&str, &str); 12] = [
         "! min-recv comment ok-status error-status tout-status on-success on-error status-code string rstring binary",
     ),
     ("tcp-check comment", ""),
+    ("tcp-check set-var", ""),
+    ("tcp-check unset-var", ""),
     ("http-check connect", CONNECT),
     ("http-check send", "meth uri uri-lf ver hdr body body-lf comment"),
     (
         "http-check expect",
         "! min-recv comment ok-status error-status tout-status on-success on-error status-code status rstatus string rstring \
-         hdr fhdr name value -m str beg end sub reg",
+         hdr fhdr name name-lf value value-lf -m str beg end sub reg",
     ),
     ("http-check comment", ""),
+    ("http-check set-var", ""),
+    ("http-check unset-var", ""),
     ("http-check disable-on-404", ""),
 ];
 
@@ -74,11 +78,6 @@ impl<'s> Words<'s> {
     }
 }
 
-/// The text of a log format that has no variable parts.
-pub(super) fn without_format(format: &str) -> Result<String, &'static str> {
-    if format.replace("%%", "").contains('%') { Err(NO_FORMAT) } else { Ok(format.replace("%%", "%")) }
-}
-
 /// A converted rule.
 #[derive(Debug, Clone)]
 pub(super) enum Rule {
@@ -107,19 +106,22 @@ pub(super) struct Connect {
 pub(super) const CODES: std::ops::Range<u16> = 100..1000;
 
 /// Converts one line. The error is the reason why chinthe can't carry it out.
-pub(super) fn read(line: &Line) -> Result<Vec<Rule>, &'static str> {
-    let name = format!("{} {}", line.word(0), line.word(1));
+pub(super) fn read(line: &Line, formats: &mut Formats<'_>) -> Result<Vec<Rule>, &'static str> {
+    let action = line.word(1).split('(').next().unwrap_or_default();
+    let name = format!("{} {action}", line.word(0));
     let (_, keywords) = RULES.iter().find(|(known, _)| *known == name).ok_or(OTHER_CHECK)?;
     let mut words = Words { rest: line.after(2).collect(), keywords };
     words.rest.reverse();
     let is_http = line.word(0) == "http-check";
-    let rules = match line.word(1) {
+    let rules = match action {
         "connect" => return Ok(vec![Rule::Connect(read_connect(words)?)]),
-        "send" if is_http => return Ok(vec![Rule::Request(Request::of_rule(words)?)]),
-        "expect" => return read_expect(words, is_http),
+        "send" if is_http => return Ok(vec![Rule::Request(Request::of_rule(words, formats)?)]),
+        "expect" => return read_expect(words, is_http, formats),
         "send" => vec![send_step(words.value()?)],
-        "send-lf" => vec![send_step(&without_format(words.value()?)?)],
-        "send-binary" | "send-binary-lf" => vec![step("send_hex", &without_format(words.value()?)?)],
+        "send-lf" => vec![send_step(&formats.expand(words.value()?)?)],
+        "send-binary" | "send-binary-lf" => vec![step("send_hex", &formats.expand(words.value()?)?)],
+        "set-var" => formats.assign(line.word(1), Some(words.value()?)).map(|()| Vec::new())?,
+        "unset-var" => formats.assign(line.word(1), None).map(|()| Vec::new())?,
         "comment" => words.value().map(|_| Vec::new())?,
         _ => Vec::new(),
     };
@@ -161,7 +163,11 @@ fn read_connect(mut words: Words<'_>) -> Result<Connect, &'static str> {
     Ok(connect)
 }
 
-fn read_expect(mut words: Words<'_>, is_http: bool) -> Result<Vec<Rule>, &'static str> {
+fn read_expect(
+    mut words: Words<'_>,
+    is_http: bool,
+    formats: &Formats<'_>,
+) -> Result<Vec<Rule>, &'static str> {
     let (mut is_negated, mut least, mut test) = (false, None, None);
     let mut cells = Vec::new();
     while let Some(word) = words.keyword()? {
@@ -179,7 +185,9 @@ fn read_expect(mut words: Words<'_>, is_http: bool) -> Result<Vec<Rule>, &'stati
                 _ = words.value()?;
             }
             _ if test.is_some() => return Err(OTHER_CHECK),
-            "hdr" | "fhdr" => test = Some((word, read_header(&mut words, word == "hdr", &mut cells)?)),
+            "hdr" | "fhdr" => {
+                test = Some((word, read_header(&mut words, word == "hdr", formats, &mut cells)?))
+            }
             _ => test = Some((word, words.value()?.to_owned())),
         }
     }
@@ -206,30 +214,33 @@ fn read_expect(mut words: Words<'_>, is_http: bool) -> Result<Vec<Rule>, &'stati
 }
 
 /// Reads `name [-m METHOD] NAME [value [-m METHOD] VALUE]`. Returns the expression for the name, and adds those for the value.
+/// `name-lf` and `value-lf` are followed by a format.
 fn read_header(
     words: &mut Words<'_>,
     is_list: bool,
+    formats: &Formats<'_>,
     cells: &mut Vec<String>,
 ) -> Result<String, &'static str> {
     // Returns the expression, and whether it has to be at the start and at the end.
-    let read = |words: &mut Words<'_>| {
+    let read = |words: &mut Words<'_>, keyword: &str| {
+        let is_format = words.take(&format!("{keyword}-lf"));
+        if !is_format && !words.take(keyword) {
+            return Ok(None);
+        }
         let method = if words.take("-m") { words.keyword()? } else { Some("str") };
         let text = words.value()?;
-        Ok(match method {
+        let text = &if is_format { formats.expand(text)? } else { text.to_owned() };
+        Ok(Some(match method {
             Some("str") => (literal(text), true, true),
             Some("beg") => (literal(text), true, false),
             Some("end") => (literal(text), false, true),
             Some("sub") => (literal(text), false, false),
             Some("reg") => (format!("(?:{})", from_pcre(text).ok_or(OTHER_CHECK)?), false, false),
             _ => return Err(OTHER_CHECK),
-        })
+        }))
     };
-    if !words.take("name") {
-        return Err(OTHER_CHECK);
-    }
-    let (name, starts, ends) = read(words)?;
-    if words.take("value") {
-        let (value, starts, ends) = read(words)?;
+    let (name, starts, ends) = read(words, "name")?.ok_or(OTHER_CHECK)?;
+    if let Some((value, starts, ends)) = read(words, "value")? {
         let value = [if starts { "^" } else { "" }, &value, if ends { "$" } else { "" }].concat();
         cells.push(format!("value = {}", quoted(&value)));
         cells.extend(is_list.then(|| "list = true".to_owned()));

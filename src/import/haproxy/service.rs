@@ -254,11 +254,13 @@ fn service(
         read_lines(back, &back_lines, &[BACK, BACK_CHECK, ANY], context, &mut service, report);
     }
     let parameters = || servers.iter().map(|(line, defaults)| (*line, server::parameters(line, defaults)));
-    let check = if parameters().any(|(_, parameters)| parameters.has("check")) {
-        HealthCheck::read((back, &back_lines), check_timeouts, surroundings, &mut service, report)
-    } else {
-        HealthCheck::plain(check_timeouts)
+    let read_check = |(line, own): (&Line, Parameters<'_>)| {
+        if !own.has("check") {
+            return HealthCheck::plain(check_timeouts);
+        }
+        HealthCheck::read(line, (back, &back_lines), check_timeouts, surroundings, &mut service, report)
     };
+    let checks: Vec<HealthCheck> = parameters().map(read_check).collect();
     if parameters().any(|(_, parameters)| parameters.has("on-marked-up")) {
         let backups = parameters().filter(|(_, own)| own.has("backup")).count();
         // In haproxy the parameter has no effect on a backup. The last backup replaces no other one.
@@ -307,8 +309,8 @@ fn service(
             service.name = format!("{}-{port}", service.name);
             service.listen.retain(|listener| listener.address.port() == port);
         }
-        for ((line, defaults), position) in servers.iter().zip(1..) {
-            server::read(line, defaults, (position, port), (&check, surroundings), &mut service, report);
+        for (((line, defaults), check), position) in servers.iter().zip(&checks).zip(1..) {
+            server::read(line, defaults, (position, port), (check, surroundings), &mut service, report);
         }
         service.share_checks();
         // An agent can set a limit, too.

@@ -1088,6 +1088,13 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server check-ssl verify none crt client.pem", "`crt`"),
         ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
         ("default-server observe layer4", "observe"),
+        ("option tcp-check\n tcp-check send-lf %[srv_name,upper]", "send-lf"),
+        ("option tcp-check\n tcp-check send-lf %[var(proc.a)]", "send-lf"),
+        ("option tcp-check\n tcp-check set-var(check.a,ifnotset) str(a)", "set-var"),
+        (
+            "option tcp-check\n tcp-check send-lf %[srv_name]\n server-template t 2 a.example:80 check",
+            "send-lf",
+        ),
         ("default-server init-addr libc,10.0.0.9", "init-addr"),
         ("default-server interface eth1", "interface"),
         ("server t 0.0.0.0:80", "0.0.0.0:80"),
@@ -1132,6 +1139,16 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
             [Severity::LeftOut, Severity::Decide].map(|severity| remarks(&imported, severity)).concat();
         assert!(reported.iter().any(|line| line.contains(named)), "{lines}: {reported:#?}");
     }
+}
+
+#[test]
+fn a_format_in_a_health_check_has_the_names_of_its_server() {
+    let servers = "server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
+    let with = |rules: &str| checks(&format!(" option tcp-check\n {rules}\n {servers}"));
+    let [a, b] = ["a", "b"].map(|name| with(&format!("tcp-check send web/{name}/x%")).remove(0));
+    let rules =
+        "tcp-check set-var(check.v) str(x)\n tcp-check send-lf %[be_name]/%[srv_name]/%[var(check.v)]%%";
+    assert_eq!(with(rules), [a, b]);
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn keywords() -> Outcome {
         let lines = || rows.iter().flat_map(|(text, ..)| text.split(" | "));
         let has_row = |keyword: &&String| {
             lines().any(|line| {
-                let mut words = line.split_whitespace();
+                let mut words = line.split([' ', '(']);
                 keyword.split(' ').all(|wanted| words.any(|word| word == wanted))
             })
         };
