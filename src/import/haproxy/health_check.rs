@@ -58,8 +58,10 @@ impl HealthCheck {
         report: &mut FileReport<'_>,
     ) -> Self {
         let mut check = Self::plain(timeouts);
-        let option =
-            lines.iter().copied().rfind(|line| line.word(0) == "option" && contains(CHECKS, line.word(1)));
+        let option = lines
+            .iter()
+            .copied()
+            .rfind(|line| matches!(line.word(0), "option" | "type") && contains(CHECKS, line.word(1)));
         let name = option.map_or("", |line| line.word(1));
         let rules = if name == "httpchk" { "http-check" } else { name };
         let is_rule = |line: &&Line| {
@@ -136,7 +138,8 @@ impl HealthCheck {
     ) -> Result<(), (&'s Line, &'static str)> {
         let mut rules = Vec::new();
         // The rules of a section replace the request of an inherited `option httpchk`, too.
-        let mut is_inherited = !back.contains(option);
+        // A `healthcheck` section, which has `type` in its place, inherits nothing.
+        let mut is_inherited = option.word(0) == "option" && !back.contains(option);
         let mut first_request = None;
         for line in lines {
             let own = rules::read(line, formats).map_err(|reason| (*line, reason))?;

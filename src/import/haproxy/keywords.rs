@@ -213,6 +213,9 @@ pub(super) const BACK_CHECK: &[Row] = &[
     (Check(Decide, OTHER_CHECK), "option/spop-check"),
 ];
 
+/// Lines of `healthcheck`, beside the rules in [`BACK_CHECK`].
+pub(super) const HEALTHCHECK: &[Row] = &[(Structure, "type")];
+
 /// Lines of all kinds of proxies.
 pub(super) const ANY: &[Row] = &[
     (Structure, "mode/tcp mode/http"),
@@ -349,7 +352,8 @@ pub(super) const BIND_WITH_VALUE: &str = "alpn backlog ca-file ca-ignore-err ca-
 
 /// Parameters of `server` and `default-server`.
 pub(super) const SERVER: &[Row] = &[
-    (Structure, "disabled"),
+    // `healthcheck` only chooses the lines of a check. haproxy 2.6, with which the tests compare checks, doesn't have it.
+    (Structure, "disabled healthcheck"),
     (Sets(set_server_limit), "maxconn"),
     (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, only(words))), "weight"),
     (Sets(|words, options| words.is_empty() && options.set(key::SERVICE_BACKEND_BACKUP, true)), "backup"),
@@ -425,7 +429,6 @@ pub(super) const SERVER_CHECK: &[Row] = &[
     (Reported(Note, "has an effect only with `observe`"), "on-error error-limit"),
     (Check(LeftOut, "the first health check decides"), "init-state"),
     (Check(Decide, "chinthe connects directly"), "check-via-socks4"),
-    (Check(Decide, OTHER_CHECK), "healthcheck"),
     (Check(LeftOut, "not supported in health checks"), "agent-* check-*"),
 ];
 

@@ -78,7 +78,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
         let header = &section.header;
         match header.word(0) {
             "global" => read_globals(section, &mut options, report),
-            "defaults" | "frontend" | "backend" | "listen" => {}
+            "defaults" | "frontend" | "backend" | "listen" | "healthcheck" => {}
             "resolvers" => {
                 report.note(header.number, format!("{}: chinthe uses the host's resolver", header.quote()));
             }

@@ -4,15 +4,15 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity};
+use super::super::report::{FileReport, Severity, contains};
 use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
 use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
-    ANY, BACK, BACK_CHECK, Context, FRONT, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
+    ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
 };
 use super::logs::is_log_server;
-use super::proxy::Proxy;
+use super::proxy::{CHECKS, Proxy};
 use super::server::{self, Parameters};
 use super::syntax::Line;
 use super::{Surroundings, access, bind, parse_duration};
@@ -258,7 +258,12 @@ fn service(
         if !own.has("check") {
             return HealthCheck::plain(check_timeouts);
         }
-        HealthCheck::read(line, (back, &back_lines), check_timeouts, surroundings, &mut service, report)
+        let mut lines = back_lines.clone();
+        if let Some(name) = own.value("healthcheck") {
+            lines.retain(|line| !line.word(0).ends_with("-check"));
+            lines.extend(read_named_check((line, name), back, (context, surroundings), &mut service, report));
+        }
+        HealthCheck::read(line, (back, &lines), check_timeouts, surroundings, &mut service, report)
     };
     let checks: Vec<HealthCheck> = parameters().map(read_check).collect();
     if parameters().any(|(_, parameters)| parameters.has("on-marked-up")) {
@@ -331,6 +336,24 @@ fn service(
         }
     }
     services
+}
+
+/// Returns the lines of the `healthcheck` section that `server` names, and reports those that are not converted.
+fn read_named_check<'s>(
+    (server, name): (&Line, &str),
+    back: &Proxy<'_>,
+    (context, surroundings): (Context, Surroundings<'s>),
+    service: &mut Service,
+    report: &mut FileReport<'_>,
+) -> Vec<&'s Line> {
+    let named = surroundings.lines("healthcheck").filter(|(header, _)| header.word(1) == name);
+    let lines: Vec<&Line> = named.map(|(_, line)| line).collect();
+    if !lines.iter().any(|line| line.word(0) == "type" && contains(CHECKS, line.word(1))) {
+        let reason = "there is no such section with a known `type`";
+        service.remark(server.number, Severity::Decide, &format!("`healthcheck {name}`"), reason, report);
+    }
+    read_lines(back, &lines, &[HEALTHCHECK, BACK_CHECK], context, service, report);
+    lines
 }
 
 /// Whether haproxy can't change the weights of a section's servers while it runs.

@@ -1088,6 +1088,11 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server check-ssl verify none crt client.pem", "`crt`"),
         ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
         ("default-server observe layer4", "observe"),
+        ("default-server healthcheck h", "`healthcheck h`"),
+        (
+            "SERVER healthcheck h\nhealthcheck h\n type httpchk\n http-check send-state\nbackend unused",
+            "send-state",
+        ),
         ("option tcp-check\n tcp-check send-lf %[srv_name,upper]", "send-lf"),
         ("option tcp-check\n tcp-check send-lf %[var(proc.a)]", "send-lf"),
         ("option tcp-check\n tcp-check set-var(check.a,ifnotset) str(a)", "set-var"),
@@ -1149,6 +1154,21 @@ fn a_format_in_a_health_check_has_the_names_of_its_server() {
     let rules =
         "tcp-check set-var(check.v) str(x)\n tcp-check send-lf %[be_name]/%[srv_name]/%[var(check.v)]%%";
     assert_eq!(with(rules), [a, b]);
+}
+
+#[test]
+fn a_healthcheck_section_replaces_the_check_of_a_backend_for_its_servers() {
+    let rules = "httpchk GET /a HTTP/1.1 %[srv_name]\n http-check expect status 204";
+    let text = format!(
+        "healthcheck h\n type {rules}\nlisten web\n bind *:80\n option tcp-check\n tcp-check send b\n http-check expect string c\n \
+         server a 10.0.0.3:80 check healthcheck h\n server b 10.0.0.4:80 check"
+    );
+    let imported = import_texts("", &text).expect("the file has a service");
+    assert!(imported.is_complete(), "{:?}", imported.report);
+    let found: Vec<_> = only_service(&imported).backends.into_iter().map(|backend| backend.check).collect();
+    let expected = [rules, "tcp-check\n tcp-check send b"]
+        .map(|lines| checks(&format!(" option {lines}\n server a 10.0.0.3:80 check")).remove(0));
+    assert_eq!(found, expected);
 }
 
 #[test]
