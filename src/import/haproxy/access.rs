@@ -26,6 +26,7 @@ pub(super) fn read<'s>(
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) -> Vec<&'s Line> {
+    let lines = &reachable(lines, report)[..];
     let rules = |phase: &'static str, actions: &'static [&str]| {
         lines.iter().copied().filter(move |line| {
             line.word(0) == "tcp-request" && line.word(1) == phase && actions.contains(&line.word(2))
@@ -73,6 +74,24 @@ pub(super) fn read<'s>(
         }
     }
     lines.iter().copied().filter(|line| converted.iter().all(|rule| rule.number != line.number)).collect()
+}
+
+/// The lines without the rules that follow an unconditional `accept` of their phase.
+fn reachable<'s>(lines: &[&'s Line], report: &mut FileReport<'_>) -> Vec<&'s Line> {
+    let mut ended = Vec::new();
+    let mut lines = lines.to_vec();
+    lines.retain(|&line| {
+        let phase = (line.word(0), line.word(1));
+        if ended.contains(&phase) {
+            report.note(line.number, format!("{}: has no effect below `accept`", line.quote()));
+            return false;
+        }
+        if matches!(phase.0, "tcp-request" | "tcp-response") && line.after(2).eq(["accept"]) {
+            ended.push(phase);
+        }
+        true
+    });
+    lines
 }
 
 /// Sets a list of networks, unless another rule has set the option: the second list must not replace the first one.

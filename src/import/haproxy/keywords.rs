@@ -233,7 +233,8 @@ pub(super) const ANY: &[Row] = &[
     (Protects(|words, _| words.is_empty()), "tcp-request/connection/accept tcp-request/session/accept"),
     (
         Reported(Note, "has an effect only through the lines that use it"),
-        "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc*",
+        "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc* \
+         tcp-request/connection/set-var* tcp-request/session/set-var* tcp-request/content/set-var* tcp-response/content/set-var*",
     ),
     (Reported(Decide, NO_ROUTING), "tcp-request tcp-response filter"),
     (Reported(Note, KEEPALIVE), "option/tcpka"),

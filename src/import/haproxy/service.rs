@@ -198,7 +198,11 @@ fn service(
 ) -> Vec<Service> {
     let back = route.back;
     let is_one = std::ptr::eq(front, back);
-    let back_lines = if is_one { front_lines.to_vec() } else { back.lines(report) };
+    let mut back_lines = if is_one { front_lines.to_vec() } else { back.lines(report) };
+    // These rules of a `listen` section concern only the clients of its own addresses.
+    back_lines.retain(|line| {
+        is_one || !matches!((line.word(0), line.word(1)), ("tcp-request", "connection" | "session"))
+    });
     let mut service = common.clone();
     if !is_one {
         service.origin = format!("{}, {}", front.title(), back.title());

@@ -1172,6 +1172,22 @@ fn a_healthcheck_section_replaces_the_check_of_a_backend_for_its_servers() {
 }
 
 #[test]
+fn rules_that_haproxy_never_reaches_have_no_effect() {
+    let imported = listen(
+        " tcp-request session set-var(sess.a) src\n tcp-request session accept\n tcp-request session reject\n server s 10.0.0.3:80",
+    );
+    assert!(imported.is_complete() && only_service(&imported).allow.is_empty(), "{:?}", imported.report);
+    // Only rules about the content apply to the clients of another frontend.
+    let imported = listen(
+        " tcp-request connection expect-proxy layer4\n tcp-request session reject if { src 10.0.0.1 }\n server s 10.0.0.3:80\n\
+         frontend other\n bind *:81\n default_backend web",
+    );
+    let has_rules = |service: &Service| (!service.accept_proxy.is_empty(), !service.deny.is_empty());
+    let found: Vec<_> = config(&imported).services.iter().map(has_rules).collect();
+    assert_eq!(found, [(true, true), (false, false)]);
+}
+
+#[test]
 fn a_default_backend_replaces_the_servers_of_its_section() {
     let imported =
         listen(" default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80");
