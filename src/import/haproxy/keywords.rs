@@ -247,6 +247,8 @@ pub(super) const ANY: &[Row] = &[
         ),
         "option/tcplog",
     ),
+    // In TCP mode, haproxy reads it as `option tcplog`.
+    (Logs(|_, options| options.set_text(key::SERVICE_LOG, "tcplog"), HAPROXYS_LOGS), "option/httplog"),
     (Logs(set_log_server, HAPROXYS_LOGS), "log"),
     (
         LogLines,
@@ -255,7 +257,7 @@ pub(super) const ANY: &[Row] = &[
     (Reported(LeftOut, "chinthe ends connections in an orderly way, not with a reset"), "option/nolinger"),
     (
         Reported(Note, HAPROXYS_LOGS),
-        "option/httplog option/dontlognull option/log-separate-errors \
+        "option/dontlognull option/log-separate-errors \
          option/httpslog option/log-health-checks option/http-no-delay",
     ),
     (

@@ -257,6 +257,13 @@ fn service(
         read_lines(front, front_lines, &[FRONT, ANY], context, &mut service, report);
         read_lines(back, &back_lines, &[BACK, BACK_CHECK, ANY], context, &mut service, report);
     }
+    if has_log_server && service.options.get(key::SERVICE_LOG).is_none() {
+        service.options.set_text(key::SERVICE_LOG, "connections");
+        report.note(
+            service.line,
+            format!("{}: the log server gets each connection in chinthe's format", service.origin),
+        );
+    }
     let parameters = || servers.iter().map(|(line, defaults)| (*line, server::parameters(line, defaults)));
     let read_check = |(line, own): (&Line, Parameters<'_>)| {
         if !own.has("check") {

@@ -1188,6 +1188,16 @@ fn rules_that_haproxy_never_reaches_have_no_effect() {
 }
 
 #[test]
+fn a_log_server_gets_the_connections_with_every_format() {
+    for (line, expected) in
+        [("", "connections"), ("log-format %ci", "connections"), ("option httplog", "tcplog")]
+    {
+        let imported = listen(&format!(" log 10.0.0.8 local0\n {line}\n server s 10.0.0.3:80"));
+        assert!(imported.toml.contains(&format!("\nlog = \"{expected}\"")), "{line}: {}", imported.toml);
+    }
+}
+
+#[test]
 fn a_default_backend_replaces_the_servers_of_its_section() {
     let imported =
         listen(" default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80");
