@@ -78,15 +78,31 @@ impl Request {
         }
     }
 
+    /// The path. In a whole URL, haproxy replaces the host by the `Host` header.
+    fn target(&self) -> String {
+        let path = self.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
+        let host =
+            self.headers.iter().rfind(|(name, value)| name.eq_ignore_ascii_case("host") && !value.is_empty());
+        match (path.split_once("://"), host) {
+            (Some((scheme, rest)), Some((_, host))) if !scheme.contains('/') => {
+                format!("{scheme}://{host}{}", rest.find('/').map_or("", |start| &rest[start..]))
+            }
+            _ => path.to_owned(),
+        }
+    }
+
     /// The text that haproxy sends.
     pub(super) fn text(&self) -> String {
         let method = self.method.as_deref().unwrap_or("OPTIONS");
-        let (path, body) = (
-            self.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/"),
-            self.body.as_deref().unwrap_or_default(),
-        );
-        let is_old = self.version.as_deref().is_none_or(|version| version < "HTTP/1.1");
-        let mut lines = vec![format!("{method} {path} HTTP/1.{}", u8::from(!is_old))];
+        let body = self.body.as_deref().unwrap_or_default();
+        // haproxy reads only these places of a version. It sends every other version as it is.
+        let written = self.version.as_deref().unwrap_or("HTTP/1.0");
+        let (version, is_old) = match written.as_bytes() {
+            [_, _, _, _, _, major, _, minor] if (*major, *minor) >= (b'1', b'1') => ("HTTP/1.1", false),
+            [_, _, _, _, _, b'2'] => ("HTTP/1.1", true),
+            _ => (written, true),
+        };
+        let mut lines = vec![format!("{method} {} {version}", self.target())];
         // The header is left out if it names what the version does anyway.
         let usual_connection = if is_old { "close" } else { "keep-alive" };
         for (name, value) in self.headers.iter().filter(|(_, value)| !value.is_empty()) {

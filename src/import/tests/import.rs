@@ -1198,6 +1198,19 @@ fn a_log_server_gets_the_connections_with_every_format() {
 }
 
 #[test]
+fn an_http_check_has_the_request_line_of_haproxy() {
+    for (arguments, expected) in [
+        ("/ http/1.0", r"GET / http/1.0\r\n\r\n"),
+        (r"/ HTTP/1.1\nHost:\ a", r"GET / HTTP/1.1\nHost: a\r\n\r\n"),
+        (r"http://a/b HTTP/1.0\r\nHost:\ c", r"GET http://c/b HTTP/1.0\r\nhost: c\r\n\r\n"),
+    ] {
+        let found = checks(&format!(" option httpchk GET {arguments}\n server s 10.0.0.3:80 check"));
+        let expected = check_of(&format!("type = 'http', request = \"{expected}\", strict = true"));
+        assert_eq!(found[0].kind, expected.kind, "{arguments}");
+    }
+}
+
+#[test]
 fn a_default_backend_replaces_the_servers_of_its_section() {
     let imported =
         listen(" default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80");
