@@ -49,7 +49,7 @@ pub(super) enum Escapes {
     None,
     /// The next character loses its special meaning.
     Literal,
-    /// A backslash escapes spaces, quotes and `#`. `\r`, `\n`, `\t` and `\x0a` are control characters. Other backslashes stay.
+    /// A backslash escapes spaces, quotes and `#`, and `$` in double quotes. `\r`, `\n`, `\t` and `\x0a` are control characters. Other backslashes stay.
     Haproxy,
 }
 
@@ -97,6 +97,9 @@ fn read_quoted(rest: &mut Peekable<Chars<'_>>, text: &mut String, quote: char, f
     while let Some(c) = rest.next() {
         match c {
             _ if c == quote => return,
+            '\\' if quote == '"' && format.escapes != Escapes::None && rest.next_if_eq(&'$').is_some() => {
+                text.push('$')
+            }
             '\\' if quote == '"' && format.escapes != Escapes::None => {
                 read_escaped(rest, text, format.escapes);
             }
@@ -142,7 +145,7 @@ fn read_escaped(rest: &mut Peekable<Chars<'_>>, text: &mut String, escapes: Esca
                 _ => text.push_str("\\x"),
             }
         }
-        ' ' | '\t' | '\\' | '#' | '"' | '\'' | '$' => text.push(c),
+        ' ' | '\t' | '\\' | '#' | '"' | '\'' => text.push(c),
         _ => text.extend(['\\', c]),
     }
 }

@@ -1211,6 +1211,13 @@ fn an_http_check_has_the_request_line_of_haproxy() {
 }
 
 #[test]
+fn a_backslash_escapes_a_dollar_sign_only_in_double_quotes() {
+    let send =
+        |text| checks(&format!(" option tcp-check\n tcp-check send {text}\n server s 10.0.0.3:80 check"));
+    assert_eq!([send(r"a\$"), send(r#""a\$""#)], [send(r"'a\$'"), send("a$")]);
+}
+
+#[test]
 fn a_default_backend_replaces_the_servers_of_its_section() {
     let imported =
         listen(" default_backend new\n server old 10.0.0.3:80\nbackend new\n server new 10.0.0.4:80");
