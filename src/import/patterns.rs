@@ -27,6 +27,8 @@ pub(super) fn from_pcre(text: &str) -> Option<String> {
             '\\' => match take_char(&mut rest)? {
                 // These are the edges of a word in chinthe's syntax.
                 c @ ('<' | '>') => out.push(c),
+                // All vertical spaces in PCRE, and only one of them in chinthe's syntax.
+                'v' => return None,
                 c => {
                     needs_bytes |= c.is_ascii_alphabetic() && !"rnt".contains(c);
                     out.extend(['\\', c]);

@@ -73,6 +73,15 @@ impl HealthCheck {
         for line in unused {
             report.note(line.number, format!("{}: {UNUSED}", line.quote()));
         }
+        let changes_headers = |line: &&&Line| {
+            line.word(0) == "http-send-name-header" || line.word(1) == "h1-case-adjust-bogus-server"
+        };
+        for line in lines.iter().filter(changes_headers).filter(|_| name == "httpchk") {
+            report.left_out(
+                line.number,
+                format!("{}: change the headers in `request` of the check", line.quote()),
+            );
+        }
         let Some(option) = option else { return check };
         let arguments: Vec<&str> = option.after(2).collect();
         let mut formats = Formats::new(back.name(), (server.word(0) == "server").then(|| server.word(1)));

@@ -129,6 +129,8 @@ const DAEMONS_LOG: &str = "chinthe logs to standard error; `log.syslog` is for c
 const RETRIES: &str = "not needed; after a failed connect chinthe always tries the next backend";
 const TERMINATION: &str = "chinthe doesn't decrypt TLS. Either the servers do it: send clients to a port where they speak TLS, which passes through unchanged. Or a TLS server does it: put it between chinthe and the servers, as the backend";
 const ONLY_WITH_TLS: &str = "only concerns TLS";
+pub(super) const OWN_ALGORITHMS: &str =
+    "health checks offer TLS 1.2 and 1.3 with chinthe's own choice of algorithms";
 const NOT_NEEDED: &str = "not needed";
 
 /// Lines of `frontend`.
@@ -425,7 +427,7 @@ pub(super) const SERVER_CHECK: &[Row] = &[
          agent-send",
     ),
     (
-        Tls("health checks offer TLS 1.2 and 1.3 with chinthe's own choice of algorithms"),
+        Tls(OWN_ALGORITHMS),
         "alpn ciphers ciphersuites client-sigalgs curves force-* no-tlsv12 no-tlsv13 npn sigalgs ssl-max-ver ssl-min-ver",
     ),
     (Check(LeftOut, "after a failed connection of a client, chinthe checks the backend at once"), "observe"),

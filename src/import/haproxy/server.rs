@@ -8,7 +8,9 @@ use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
 use super::health_check::HealthCheck;
-use super::keywords::{Context, Keyword, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE, UNKNOWN};
+use super::keywords::{
+    Context, Keyword, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE, UNKNOWN,
+};
 use super::syntax::Line;
 use chinthe_config::options as key;
 
@@ -179,6 +181,12 @@ pub(super) fn read(
             line.number,
             format!("{owner}: haproxy's `verify` checks its certificate, and chinthe doesn't"),
         );
+    }
+    for (_, line) in surroundings
+        .lines("global")
+        .filter(|(_, line)| is_encrypted && line.word(0).starts_with("ssl-default-server-"))
+    {
+        report.left_out(line.number, format!("{}: {OWN_ALGORITHMS}", line.quote()));
     }
     if line.word(0) == "server-template" {
         let (severity, text) = if is_name {

@@ -70,6 +70,9 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> V
         if line.words.iter().any(|word| word.has_typographic_quotes) {
             report.repaired(line.number, format!("{}: replaced the typographic quotes", line.quote()));
         }
+        if line.word(0) == ".if" {
+            report.left_out(line.number, format!("{}: the lines of all its branches are read", line.quote()));
+        }
         if contains(SECTIONS, line.word(0)) {
             sections.push(Section { header: line, lines: Vec::new() });
         } else if let Some(section) = sections.last_mut() {

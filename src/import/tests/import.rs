@@ -1088,6 +1088,17 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server check-ssl verify none crt client.pem", "`crt`"),
         ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
         ("default-server observe layer4", "observe"),
+        ("option httpchk\n http-send-name-header a", "http-send-name-header"),
+        ("option httpchk\n option h1-case-adjust-bogus-server", "h1-case-adjust"),
+        (
+            "SERVER check-ssl verify none\nglobal\n ssl-default-server-ciphers a\nbackend unused",
+            "ssl-default-server",
+        ),
+        ("option tcp-check\n tcp-check expect rstring a\\vb", "rstring"),
+        (
+            "SERVER\nbackend unused\n.if 0\nlisten second\n bind *:81\n SERVER\nbackend last\n.endif",
+            "`.if 0`",
+        ),
         ("default-server healthcheck h", "`healthcheck h`"),
         (
             "SERVER healthcheck h\nhealthcheck h\n type httpchk\n http-check send-state\nbackend unused",
