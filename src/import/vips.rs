@@ -186,6 +186,13 @@ impl<'a> VipMerger<'a> {
                 self.report.for_file(index).repaired(tracked.line, text);
                 continue;
             };
+            if script.line > tracked.line && !matches!(script.watched, Some(("interface", _))) {
+                let text = format!(
+                    "`{}`: now counts; keepalived ignores it, because it is defined below",
+                    tracked.name
+                );
+                self.report.for_file(index).left_out(tracked.line, text);
+            }
             let weight = tracked.weight.unwrap_or(script.weight);
             let targets = if self.needs_haproxy(script) && !self.services.is_empty() {
                 self.replace_by_services(index, script)

@@ -189,7 +189,15 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             for address in statement.children() {
                 read_addresses(&mut draft.addresses, address, report);
                 if statement.keyword() == "virtual_ipaddress" {
-                    instance.advertised.extend(parse_host(without_prefix(address.keyword())));
+                    let host = parse_host(without_prefix(address.keyword()));
+                    if host
+                        .zip(instance.advertised.first())
+                        .is_some_and(|(host, first)| host.is_ipv4() != first.is_ipv4())
+                    {
+                        let reason = "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
+                        report.left_out(address.line, format!("`{}`: {reason}", address.keyword()));
+                    }
+                    instance.advertised.extend(host);
                 }
             }
         }
@@ -264,6 +272,11 @@ fn read_addresses(
     while let Some(word) = words.next() {
         match word {
             _ if parse_host(without_prefix(word)).is_some() => {
+                if latest.is_some() {
+                    let reason =
+                        "now is an address of the VIP; keepalived reads only the first one of a line";
+                    report.left_out(line, format!("`{word}`: {reason}"));
+                }
                 latest = add_address(addresses, word, line, report);
             }
             "dev" => match (words.next().filter(|device| is_interface(device)), latest) {

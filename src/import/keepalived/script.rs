@@ -81,6 +81,10 @@ pub(super) fn read_notify(
         report.left_out(line, format!("{quoted}: it needs root, but commands run as the daemon's user"));
         return None;
     }
+    if statement.words.iter().skip(2).any(|word| word.text != "root") {
+        let reason = "now always runs, as the daemon's user; keepalived reads the words after the command as user and group, and runs nothing if they don't exist";
+        report.left_out(line, format!("{quoted}: {reason}"));
+    }
     report.note(line, format!("{quoted}: runs as the daemon's user; make sure that it works without root"));
     Some((statement.keyword().to_owned(), command))
 }
@@ -163,6 +167,9 @@ pub(super) fn read_reported_command(statement: &Statement, report: &mut FileRepo
     let (command, is_in_shell) = read_command(&statement.words[1..]);
     if is_in_shell {
         report.left_out(statement.line, format!("{}: {IN_SHELL}", quote(&statement.words)));
+    } else if statement.words.len() > 2 {
+        let reason = "the command now gets its arguments; keepalived ignores those outside its quotes";
+        report.left_out(statement.line, format!("{}: {reason}", quote(&statement.words)));
     }
     command
 }

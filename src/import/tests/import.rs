@@ -1307,6 +1307,21 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
 }
 
 #[test]
+fn what_keepalived_ignores_is_reported() {
+    for (lines, named) in [
+        ("track_script {\n c\n}\n}\nvrrp_script c {\n script /a", "is defined below"),
+        ("}\nvrrp_script c {\n script /a b", "outside its quotes"),
+        ("notify_master /a master", "user and group"),
+        ("virtual_ipaddress {\n 10.0.0.2 10.0.0.3\n}", "`10.0.0.3`"),
+        ("virtual_ipaddress {\n fd00::2\n}", "`fd00::2`"),
+    ] {
+        let text = format!("vrrp_instance v {{\n virtual_ipaddress {{\n 10.0.0.1\n}}\n{lines}\n}}");
+        let reported = remarks(&import_texts(&text, "").expect("it has a VIP"), Severity::LeftOut);
+        assert!(matches!(&reported[..], [line] if line.contains(named)), "{lines}: {reported:#?}");
+    }
+}
+
+#[test]
 fn a_pattern_of_pkill_stays_a_pattern() {
     let pgrep = |name: &str| CheckKind::Command(vec!["pgrep".into(), "-x".into(), name.into()]);
     for (arguments, expected) in [
