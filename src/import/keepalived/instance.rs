@@ -148,9 +148,9 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             Some(priority) => instance.priority = priority,
             None => report.left_out(line, format!("{quoted}: a priority is a number from 1 to 255")),
         },
-        "nopreempt" => instance.preempt = false,
+        keyword @ ("preempt" | "nopreempt") => instance.preempt = keyword == "preempt",
         // The routes are read when the addresses are known.
-        "preempt" | "virtual_routes" => {}
+        "virtual_routes" => {}
         "preempt_delay" => match parse_seconds(argument) {
             // chinthe's longest delay.
             Some(delay) => instance.preempt_delay = Some(delay.min(Duration::from_secs(3600))),
@@ -200,6 +200,9 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
                     instance.advertised.extend(host);
                 }
             }
+        }
+        keyword if instance.notify.contains_key(keyword) => {
+            report.repaired(line, format!("removed {quoted}: keepalived uses only the first such line"));
         }
         keyword if script::NOTIFY.contains(&keyword) => {
             instance.notify.extend(script::read_notify(statement, report));

@@ -1322,6 +1322,13 @@ fn what_keepalived_ignores_is_reported() {
 }
 
 #[test]
+fn of_repeated_lines_the_one_counts_that_keepalived_uses() {
+    let text = "vrrp_instance v {\n nopreempt\n preempt\n notify_master /first\n notify_master /second\n virtual_ipaddress {\n 10.0.0.1\n}\n}";
+    let toml = import_texts(text, "").expect("it has a VIP").toml;
+    assert!(toml.contains("\nnotify_master = [\"/first\"]") && !toml.contains("\npreempt ="), "{toml}");
+}
+
+#[test]
 fn a_pattern_of_pkill_stays_a_pattern() {
     let pgrep = |name: &str| CheckKind::Command(vec!["pgrep".into(), "-x".into(), name.into()]);
     for (arguments, expected) in [
