@@ -273,10 +273,13 @@ impl HealthCheck {
         let parameters = &server.parameters;
         let connections = self.connections(parameters)?;
         let (first, encrypted) = (&connections[0], connections.iter().find(|connect| connect.tls));
+        let other_address = |connect: &Connect| {
+            connect.address.filter(|address| server.host.trim_matches(['[', ']']).parse() != Ok(*address))
+        };
         let is_alike = |other: &Connect| {
             let has_same_names =
                 |tls: &Connect| (&tls.server_name, &tls.alpn) == (&other.server_name, &other.alpn);
-            (other.address, other.has_header) == (first.address, first.has_header)
+            (other_address(other), other.has_header) == (other_address(first), first.has_header)
                 && (!other.tls || encrypted.is_some_and(has_same_names))
         };
         if !connections.iter().all(is_alike) {
@@ -299,8 +302,7 @@ impl HealthCheck {
             Rule::Step(step) => Some(step.clone()),
         });
         let port = first.port.filter(|port| *port != server.port || server.is_record);
-        let address =
-            first.address.map(|address| address.to_string()).filter(|address| *address != server.host);
+        let address = other_address(first).map(|address| address.to_string());
         let is_like_clients = port.is_none() && address.is_none();
         let header = match (first.has_header, parameters.has("send-proxy-v2")) {
             (true, true) => Some("v2"),

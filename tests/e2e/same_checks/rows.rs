@@ -204,6 +204,8 @@ pub(super) const HAPROXY: &[Row] = &[
     ("option tcp-check | tcp-check connect | tcp-check send a | server check send-proxy check-ssl verify none port PORT2", acts![Read], Up),
     ("option tcp-check | tcp-check connect default linger comment c | tcp-check send a | server check send-proxy", acts![Read], Up),
     ("option tcp-check | tcp-check connect addr ADDRESS2 send-proxy | tcp-check send a", acts![Read], Up),
+    ("option tcp-check | tcp-check connect | tcp-check expect string a | tcp-check connect addr 192.168.56.11 port PORT2 | tcp-check expect string b",
+        Some(&[&[Send(b"a")], &[Send(b"b")]]), Up),
     ("option tcp-check | tcp-check connect | tcp-check expect string a | tcp-check connect port PORT2 ssl sni a.example alpn other,x | tcp-check expect string b | server check verify none",
         Some(&[&[Send(b"a")], &[Tls, Send(b"b")]]), Up),
     ("option tcp-check | tcp-check connect | tcp-check connect port 9", LISTENS, Down),
