@@ -273,10 +273,11 @@ pub(super) fn codes_text(codes: &[u16]) -> String {
     ranges.collect::<Vec<_>>().join(",")
 }
 
-/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary.
+/// The step that sends `text`: as hexadecimal bytes if escapes such as `\xff` have made it binary, or if it is blank.
+/// An option can't be a blank text.
 pub(super) fn send_step(text: &str) -> String {
     let bytes = bytes(text);
-    if bytes == text.as_bytes() {
+    if bytes == text.as_bytes() && !text.trim().is_empty() {
         return step("send", text);
     }
     step("send_hex", &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" "))

@@ -186,6 +186,7 @@ pub(super) const HAPROXY: &[Row] = &[
     (r"option tcp-check | tcp-check comment c | tcp-check send é\xff\r\n comment c | tcp-check expect string \xfe+", answers![Send(b"a\xfe+")], Up),
     ("option tcp-check | tcp-check send-binary 00Ff comment c | tcp-check expect binary 0aFE", answers![Send(b"a\n\xfe")], Up),
     ("option tcp-check | tcp-check send-lf 1%% comment c | tcp-check send-binary-lf 00 comment c | tcp-check expect string a", answers![Send(b"a")], Up),
+    (r"option tcp-check | tcp-check send a\r\n | tcp-check send \r\n | tcp-check expect string b", answers![Pause, Send(b"b")], Up),
     (r#"option tcp-check | tcp-check send "\$" | tcp-check expect rstring a\$"#, answers![Send(b"a$b")], Up),
     ("option tcp-check | tcp-check set-var(check.a) srv_name | tcp-check unset-var(check.b) | tcp-check send-lf %[var(check.a)]-%[var(check.b)]", acts![Read], Up),
     (r#"option tcp-check | tcp-check send "${CHINTHE_UNSET-a}" | tcp-check expect rstring ^b.c$"#, answers![Send(b"b"), Pause, Send(b"\xffc\n")], Up),
