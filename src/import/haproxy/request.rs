@@ -45,7 +45,7 @@ impl Request {
             }
             _ => return Err(OTHER_CHECK),
         }
-        Ok(request)
+        request.unless_rewritten()
     }
 
     /// Reads the arguments of `http-check send`.
@@ -64,7 +64,18 @@ impl Request {
                 _ => {}
             }
         }
-        Ok(request)
+        request.unless_rewritten()
+    }
+
+    /// Refuses the headers that haproxy rewrites in other ways than [`text`](Self::text) does.
+    fn unless_rewritten(self) -> Result<Self, &'static str> {
+        let values = |wanted| self.headers.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted));
+        let is_usual =
+            |value: &str| matches!(&*value.to_ascii_lowercase(), "close" | "keep-alive" | "upgrade");
+        let is_rewritten = values("te").next().is_some()
+            || values("connection").any(|(_, value)| !is_usual(value))
+            || ["connection", "content-length"].into_iter().any(|name| values(name).count() > 1);
+        if is_rewritten { Err(OTHER_CHECK) } else { Ok(self) }
     }
 
     /// This request, with the parts that it doesn't name from an earlier line.

@@ -240,6 +240,10 @@ fn read_header(
         }))
     };
     let (name, starts, ends) = read(words, "name")?.ok_or(OTHER_CHECK)?;
+    // haproxy rewrites this header of the answer before it looks at it.
+    if name.eq_ignore_ascii_case("connection") {
+        return Err(OTHER_CHECK);
+    }
     if let Some((value, starts, ends)) = read(words, "value")? {
         let value = [if starts { "^" } else { "" }, &value, if ends { "$" } else { "" }].concat();
         cells.push(format!("value = {}", quoted(&value)));

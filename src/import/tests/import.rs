@@ -1088,6 +1088,9 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server check-ssl verify none crt client.pem", "`crt`"),
         ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
         ("default-server observe layer4", "observe"),
+        ("option httpchk\n http-check send hdr TE gzip", "hdr TE"),
+        ("option httpchk\n http-check send hdr Connection close,x", "hdr Connection"),
+        ("option httpchk\n http-check expect hdr name Connection", "expect hdr"),
         ("option httpchk\n http-send-name-header a", "http-send-name-header"),
         ("option httpchk\n option h1-case-adjust-bogus-server", "h1-case-adjust"),
         (
