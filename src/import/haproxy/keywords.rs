@@ -129,6 +129,8 @@ const DAEMONS_LOG: &str = "chinthe logs to standard error; `log.syslog` is for c
 const RETRIES: &str = "not needed; after a failed connect chinthe always tries the next backend";
 const TERMINATION: &str = "chinthe doesn't decrypt TLS. Either the servers do it: send clients to a port where they speak TLS, which passes through unchanged. Or a TLS server does it: put it between chinthe and the servers, as the backend";
 const ONLY_WITH_TLS: &str = "only concerns TLS";
+pub(super) const OWN_ALGORITHMS: &str =
+    "health checks offer TLS 1.2 and 1.3 with chinthe's own choice of algorithms";
 const NOT_NEEDED: &str = "not needed";
 
 /// Lines of `frontend`.
@@ -213,6 +215,9 @@ pub(super) const BACK_CHECK: &[Row] = &[
     (Check(Decide, OTHER_CHECK), "option/spop-check"),
 ];
 
+/// Lines of `healthcheck`, beside the rules in [`BACK_CHECK`].
+pub(super) const HEALTHCHECK: &[Row] = &[(Structure, "type")];
+
 /// Lines of all kinds of proxies.
 pub(super) const ANY: &[Row] = &[
     (Structure, "mode/tcp mode/http"),
@@ -230,7 +235,8 @@ pub(super) const ANY: &[Row] = &[
     (Protects(|words, _| words.is_empty()), "tcp-request/connection/accept tcp-request/session/accept"),
     (
         Reported(Note, "has an effect only through the lines that use it"),
-        "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc*",
+        "tcp-request/connection/track-sc* tcp-request/session/track-sc* tcp-request/content/track-sc* \
+         tcp-request/connection/set-var* tcp-request/session/set-var* tcp-request/content/set-var* tcp-response/content/set-var*",
     ),
     (Reported(Decide, NO_ROUTING), "tcp-request tcp-response filter"),
     (Reported(Note, KEEPALIVE), "option/tcpka"),
@@ -243,6 +249,8 @@ pub(super) const ANY: &[Row] = &[
         ),
         "option/tcplog",
     ),
+    // In TCP mode, haproxy reads it as `option tcplog`.
+    (Logs(|_, options| options.set_text(key::SERVICE_LOG, "tcplog"), HAPROXYS_LOGS), "option/httplog"),
     (Logs(set_log_server, HAPROXYS_LOGS), "log"),
     (
         LogLines,
@@ -251,7 +259,7 @@ pub(super) const ANY: &[Row] = &[
     (Reported(LeftOut, "chinthe ends connections in an orderly way, not with a reset"), "option/nolinger"),
     (
         Reported(Note, HAPROXYS_LOGS),
-        "option/httplog option/dontlognull option/log-separate-errors \
+        "option/dontlognull option/log-separate-errors \
          option/httpslog option/log-health-checks option/http-no-delay",
     ),
     (
@@ -349,7 +357,8 @@ pub(super) const BIND_WITH_VALUE: &str = "alpn backlog ca-file ca-ignore-err ca-
 
 /// Parameters of `server` and `default-server`.
 pub(super) const SERVER: &[Row] = &[
-    (Structure, "disabled"),
+    // `healthcheck` only chooses the lines of a check. haproxy 2.6, with which the tests compare checks, doesn't have it.
+    (Structure, "disabled healthcheck"),
     (Sets(set_server_limit), "maxconn"),
     (Sets(|words, options| options.set(key::SERVICE_BACKEND_WEIGHT, only(words))), "weight"),
     (Sets(|words, options| words.is_empty() && options.set(key::SERVICE_BACKEND_BACKUP, true)), "backup"),
@@ -418,14 +427,13 @@ pub(super) const SERVER_CHECK: &[Row] = &[
          agent-send",
     ),
     (
-        Tls("health checks offer TLS 1.2 and 1.3 with chinthe's own choice of algorithms"),
+        Tls(OWN_ALGORITHMS),
         "alpn ciphers ciphersuites client-sigalgs curves force-* no-tlsv12 no-tlsv13 npn sigalgs ssl-max-ver ssl-min-ver",
     ),
     (Check(LeftOut, "after a failed connection of a client, chinthe checks the backend at once"), "observe"),
     (Reported(Note, "has an effect only with `observe`"), "on-error error-limit"),
     (Check(LeftOut, "the first health check decides"), "init-state"),
     (Check(Decide, "chinthe connects directly"), "check-via-socks4"),
-    (Check(Decide, OTHER_CHECK), "healthcheck"),
     (Check(LeftOut, "not supported in health checks"), "agent-* check-*"),
 ];
 

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!   syntax ── sections ──> proxy (inherits from `defaults`) ──> service ──┬── bind, access
-//!                                                  keywords (tables) ─────┴── server ── health_check ── rules, command
+//!                                                  keywords (tables) ─────┴── server ── health_check ── rules, formats, command
 //! ```
 
 mod access;
 mod bind;
 mod command;
+mod formats;
 mod health_check;
 mod keywords;
 mod logs;
@@ -77,7 +78,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
         let header = &section.header;
         match header.word(0) {
             "global" => read_globals(section, &mut options, report),
-            "defaults" | "frontend" | "backend" | "listen" => {}
+            "defaults" | "frontend" | "backend" | "listen" | "healthcheck" => {}
             "resolvers" => {
                 report.note(header.number, format!("{}: chinthe uses the host's resolver", header.quote()));
             }

@@ -1,6 +1,7 @@
 //! The request of an HTTP check: `option httpchk` and `http-check send`.
 
-use super::rules::{OTHER_CHECK, Words, without_format};
+use super::formats::Formats;
+use super::rules::{OTHER_CHECK, Words};
 
 /// The parts of a request that a line has named.
 #[derive(Debug, Clone, Default)]
@@ -15,7 +16,7 @@ pub(super) struct Request {
 impl Request {
     /// Reads the arguments of `option httpchk`: nothing, the path, or the method, the path, the version and the host. Old files
     /// have headers and a body after the version.
-    pub(super) fn of_option(arguments: &[&str]) -> Result<Self, &'static str> {
+    pub(super) fn of_option(arguments: &[&str], formats: &Formats<'_>) -> Result<Self, &'static str> {
         let mut request = Self::default();
         let (method, path, rest) = match arguments {
             [] => return Ok(request),
@@ -32,36 +33,49 @@ impl Request {
                 request.version = lines.next().map(|version| version.trim().to_owned());
                 for line in lines {
                     let (name, value) = line.split_once(':').ok_or(OTHER_CHECK)?;
-                    request.headers.push((name.to_owned(), without_format(value.trim())?));
+                    request.headers.push((name.to_owned(), formats.expand(value.trim())?));
                 }
                 request.body = Some(body.to_owned()).filter(|body| !body.is_empty());
             }
             [version, host @ ..] if host.len() < 2 => {
                 request.version = Some((*version).to_owned());
-                request.headers.extend(host.iter().map(|host| ("host".to_owned(), (*host).to_owned())));
+                if let [host] = host {
+                    request.headers.push(("host".to_owned(), formats.expand(host)?));
+                }
             }
             _ => return Err(OTHER_CHECK),
         }
-        Ok(request)
+        request.unless_rewritten()
     }
 
     /// Reads the arguments of `http-check send`.
-    pub(super) fn of_rule(mut words: Words<'_>) -> Result<Self, &'static str> {
+    pub(super) fn of_rule(mut words: Words<'_>, formats: &Formats<'_>) -> Result<Self, &'static str> {
         let mut request = Self::default();
         while let Some(word) = words.keyword()? {
             let value = words.value()?.to_owned();
             match word {
                 "meth" => request.method = Some(value),
                 "uri" => request.path = Some(value),
-                "uri-lf" => request.path = Some(without_format(&value)?),
+                "uri-lf" => request.path = Some(formats.expand(&value)?),
                 "ver" => request.version = Some(value),
-                "hdr" => request.headers.push((value, without_format(words.value()?)?)),
+                "hdr" => request.headers.push((value, formats.expand(words.value()?)?)),
                 "body" => request.body = Some(value),
-                "body-lf" => request.body = Some(without_format(&value)?),
+                "body-lf" => request.body = Some(formats.expand(&value)?),
                 _ => {}
             }
         }
-        Ok(request)
+        request.unless_rewritten()
+    }
+
+    /// Refuses the headers that haproxy rewrites in other ways than [`text`](Self::text) does.
+    fn unless_rewritten(self) -> Result<Self, &'static str> {
+        let values = |wanted| self.headers.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(wanted));
+        let is_usual =
+            |value: &str| matches!(&*value.to_ascii_lowercase(), "close" | "keep-alive" | "upgrade");
+        let is_rewritten = values("te").next().is_some()
+            || values("connection").any(|(_, value)| !is_usual(value))
+            || ["connection", "content-length"].into_iter().any(|name| values(name).count() > 1);
+        if is_rewritten { Err(OTHER_CHECK) } else { Ok(self) }
     }
 
     /// This request, with the parts that it doesn't name from an earlier line.
@@ -75,12 +89,31 @@ impl Request {
         }
     }
 
+    /// The path. In a whole URL, haproxy replaces the host by the `Host` header.
+    fn target(&self) -> String {
+        let path = self.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
+        let host =
+            self.headers.iter().rfind(|(name, value)| name.eq_ignore_ascii_case("host") && !value.is_empty());
+        match (path.split_once("://"), host) {
+            (Some((scheme, rest)), Some((_, host))) if !scheme.contains('/') => {
+                format!("{scheme}://{host}{}", rest.find('/').map_or("", |start| &rest[start..]))
+            }
+            _ => path.to_owned(),
+        }
+    }
+
     /// The text that haproxy sends.
     pub(super) fn text(&self) -> String {
         let method = self.method.as_deref().unwrap_or("OPTIONS");
-        let (path, body) = (self.path.as_deref().unwrap_or("/"), self.body.as_deref().unwrap_or_default());
-        let is_old = self.version.as_deref().is_none_or(|version| version < "HTTP/1.1");
-        let mut lines = vec![format!("{method} {path} HTTP/1.{}", u8::from(!is_old))];
+        let body = self.body.as_deref().unwrap_or_default();
+        // haproxy reads only these places of a version. It sends every other version as it is.
+        let written = self.version.as_deref().unwrap_or("HTTP/1.0");
+        let (version, is_old) = match written.as_bytes() {
+            [_, _, _, _, _, major, _, minor] if (*major, *minor) >= (b'1', b'1') => ("HTTP/1.1", false),
+            [_, _, _, _, _, b'2'] => ("HTTP/1.1", true),
+            _ => (written, true),
+        };
+        let mut lines = vec![format!("{method} {} {version}", self.target())];
         // The header is left out if it names what the version does anyway.
         let usual_connection = if is_old { "close" } else { "keep-alive" };
         for (name, value) in self.headers.iter().filter(|(_, value)| !value.is_empty()) {

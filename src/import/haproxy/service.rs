@@ -4,15 +4,15 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity};
+use super::super::report::{FileReport, Severity, contains};
 use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
 use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
-    ANY, BACK, BACK_CHECK, Context, FRONT, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
+    ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
 };
 use super::logs::is_log_server;
-use super::proxy::Proxy;
+use super::proxy::{CHECKS, Proxy};
 use super::server::{self, Parameters};
 use super::syntax::Line;
 use super::{Surroundings, access, bind, parse_duration};
@@ -198,7 +198,11 @@ fn service(
 ) -> Vec<Service> {
     let back = route.back;
     let is_one = std::ptr::eq(front, back);
-    let back_lines = if is_one { front_lines.to_vec() } else { back.lines(report) };
+    let mut back_lines = if is_one { front_lines.to_vec() } else { back.lines(report) };
+    // These rules of a `listen` section concern only the clients of its own addresses.
+    back_lines.retain(|line| {
+        is_one || !matches!((line.word(0), line.word(1)), ("tcp-request", "connection" | "session"))
+    });
     let mut service = common.clone();
     if !is_one {
         service.origin = format!("{}, {}", front.title(), back.title());
@@ -253,12 +257,26 @@ fn service(
         read_lines(front, front_lines, &[FRONT, ANY], context, &mut service, report);
         read_lines(back, &back_lines, &[BACK, BACK_CHECK, ANY], context, &mut service, report);
     }
+    if has_log_server && service.options.get(key::SERVICE_LOG).is_none() {
+        service.options.set_text(key::SERVICE_LOG, "connections");
+        report.note(
+            service.line,
+            format!("{}: the log server gets each connection in chinthe's format", service.origin),
+        );
+    }
     let parameters = || servers.iter().map(|(line, defaults)| (*line, server::parameters(line, defaults)));
-    let check = if parameters().any(|(_, parameters)| parameters.has("check")) {
-        HealthCheck::read((back, &back_lines), check_timeouts, surroundings, &mut service, report)
-    } else {
-        HealthCheck::plain(check_timeouts)
+    let read_check = |(line, own): (&Line, Parameters<'_>)| {
+        if !own.has("check") {
+            return HealthCheck::plain(check_timeouts);
+        }
+        let mut lines = back_lines.clone();
+        if let Some(name) = own.value("healthcheck") {
+            lines.retain(|line| !line.word(0).ends_with("-check"));
+            lines.extend(read_named_check((line, name), back, (context, surroundings), &mut service, report));
+        }
+        HealthCheck::read(line, (back, &lines), check_timeouts, surroundings, &mut service, report)
     };
+    let checks: Vec<HealthCheck> = parameters().map(read_check).collect();
     if parameters().any(|(_, parameters)| parameters.has("on-marked-up")) {
         let backups = parameters().filter(|(_, own)| own.has("backup")).count();
         // In haproxy the parameter has no effect on a backup. The last backup replaces no other one.
@@ -307,8 +325,8 @@ fn service(
             service.name = format!("{}-{port}", service.name);
             service.listen.retain(|listener| listener.address.port() == port);
         }
-        for ((line, defaults), position) in servers.iter().zip(1..) {
-            server::read(line, defaults, (position, port), (&check, surroundings), &mut service, report);
+        for (((line, defaults), check), position) in servers.iter().zip(&checks).zip(1..) {
+            server::read(line, defaults, (position, port), (check, surroundings), &mut service, report);
         }
         service.share_checks();
         // An agent can set a limit, too.
@@ -329,6 +347,24 @@ fn service(
         }
     }
     services
+}
+
+/// Returns the lines of the `healthcheck` section that `server` names, and reports those that are not converted.
+fn read_named_check<'s>(
+    (server, name): (&Line, &str),
+    back: &Proxy<'_>,
+    (context, surroundings): (Context, Surroundings<'s>),
+    service: &mut Service,
+    report: &mut FileReport<'_>,
+) -> Vec<&'s Line> {
+    let named = surroundings.lines("healthcheck").filter(|(header, _)| header.word(1) == name);
+    let lines: Vec<&Line> = named.map(|(_, line)| line).collect();
+    if !lines.iter().any(|line| line.word(0) == "type" && contains(CHECKS, line.word(1))) {
+        let reason = "there is no such section with a known `type`";
+        service.remark(server.number, Severity::Decide, &format!("`healthcheck {name}`"), reason, report);
+    }
+    read_lines(back, &lines, &[HEALTHCHECK, BACK_CHECK], context, service, report);
+    lines
 }
 
 /// Whether haproxy can't change the weights of a section's servers while it runs.

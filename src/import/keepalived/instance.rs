@@ -148,9 +148,9 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             Some(priority) => instance.priority = priority,
             None => report.left_out(line, format!("{quoted}: a priority is a number from 1 to 255")),
         },
-        "nopreempt" => instance.preempt = false,
+        keyword @ ("preempt" | "nopreempt") => instance.preempt = keyword == "preempt",
         // The routes are read when the addresses are known.
-        "preempt" | "virtual_routes" => {}
+        "virtual_routes" => {}
         "preempt_delay" => match parse_seconds(argument) {
             // chinthe's longest delay.
             Some(delay) => instance.preempt_delay = Some(delay.min(Duration::from_secs(3600))),
@@ -189,9 +189,20 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             for address in statement.children() {
                 read_addresses(&mut draft.addresses, address, report);
                 if statement.keyword() == "virtual_ipaddress" {
-                    instance.advertised.extend(parse_host(without_prefix(address.keyword())));
+                    let host = parse_host(without_prefix(address.keyword()));
+                    if host
+                        .zip(instance.advertised.first())
+                        .is_some_and(|(host, first)| host.is_ipv4() != first.is_ipv4())
+                    {
+                        let reason = "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
+                        report.left_out(address.line, format!("`{}`: {reason}", address.keyword()));
+                    }
+                    instance.advertised.extend(host);
                 }
             }
+        }
+        keyword if instance.notify.contains_key(keyword) => {
+            report.repaired(line, format!("removed {quoted}: keepalived uses only the first such line"));
         }
         keyword if script::NOTIFY.contains(&keyword) => {
             instance.notify.extend(script::read_notify(statement, report));
@@ -264,6 +275,11 @@ fn read_addresses(
     while let Some(word) = words.next() {
         match word {
             _ if parse_host(without_prefix(word)).is_some() => {
+                if latest.is_some() {
+                    let reason =
+                        "now is an address of the VIP; keepalived reads only the first one of a line";
+                    report.left_out(line, format!("`{word}`: {reason}"));
+                }
                 latest = add_address(addresses, word, line, report);
             }
             "dev" => match (words.next().filter(|device| is_interface(device)), latest) {

@@ -1088,6 +1088,32 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
         ("default-server check-ssl verify none crt client.pem", "`crt`"),
         ("balance source\n default-server weight 10 agent-check agent-port 81", "`75%`"),
         ("default-server observe layer4", "observe"),
+        ("option httpchk\n http-check send hdr TE gzip", "hdr TE"),
+        ("option httpchk\n http-check send hdr Connection close,x", "hdr Connection"),
+        ("option httpchk\n http-check expect hdr name Connection", "expect hdr"),
+        ("option httpchk\n http-send-name-header a", "http-send-name-header"),
+        ("option httpchk\n option h1-case-adjust-bogus-server", "h1-case-adjust"),
+        (
+            "SERVER check-ssl verify none\nglobal\n ssl-default-server-ciphers a\nbackend unused",
+            "ssl-default-server",
+        ),
+        ("option tcp-check\n tcp-check expect rstring a\\vb", "rstring"),
+        (
+            "SERVER\nbackend unused\n.if 0\nlisten second\n bind *:81\n SERVER\nbackend last\n.endif",
+            "`.if 0`",
+        ),
+        ("default-server healthcheck h", "`healthcheck h`"),
+        (
+            "SERVER healthcheck h\nhealthcheck h\n type httpchk\n http-check send-state\nbackend unused",
+            "send-state",
+        ),
+        ("option tcp-check\n tcp-check send-lf %[srv_name,upper]", "send-lf"),
+        ("option tcp-check\n tcp-check send-lf %[var(proc.a)]", "send-lf"),
+        ("option tcp-check\n tcp-check set-var(check.a,ifnotset) str(a)", "set-var"),
+        (
+            "option tcp-check\n tcp-check send-lf %[srv_name]\n server-template t 2 a.example:80 check",
+            "send-lf",
+        ),
         ("default-server init-addr libc,10.0.0.9", "init-addr"),
         ("default-server interface eth1", "interface"),
         ("server t 0.0.0.0:80", "0.0.0.0:80"),
@@ -1132,6 +1158,77 @@ fn a_line_that_behaves_differently_is_named_and_makes_the_import_incomplete() {
             [Severity::LeftOut, Severity::Decide].map(|severity| remarks(&imported, severity)).concat();
         assert!(reported.iter().any(|line| line.contains(named)), "{lines}: {reported:#?}");
     }
+}
+
+#[test]
+fn a_format_in_a_health_check_has_the_names_of_its_server() {
+    let servers = "server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
+    let with = |rules: &str| checks(&format!(" option tcp-check\n {rules}\n {servers}"));
+    let [a, b] = ["a", "b"].map(|name| with(&format!("tcp-check send web/{name}/x%")).remove(0));
+    let rules =
+        "tcp-check set-var(check.v) str(x)\n tcp-check send-lf %[be_name]/%[srv_name]/%[var(check.v)]%%";
+    assert_eq!(with(rules), [a, b]);
+}
+
+#[test]
+fn a_healthcheck_section_replaces_the_check_of_a_backend_for_its_servers() {
+    let rules = "httpchk GET /a HTTP/1.1 %[srv_name]\n http-check expect status 204";
+    let text = format!(
+        "healthcheck h\n type {rules}\nlisten web\n bind *:80\n option tcp-check\n tcp-check send b\n http-check expect string c\n \
+         server a 10.0.0.3:80 check healthcheck h\n server b 10.0.0.4:80 check"
+    );
+    let imported = import_texts("", &text).expect("the file has a service");
+    assert!(imported.is_complete(), "{:?}", imported.report);
+    let found: Vec<_> = only_service(&imported).backends.into_iter().map(|backend| backend.check).collect();
+    let expected = [rules, "tcp-check\n tcp-check send b"]
+        .map(|lines| checks(&format!(" option {lines}\n server a 10.0.0.3:80 check")).remove(0));
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn rules_that_haproxy_never_reaches_have_no_effect() {
+    let imported = listen(
+        " tcp-request session set-var(sess.a) src\n tcp-request session accept\n tcp-request session reject\n server s 10.0.0.3:80",
+    );
+    assert!(imported.is_complete() && only_service(&imported).allow.is_empty(), "{:?}", imported.report);
+    // Only rules about the content apply to the clients of another frontend.
+    let imported = listen(
+        " tcp-request connection expect-proxy layer4\n tcp-request session reject if { src 10.0.0.1 }\n server s 10.0.0.3:80\n\
+         frontend other\n bind *:81\n default_backend web",
+    );
+    let has_rules = |service: &Service| (!service.accept_proxy.is_empty(), !service.deny.is_empty());
+    let found: Vec<_> = config(&imported).services.iter().map(has_rules).collect();
+    assert_eq!(found, [(true, true), (false, false)]);
+}
+
+#[test]
+fn a_log_server_gets_the_connections_with_every_format() {
+    for (line, expected) in
+        [("", "connections"), ("log-format %ci", "connections"), ("option httplog", "tcplog")]
+    {
+        let imported = listen(&format!(" log 10.0.0.8 local0\n {line}\n server s 10.0.0.3:80"));
+        assert!(imported.toml.contains(&format!("\nlog = \"{expected}\"")), "{line}: {}", imported.toml);
+    }
+}
+
+#[test]
+fn an_http_check_has_the_request_line_of_haproxy() {
+    for (arguments, expected) in [
+        ("/ http/1.0", r"GET / http/1.0\r\n\r\n"),
+        (r"/ HTTP/1.1\nHost:\ a", r"GET / HTTP/1.1\nHost: a\r\n\r\n"),
+        (r"http://a/b HTTP/1.0\r\nHost:\ c", r"GET http://c/b HTTP/1.0\r\nhost: c\r\n\r\n"),
+    ] {
+        let found = checks(&format!(" option httpchk GET {arguments}\n server s 10.0.0.3:80 check"));
+        let expected = check_of(&format!("type = 'http', request = \"{expected}\", strict = true"));
+        assert_eq!(found[0].kind, expected.kind, "{arguments}");
+    }
+}
+
+#[test]
+fn a_backslash_escapes_a_dollar_sign_only_in_double_quotes() {
+    let send =
+        |text| checks(&format!(" option tcp-check\n tcp-check send {text}\n server s 10.0.0.3:80 check"));
+    assert_eq!([send(r"a\$"), send(r#""a\$""#)], [send(r"'a\$'"), send("a$")]);
 }
 
 #[test]
@@ -1210,6 +1307,28 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         assert_eq!(reported.len(), usize::from(expected.is_some()), "{command}: {reported:?}");
         assert!(expected.is_none_or(|text| reported[0].contains(text)), "{command}: {reported:?}");
     }
+}
+
+#[test]
+fn what_keepalived_ignores_is_reported() {
+    for (lines, named) in [
+        ("track_script {\n c\n}\n}\nvrrp_script c {\n script /a", "is defined below"),
+        ("}\nvrrp_script c {\n script /a b", "outside its quotes"),
+        ("notify_master /a master", "user and group"),
+        ("virtual_ipaddress {\n 10.0.0.2 10.0.0.3\n}", "`10.0.0.3`"),
+        ("virtual_ipaddress {\n fd00::2\n}", "`fd00::2`"),
+    ] {
+        let text = format!("vrrp_instance v {{\n virtual_ipaddress {{\n 10.0.0.1\n}}\n{lines}\n}}");
+        let reported = remarks(&import_texts(&text, "").expect("it has a VIP"), Severity::LeftOut);
+        assert!(matches!(&reported[..], [line] if line.contains(named)), "{lines}: {reported:#?}");
+    }
+}
+
+#[test]
+fn of_repeated_lines_the_one_counts_that_keepalived_uses() {
+    let text = "vrrp_instance v {\n nopreempt\n preempt\n notify_master /first\n notify_master /second\n virtual_ipaddress {\n 10.0.0.1\n}\n}";
+    let toml = import_texts(text, "").expect("it has a VIP").toml;
+    assert!(toml.contains("\nnotify_master = [\"/first\"]") && !toml.contains("\npreempt ="), "{toml}");
 }
 
 #[test]
