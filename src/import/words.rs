@@ -98,7 +98,7 @@ fn read_quoted(rest: &mut Peekable<Chars<'_>>, text: &mut String, quote: char, f
         match c {
             _ if c == quote => return,
             '\\' if quote == '"' && format.escapes != Escapes::None && rest.next_if_eq(&'$').is_some() => {
-                text.push('$')
+                text.push('$');
             }
             '\\' if quote == '"' && format.escapes != Escapes::None => {
                 read_escaped(rest, text, format.escapes);

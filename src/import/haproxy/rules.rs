@@ -186,7 +186,7 @@ fn read_expect(
             }
             _ if test.is_some() => return Err(OTHER_CHECK),
             "hdr" | "fhdr" => {
-                test = Some((word, read_header(&mut words, word == "hdr", formats, &mut cells)?))
+                test = Some((word, read_header(&mut words, word == "hdr", formats, &mut cells)?));
             }
             _ => test = Some((word, words.value()?.to_owned())),
         }
