@@ -198,6 +198,10 @@ impl World {
         if clock_stood {
             machine.clock.stand_still(self.now.since(since));
             machine.clock_stood_until = self.now;
+            // The guard's next attempt waits for the machine's clock.
+            if machine.delayed_until > since {
+                machine.record_delay(self.now + LEASE_RENEWAL * 11 / 10);
+            }
         }
         machine.back_since = self.now;
         // The kernel checks its timers before any process runs.

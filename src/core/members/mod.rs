@@ -495,9 +495,13 @@ impl Members {
     /// Whether there is a node with a higher address than this one's that a member has recently seen, but from which this
     /// node receives nothing.
     pub fn has_unreachable_node_above(&self, me: MemberId, address: IpAddr, now: Time) -> bool {
-        let is_unreachable = |id: MemberId| {
-            self.get(id)
-                .is_none_or(|m| !m.is_responsive(now) && !m.advertisement.leaving && !m.confirmed_dead)
+        let is_unreachable = |id: MemberId, seen_at: Time| {
+            self.get(id).is_none_or(|member| {
+                // A member that has ended can have started again.
+                let has_ended =
+                    (member.advertisement.leaving || member.confirmed_dead) && seen_at < member.suspect_at;
+                !member.is_responsive(now) && !has_ended
+            })
         };
         self.values().any(|member| {
             let recent = member.advertisement.interval * RESPONSIVE_INTERVALS;
@@ -505,7 +509,11 @@ impl Members {
             let is_current = now.since(member.advertised_at) < recent + member.advertisement.hang_timeout;
             let mut seen = member.advertisement.last_seen.iter().filter(|seen| seen.age < recent);
             is_current
-                && seen.any(|seen| seen.member != me && seen.address > address && is_unreachable(seen.member))
+                && seen.any(|seen| {
+                    seen.member != me
+                        && seen.address > address
+                        && is_unreachable(seen.member, member.advertised_at - seen.age)
+                })
         })
     }
 

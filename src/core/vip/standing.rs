@@ -276,7 +276,11 @@ impl Candidate {
         let preempts = |id, vip: &VipAdvertisement| {
             vip.preempt && can_succeed(id, vip) && (has_dropped || !self.path.is_worse_on(id, context))
         };
-        let better = ranking.best(|id, vip| vip.effective_priority > priority && preempts(id, vip));
+        let better = ranking.best(|id, vip| {
+            vip.effective_priority > priority
+                && preempts(id, vip)
+                && (has_dropped || !self.is_hand_back_delayed(id, now))
+        });
         let target = better.or_else(|| {
             let target = context.rebalance_target?;
             ranking.best(|id, vip| id == target && preempts(id, vip))
