@@ -443,7 +443,7 @@ impl Core {
     }
 
     /// The member whose ports this node has to check, and its address: the next one by id among those that could hold a VIP.
-    /// `None` if that one is no backup, because the checks through its VIPs cover it.
+    /// `None` if that one is no backup, because the checks through its VIPs cover it. Those through a router don't cover each node.
     pub fn ports_to_check(&self, now: Time) -> Option<(MemberId, IpAddr)> {
         let NodeState { members, settings, .. } = &self.node;
         let states = |member: &Member| {
@@ -453,15 +453,18 @@ impl Core {
         let ring =
             members.responsive(now).filter(|(_, member)| states(member).last() > Some(&VipState::Initialize));
         let (id, next) = ring.min_by_key(|(id, _)| id.0.wrapping_sub(settings.me.0))?;
-        let is_checked =
-            states(next).contains(&VipState::Backup) && next.advertisement().config == settings.config;
+        let is_uncovered = states(next).contains(&VipState::Backup)
+            || self.vips.iter().any(|vip| vip.settings().is_all_active);
+        let is_checked = is_uncovered && next.advertisement().config == settings.config;
         is_checked.then(|| (id, next.address()))
     }
 
-    /// The member that this node has to check through a VIP that all serve: the next one in the ring, if it could have a share.
+    /// The member that this node has to check through a VIP that all serve, or through the tunnel: the next one in the ring,
+    /// if it could hold the VIP.
     pub fn next_to_check(&self, vip: VipId, now: Time) -> Option<MemberId> {
         // A node that the network cuts off from the ring would blame the next one.
-        let own = self.vip(vip).filter(|own| own.settings().is_all_active && !own.misses_spread_packets())?;
+        let own = self.vip(vip).filter(|own| !own.misses_spread_packets())?;
+        let own = Some(own).filter(|own| own.settings().is_all_active || own.settings().is_routed)?;
         let mut candidates = self.members().holders_and_candidates(vip, now);
         let (id, next, _) = candidates.find(|(.., advertised)| Some(advertised.mac) == own.ring().next)?;
         (next.advertisement().config == self.node.settings.config).then_some(id)

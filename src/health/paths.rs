@@ -61,14 +61,16 @@ pub enum PathSource {
     /// An address of a VIP that this node holds.
     Vip(IpAddr),
     /// An own address of this node, and the hop limit by which the ring's rules choose the way: see [`path_check::HOP_LIMIT`].
-    Own(IpAddr, u8),
+    /// All attempts of a round have the same port, so that a router sends them to the same node. The check chooses it.
+    Own(SocketAddr, u8),
 }
 
 impl PathSource {
     fn address(self) -> Option<IpAddr> {
         match self {
             Self::Any => None,
-            Self::Vip(address) | Self::Own(address, _) => Some(address),
+            Self::Vip(address) => Some(address),
+            Self::Own(address, _) => Some(address.ip()),
         }
     }
 }
@@ -110,10 +112,16 @@ impl PathChecks {
 
 impl PathCheck {
     /// Reports the first outcome, and each one that differs from the last.
-    async fn run_repeatedly(self, number: u64, epoch: Instant, report: Reporter) {
+    async fn run_repeatedly(mut self, number: u64, epoch: Instant, report: Reporter) {
         let (mut due_at, mut last) = (Instant::now() + self.delay, None);
         loop {
             sleep_until(due_at).await;
+            // A port that has failed stays, until its node answers or the router chooses another one.
+            if let PathSource::Own(source, _) = &mut self.source
+                && !matches!(last, Some(PathOutcome::Fails(_)))
+            {
+                source.set_port(next_port());
+            }
             let outcome = match last {
                 Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
                     self.run(ATTEMPTS_WHILE_FAILING).await
@@ -204,9 +212,10 @@ impl PathCheck {
             SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into())?,
         }
         if source != PathSource::Any || kind == Type::STREAM && !self.backends.is_empty() {
-            let source = source.address().unwrap_or(datagrams::any_address(address));
-            let bind = |port| socket.bind(&SocketAddr::new(source, port).into());
-            bind(next_port()).or_else(|_| bind(0))?;
+            let ip = source.address().unwrap_or(datagrams::any_address(address));
+            let bind = |port| socket.bind(&SocketAddr::new(ip, port).into());
+            let first = if let PathSource::Own(own, _) = source { own.port() } else { next_port() };
+            bind(first).or_else(|_| bind(next_port())).or_else(|_| bind(0))?;
         }
         Ok(socket)
     }

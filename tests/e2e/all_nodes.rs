@@ -401,12 +401,28 @@ fn unreachable_nodes(sandbox: Sandbox) -> Outcome {
 fn lost_routes(sandbox: Sandbox) -> Outcome {
     let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else { return Ok(()) };
     cluster.await_well()?;
-    let closed = format!("insert rule inet firewall input iif != lo ip daddr {} drop", cluster.vip[0]);
-    cluster.node(3).machine().command("nft").arg(closed).succeed()?;
-    cluster.await_shares(&[1, 2])?;
-    cluster.await_problem("on `ha3`")?;
-    host::load_firewall(cluster.node(3))?;
-    cluster.await_shares(&[1, 2, 3])?;
+    for (rule, shares, finding) in [
+        (format!("iif != lo ip daddr {}", cluster.vip[0]), &[1, 2][..], "on `ha3`"),
+        (
+            format!("iifname uplink ip6 daddr {} udp dport {ECHO_PORT}", cluster.vip[1]),
+            &[1, 2, 3],
+            "by way of its router",
+        ),
+        // New clients don't need the tunnel.
+        (format!("iifname chinthe0 tcp dport {ECHO_PORT}"), &[1, 2, 3], "through the tunnel"),
+    ] {
+        cluster
+            .node(3)
+            .machine()
+            .command("nft")
+            .arg(format!("insert rule inet firewall input {rule} drop"))
+            .succeed()?;
+        cluster.await_problem(finding)?;
+        cluster.await_shares(shares)?;
+        host::load_firewall(cluster.node(3))?;
+        cluster.await_shares(&[1, 2, 3])?;
+        cluster.await_well()?;
+    }
 
     let switch_sessions = |nodes: &[usize], word: &str| {
         let birdc = |node| cluster.node(node).machine().command("birdc");

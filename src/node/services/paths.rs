@@ -5,7 +5,8 @@
 //! | is one of two that the core chooses for a VIP | each service through that VIP |
 //! | holds a VIP | the backends of services with `forward = "kernel"`, from the VIP's address |
 //! | could hold a VIP | the proxy's ports on the next node of a ring |
-//! | is in the ring of a VIP that all serve | instead of those, each service through that VIP on the next node; with a route also through the router |
+//! | is in the ring of a VIP that all serve, or of one with a route | each service through that VIP on the next node |
+//! | serves a VIP with a route together with others | each service through the router |
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,9 +48,9 @@ enum Way {
     Vip { vip: VipId, leader: VipId, holder: Holder },
     /// To a node's own address. Each failure of a VIP begins another `round`.
     Node { member: MemberId, round: u64 },
-    /// Through a VIP that all serve, to the next node of its ring.
-    Ring { vip: VipId, member: MemberId },
-    /// Through such a VIP, to any node to which the router has a route.
+    /// Through a VIP to the next node of its ring. With a route that is a tunnel, which new clients don't use.
+    Ring { vip: VipId, member: MemberId, is_routed: bool },
+    /// Through a VIP that all serve, to any node to which the router has a route.
     Router { vip: VipId },
     /// From a VIP to a backend.
     Backend { vip: VipId, source: IpAddr },
@@ -74,9 +75,10 @@ pub(crate) struct Paths {
     inputs: Vec<Input>,
     /// The size of the kernel's table of connections, while it is full.
     full_table: Option<u64>,
-    /// For the addresses of VIPs with a ring: the own address from which this node reaches their networks.
-    sources: BTreeMap<IpAddr, IpAddr>,
+    /// For the addresses of VIPs with a ring.
+    sources: BTreeMap<IpAddr, Source>,
     default_routes: u8,
+    has_forwarded_services: bool,
     table_due: Time,
     /// The firewall's chains that drop packets. Empty unless a check of this node fails.
     pub(crate) dropping_chains: Vec<String>,
@@ -95,13 +97,17 @@ impl Paths {
             (self.full_table, self.table_due) = (full_table(), now + TABLE_INTERVAL);
             (self.sources, self.default_routes) = try_routes(core, config);
         }
+        self.has_forwarded_services =
+            checked_services(config).any(|service| service.forward == Forward::Kernel);
         let has_alarm = core.has_failed_path();
         self.round += u64::from(has_alarm && !self.has_alarm);
         self.has_alarm = has_alarm;
 
         let in_rings = in_rings(core, config, &self.sources, now);
+        let covers_ports =
+            in_rings.iter().any(|(path, _)| matches!(path.way, Way::Ring { is_routed: false, .. }));
         let to_next_node =
-            if in_rings.is_empty() { to_next_node(core, config, self.round, now) } else { Vec::new() };
+            if covers_ports { Vec::new() } else { to_next_node(core, config, self.round, now) };
         // See `path_check::PASSED_CODE_IPV6`.
         let (limited, through_vips) =
             through_vips(core, config, &self.sources, now).into_iter().partition(|(_, check)| {
@@ -147,13 +153,22 @@ impl Paths {
     /// The results that the core doesn't have yet.
     pub(crate) fn take_inputs(&mut self, core: &Core, is_proxy_full: bool) -> Vec<Input> {
         let (mut holds, mut ports) = (BTreeMap::<_, (_, Vec<_>)>::new(), BTreeMap::<_, Vec<_>>::new());
+        let fails_through_router = self.entries.iter().any(|(path, entry)| {
+            matches!((path.way, &entry.outcome), (Way::Router { .. }, Some(PathOutcome::Fails(_))))
+        });
         // With a full table this node's own kernel drops the checks.
         for (path, entry) in self.entries.iter().filter(|_| self.full_table.is_none()) {
             let outcome = (path.address.ip(), entry.outcome.as_ref());
             match path.way {
                 Way::Vip { leader, holder, .. } => {
-                    holds.entry(leader).or_insert((holder, Vec::new())).1.push(outcome);
+                    let (_, outcomes) = holds.entry(leader).or_insert((holder, Vec::new()));
+                    outcomes.push(outcome);
+                    // An old holder can't check forwarded services, so its successes prove nothing.
+                    if self.has_forwarded_services && entry.check.source != PathSource::Any {
+                        outcomes.push((path.address.ip(), None));
+                    }
                 }
+                Way::Ring { is_routed: true, .. } if !fails_through_router => {}
                 Way::Node { member, .. } | Way::Ring { member, .. } => {
                     ports.entry(member).or_default().push(outcome);
                 }
@@ -255,7 +270,10 @@ fn fault<'a>(path: &Path, outcome: &PathOutcome, core: &'a Core) -> Option<PathF
     let (service, address) = (core.service(path.service)?.name(), path.address);
     let name = |member| core.members().get(member).map(Member::name);
     Some(match path.way {
-        Way::Vip { vip, holder: Holder { member, .. }, .. } | Way::Ring { vip, member } => {
+        Way::Ring { vip, member, is_routed: true } => {
+            PathFault::Tunnel { service, address, vip: core.vip(vip)?.name(), member: name(member)?, reason }
+        }
+        Way::Vip { vip, holder: Holder { member, .. }, .. } | Way::Ring { vip, member, .. } => {
             PathFault::Vip { service, address, vip: core.vip(vip)?.name(), member: name(member)?, reason }
         }
         Way::Router { vip } => PathFault::Router { service, address, vip: core.vip(vip)?.name(), reason },
@@ -267,7 +285,7 @@ fn fault<'a>(path: &Path, outcome: &PathOutcome, core: &'a Core) -> Option<PathF
 fn through_vips(
     core: &Core,
     config: &Config,
-    sources: &BTreeMap<IpAddr, IpAddr>,
+    sources: &BTreeMap<IpAddr, Source>,
     now: Time,
 ) -> Vec<(Path, PathCheck)> {
     let mut checks = Vec::new();
@@ -275,6 +293,8 @@ fn through_vips(
         let leader = vip_id(vip.elected_as());
         let Some(holder) = core.hold_to_check(leader, now) else { continue };
         let Some(own) = core.vip(vip.id) else { continue };
+        let is_old_holder =
+            own.ring().next.is_some() && core.vip(leader).is_some_and(|own| !own.is_elsewhere());
         for service in checked_services(config) {
             let backends = forwarded_backends(core, service);
             // A holder without a backend refuses the clients, and reports that itself.
@@ -283,17 +303,17 @@ fn through_vips(
             for address in frontends(service, vip) {
                 let backends = of_same_version(&backends, address.ip());
                 let source = match sources.get(&address.ip()) {
-                    _ if own.is_elsewhere() => PathSource::Any,
+                    _ if own.is_elsewhere() => Some(PathSource::Any),
                     // This node's own rules would send a check of a forwarded service to a backend.
-                    Some(source) if own.ring().next.is_some() && service.forward == Forward::Proxy => {
-                        let is_routed = vip.announce == Announce::Route;
-                        PathSource::Own(
-                            *source,
-                            if is_routed { path_check::HOP_LIMIT } else { path_check::HOP_LIMIT_TO_NEXT },
-                        )
+                    Some(source) if is_old_holder && service.forward == Forward::Proxy => {
+                        match vip.announce {
+                            Announce::Arp => Some(source.to_next_node()),
+                            Announce::Route => source.to_router(),
+                        }
                     }
-                    _ => continue,
+                    _ => None,
                 };
+                let Some(source) = source else { continue };
                 if service.forward == Forward::Proxy || !backends.is_empty() && is_served() {
                     let path =
                         Path { way: Way::Vip { vip: vip.id, leader, holder }, service: service.id, address };
@@ -308,22 +328,23 @@ fn through_vips(
 fn in_rings(
     core: &Core,
     config: &Config,
-    sources: &BTreeMap<IpAddr, IpAddr>,
+    sources: &BTreeMap<IpAddr, Source>,
     now: Time,
 ) -> Vec<(Path, PathCheck)> {
     let mut checks = Vec::new();
-    for vip in config.vips.iter().filter(|vip| vip.active == Active::All) {
-        let next = core.next_to_check(vip.id, now);
-        let next = next.map(|member| (Way::Ring { vip: vip.id, member }, path_check::HOP_LIMIT_TO_NEXT));
-        let is_announced = vip.announce == Announce::Route
+    for vip in &config.vips {
+        let is_routed = vip.announce == Announce::Route;
+        let next = core.next_to_check(vip.id, now).map(|member| Way::Ring { vip: vip.id, member, is_routed });
+        let is_announced = is_routed
             && core
                 .vip(vip.id)
                 .is_some_and(|own| own.ring().next.is_some() && !own.serving_nodes().is_empty());
-        let router = is_announced.then_some((Way::Router { vip: vip.id }, path_check::HOP_LIMIT));
-        for (way, hop_limit) in next.into_iter().chain(router) {
-            for service in checked_services(config) {
+        for way in next.into_iter().chain(is_announced.then_some(Way::Router { vip: vip.id })) {
+            for service in checked_services(config).filter(|service| service.forward == Forward::Proxy) {
                 checks.extend(frontends(service, vip).filter_map(|address| {
-                    let source = PathSource::Own(*sources.get(&address.ip())?, hop_limit);
+                    let source = sources.get(&address.ip())?;
+                    let source =
+                        if Some(way) == next { source.to_next_node() } else { source.to_router()? };
                     Some((
                         Path { way, service: service.id, address },
                         PathCheck { source, ..check(service, address) },
@@ -335,37 +356,57 @@ fn in_rings(
     checks
 }
 
+/// The own address from which a node checks an address of a VIP that it has itself.
+#[derive(Clone, Copy)]
+struct Source {
+    address: IpAddr,
+    has_default_route: bool,
+}
+
+impl Source {
+    fn to_next_node(self) -> PathSource {
+        PathSource::Own((self.address, 0).into(), path_check::HOP_LIMIT_TO_NEXT)
+    }
+
+    fn to_router(self) -> Option<PathSource> {
+        self.has_default_route.then(|| PathSource::Own((self.address, 0).into(), path_check::HOP_LIMIT))
+    }
+}
+
 /// Returns [`Paths::sources`] and [`Paths::default_routes`].
-fn try_routes(core: &Core, config: &Config) -> (BTreeMap<IpAddr, IpAddr>, u8) {
-    let addresses = |vip: &config::Vip| vip.addresses.iter().map(|address| address.ip).collect::<Vec<_>>();
+fn try_routes(core: &Core, config: &Config) -> (BTreeMap<IpAddr, Source>, u8) {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All || core.vip(vip.id).is_some_and(|own| own.ring().next.is_some())
     };
-    let source_for = |target: IpAddr| {
-        let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-        socket
-            .connect((target, spread_check::PORT))
-            .and_then(|()| socket.local_addr())
-            .ok()
-            .map(|own| own.ip())
-    };
+    let all = config.vips.iter().flat_map(|vip| &vip.addresses);
+    let vips = LazyCell::new(|| all.map(|address| address.ip).collect::<BTreeSet<_>>());
     let (mut sources, mut default_routes) = (BTreeMap::new(), BTreeSet::new());
-    let vips = LazyCell::new(|| config.vips.iter().flat_map(addresses).collect::<BTreeSet<_>>());
     for vip in config.vips.iter().filter(has_ring) {
         let checked = checked_services(config).flat_map(|service| frontends(service, vip)).map(|at| at.ip());
         for ip in checked.collect::<BTreeSet<_>>() {
-            let foreign = spread_check::foreign_address(ip);
-            let by_default_route = source_for(foreign);
-            default_routes.extend(by_default_route.and(Some(foreign)).filter(|_| vip.active == Active::All));
+            let by_default_route = source_for(spread_check::foreign_address(ip));
+            let has_default_route = by_default_route.is_some();
+            default_routes.extend((has_default_route && vip.active == Active::All).then_some(ip.is_ipv4()));
+            let members = core.members().iter().map(|(_, member)| member.address());
             // The route to the VIP itself ends on this machine.
-            let source = match vip.announce {
+            let address = match vip.announce {
                 Announce::Arp => neighbours_of(ip).filter(|ip| !vips.contains(ip)).find_map(source_for),
-                Announce::Route => by_default_route,
+                Announce::Route => by_default_route.or_else(|| {
+                    members.filter(|member| member.is_ipv4() == ip.is_ipv4()).find_map(source_for)
+                }),
             };
-            sources.extend(source.filter(|source| !vips.contains(source)).map(|source| (ip, source)));
+            let address = address.filter(|address| !vips.contains(address));
+            sources.extend(address.map(|address| (ip, Source { address, has_default_route })));
         }
     }
     (sources, default_routes.len() as u8)
+}
+
+/// The address that the kernel chooses for packets to `target`. `None` without a route.
+fn source_for(target: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect((target, spread_check::PORT)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// The addresses that differ from one in a single bit of the last byte.

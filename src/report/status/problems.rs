@@ -60,6 +60,8 @@ pub enum InterfaceFault {
 pub enum PathFault<'a> {
     /// This node doesn't reach a service through a VIP that another node holds or serves.
     Vip { service: &'a str, address: SocketAddr, vip: &'a str, member: &'a str, reason: &'a str },
+    /// This node doesn't reach a service on another one through the tunnel of a VIP with a route.
+    Tunnel { service: &'a str, address: SocketAddr, vip: &'a str, member: &'a str, reason: &'a str },
     /// This node doesn't reach a service through the router, which should have routes to a VIP that all serve.
     Router { service: &'a str, address: SocketAddr, vip: &'a str, reason: &'a str },
     /// This node doesn't reach a service at the address of another one.
@@ -532,12 +534,19 @@ fn describe_path<'a>(fault: PathFault<'a>, node: &'a str) -> (&'a str, String, &
             format!("`{node}` can't reach `{service}` through `{vip}` ({address}) on `{member}`: {reason}"),
             "look at that node's firewall and routes; if they admit clients but not nodes, set `path_check = false` for the service",
         ),
+        PathFault::Tunnel { service, address, vip, member, reason } => (
+            service,
+            format!(
+                "`{node}` can't reach `{service}` through the tunnel of `{vip}` ({address}) on `{member}`: {reason}"
+            ),
+            "open connections need it: that node's firewall has to admit clients on `chinthe0`, without a strict check of the reverse path",
+        ),
         PathFault::Router { service, address, vip, reason } => (
             service,
             format!(
                 "`{node}` can't reach `{service}` through `{vip}` ({address}) by way of its router: {reason}"
             ),
-            "look at the BGP sessions of the nodes, and at the router's routes to the VIP",
+            "look at the nodes' BGP sessions and firewalls, and at the router's routes to the VIP; the check follows the default route",
         ),
         PathFault::DefaultRoute { vip } => (
             vip,
