@@ -149,7 +149,7 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
     });
     out.push(advertisement.ports.map_or(0, |(_, verdict)| verdict as u8 + 1));
     out.extend(advertisement.ports.iter().flat_map(|(member, _)| member.0.to_be_bytes()));
-    out.extend(Some(advertisement.default_routes).filter(|count| *count > 0));
+    out.push(advertisement.default_routes);
 }
 
 fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeError> {
@@ -179,6 +179,7 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeErro
             0 => None,
             number => Some((MemberId(input.u64()?), verdict(number - 1))),
         },
+        // The first program with the version 0.2.0 doesn't send it.
         default_routes: input.u8().unwrap_or(0),
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
@@ -506,9 +507,9 @@ mod tests {
 
     #[test]
     fn an_incomplete_message_is_malformed() {
-        for message in [Message::Advertisement(advertisement()), request()] {
+        for (message, optional_bytes) in [(Message::Advertisement(advertisement()), 1), (request(), 0)] {
             let bytes = encode(&message);
-            for length in 0..bytes.len() {
+            for length in 0..bytes.len() - optional_bytes {
                 assert_eq!(decode(&bytes[..length]), Err(DecodeError::Malformed), "{length} bytes");
             }
         }
