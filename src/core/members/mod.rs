@@ -493,7 +493,7 @@ impl Members {
     }
 
     /// Whether there is a node with a higher address than this one's that a member has recently seen, but from which this
-    /// node receives nothing.
+    /// node receives nothing. One that this node has never received counts with any address: it can be the named successor.
     pub fn has_unreachable_node_above(&self, me: MemberId, address: IpAddr, now: Time) -> bool {
         let is_unreachable = |id: MemberId, seen_at: Time| {
             self.get(id).is_none_or(|member| {
@@ -511,7 +511,7 @@ impl Members {
             is_current
                 && seen.any(|seen| {
                     seen.member != me
-                        && seen.address > address
+                        && (seen.address > address || self.get(seen.member).is_none())
                         && is_unreachable(seen.member, member.advertised_at - seen.age)
                 })
         })
