@@ -363,7 +363,9 @@ fn unreachable_nodes(sandbox: Sandbox) -> Outcome {
     ))?;
     cluster.await_shares(&[1, 2])?;
     cluster.connect(30)?;
-    assert!(doctor(1)?.contains("`ha3` gets no share of `vi_1`"));
+    // The node hears of its failed checks after the holder may have.
+    let is_named = || doctor(1).is_ok_and(|findings| findings.contains("`ha3` gets no share of `vi_1`"));
+    cluster.lab.wait_for("the node's doctor to report it", PATIENCE, is_named)?;
     let is_degraded = || cluster.node(1).command().arg("status").exit_with(&[3]).is_ok();
     cluster.lab.wait_for("the holder to report it", PATIENCE, is_degraded)?;
     on_hub("nft delete table netdev switch")?;
