@@ -121,6 +121,11 @@ pub struct VipAdvertisement {
 }
 
 impl VipAdvertisement {
+    /// Whether the node may replace a holder whose priority has not dropped.
+    pub(crate) fn preempts_steady_holder(&self) -> bool {
+        self.preempt && self.path_failure.is_none()
+    }
+
     /// Whether the node holds the VIP, but has no usable backend of a service that the VIP tracks.
     pub(crate) fn has_holder_lost_backends(&self) -> bool {
         self.state == VipState::Active && self.backends_reached_ago.is_none()

@@ -5,8 +5,9 @@ use std::time::Duration;
 use chinthe_core::{Input, MemberId, PathFailure, Verdict};
 
 use crate::converged::converged;
-use crate::machine::{Common, vip_id};
-use crate::takeover::cluster_with;
+use crate::faults::Fault;
+use crate::machine::{Common, Node, vip_id};
+use crate::takeover::{cluster_of, cluster_with};
 use crate::world::World;
 
 const STEP: Duration = Duration::from_millis(50);
@@ -20,6 +21,8 @@ struct Faults<'a> {
     ports: &'a [usize],
     /// These reach no VIP.
     as_checker: &'a [usize],
+    /// The checks of a VIP on these don't end.
+    has_no_results_of: &'a [usize],
     /// The services listen only on the VIP, so that no node's ports are checked.
     has_no_ports: bool,
 }
@@ -34,12 +37,14 @@ fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usiz
     while world.now < end {
         let mut checks = 0;
         for index in 0..world.machines.len() {
-            let (local, core) =
-                (world.local(index), &world.machines[index].daemon.as_ref().expect("it runs").core);
+            let Some(daemon) = &world.machines[index].daemon else { continue };
+            let (local, core) = (world.local(index), &daemon.core);
             let view = core.hold_to_check(vip_id(0), local).map(|holder| {
                 let is_blind = faults.as_checker.contains(&index);
                 (holder, if is_blind { Verdict::Down } else { verdict(faults.as_holder, holder.member) })
             });
+            let view =
+                view.filter(|(holder, _)| !faults.has_no_results_of.contains(&(holder.member.0 as usize)));
             let ports = core.ports_to_check(local).map(|(member, _)| (member, verdict(faults.ports, member)));
             let ports = ports.filter(|_| !faults.has_no_ports);
             checks += usize::from(view.is_some());
@@ -121,6 +126,25 @@ fn a_vip_returns_when_the_closed_ports_are_open_again() {
     assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
     assert_eq!(run(&mut world, Faults::default(), 5).0, [1, 0]);
     assert_eq!((failure(&world, 0), converged(&world)), (None, Ok(vec![Some(0)])));
+}
+
+#[test]
+fn a_node_that_has_failed_the_checks_replaces_a_holder_whose_priority_has_dropped() {
+    let nodes = [110, 100].map(|priority| Node { checks: vec![(2, false)], ..Node::plain(priority) });
+    let mut world = cluster_of(&nodes, 1, &Common { check_interval: Some(STEP), ..Common::defaults(false) });
+    assert_eq!(run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 5).0, [0, 1]);
+    assert_eq!(run(&mut world, Faults::default(), 5).0, [1]);
+    world.inject(&Fault::Check { machine: 1, check: 0, succeeds: false });
+    assert_eq!(run(&mut world, Faults::default(), 10).0, [1, 0]);
+}
+
+#[test]
+fn a_holder_hands_over_again_if_its_successor_has_died_without_failing_the_checks() {
+    let mut world = cluster_with(3, 1, &Common::defaults(false));
+    let faults = Faults { as_holder: &[0], has_no_results_of: &[1], ..Faults::default() };
+    assert_eq!(run(&mut world, faults, 5).0, [0, 1]);
+    world.inject(&Fault::PowerOff(1));
+    assert_eq!(run(&mut world, faults, 10).0, [0, 2]);
 }
 
 #[test]

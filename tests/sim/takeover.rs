@@ -21,7 +21,12 @@ fn cluster(nodes: usize, seed: u64, majority: bool) -> World {
 /// A [`cluster`] with these settings.
 pub(crate) fn cluster_with(nodes: usize, seed: u64, common: &Common) -> World {
     let nodes: Vec<Node> = (0..nodes).map(|index| Node::plain(200 - index as u8)).collect();
-    let mut world = World::new(seed, &nodes, common, &vec![0; nodes.len()], Trace::silent());
+    cluster_of(&nodes, seed, common)
+}
+
+/// A [`cluster`] of these nodes.
+pub(crate) fn cluster_of(nodes: &[Node], seed: u64, common: &Common) -> World {
+    let mut world = World::new(seed, nodes, common, &vec![0; nodes.len()], Trace::silent());
     for index in 0..nodes.len() {
         let delay = world.random.up_to(Duration::from_secs(1) / nodes.len().max(5) as u32);
         world.run_to(world.now + delay);

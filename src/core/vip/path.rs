@@ -6,8 +6,8 @@
 //! * All nodes that check the holder have to fail. A holder that has reached a limit of connections stays.
 //! * If the successor's own ports are checked, they have to be open. The nodes form a ring, in which each one checks the next.
 //! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until a check of a holder succeeds.
-//! * The old holder doesn't preempt until its closed ports are open again, or it holds the VIP for another reason.
-//! * A node with a closed port only preempts a holder that fails the checks, or whose priority has dropped.
+//! * The old holder only preempts a holder whose priority has dropped, until its closed ports are open again or it holds the VIP.
+//! * A node with a closed port only preempts such a holder, or one that fails the checks.
 //!
 //! Two nodes that fail each other's checks can't tell which of them has the fault. So the VIP returns once, after [`RETURN_TIME`],
 //! and stays where it would be without path checks.
@@ -53,7 +53,8 @@ pub(crate) struct Path {
     pub(super) fails_since: Option<Time>,
     /// A check of this node's hold has succeeded.
     has_succeeded: bool,
-    /// No check has succeeded since this node's hand-over. Unlike `failure`, this lasts into its next hold.
+    /// Another holder has failed the checks since this node's hand-over, and none has passed them. Unlike `failure`, this lasts
+    /// into this node's next hold.
     pub(super) awaits_success: bool,
     /// Another node has found a port of this one closed, after the hand-over.
     has_closed_port: bool,
@@ -80,11 +81,13 @@ impl Path {
         if self.failure.is_none() && !self.awaits_success {
             return;
         }
-        if let (Some(holder), _) = members.other_holders(vip, now)
-            && (self.verdict_on(Some(holder)) == Verdict::Up
-                || members.path_verdict(vip, holder, now) == Verdict::Up)
-        {
-            self.resolve();
+        if let (Some(holder), _) = members.other_holders(vip, now) {
+            let verdicts = [self.verdict_on(Some(holder)), members.path_verdict(vip, holder, now)];
+            if verdicts.contains(&Verdict::Up) {
+                self.resolve();
+            } else if verdicts.contains(&Verdict::Down) {
+                self.awaits_success |= self.failure == Some(PathFailure::Unresolved);
+            }
         }
         match context.node.verdict_on_ports(me, now) {
             Some(Verdict::Down) => self.has_closed_port = true,
@@ -139,8 +142,7 @@ impl Path {
 
     pub(super) fn record_hand_over(&mut self, now: Time) {
         count_recent(&mut self.hand_overs, HAND_OVER_PERIOD, now);
-        (self.failure, self.awaits_success, self.has_closed_port) =
-            (Some(PathFailure::Unresolved), true, false);
+        (self.failure, self.has_closed_port) = (Some(PathFailure::Unresolved), false);
     }
 }
 

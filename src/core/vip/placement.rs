@@ -80,7 +80,7 @@ pub(crate) fn rebalance_target(
             equals.push(Share {
                 member: id,
                 held: spread().filter(has).count(),
-                preempts: advertised.preempt && !spread().any(is_damped),
+                preempts: advertised.preempts_steady_holder() && !spread().any(is_damped),
             });
         }
     }
@@ -96,7 +96,7 @@ fn can_move_to(vip: &VipInstance, target: MemberId, node: &NodeState) -> bool {
     let advertised = node.members.advertised(target, vip.id());
     let is_equal_backup = advertised.is_some_and(|advertised| {
         advertised.state == VipState::Backup
-            && advertised.preempt
+            && advertised.preempts_steady_holder()
             && advertised.effective_priority == vip.candidacy().effective_priority
     });
     vip.is_holding() && vip.candidate.moved_to != Some(node.settings.me) && is_equal_backup

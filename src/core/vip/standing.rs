@@ -161,7 +161,6 @@ impl Candidate {
         let VipSettings { preempt_policy, track, .. } = &self.settings;
         self.priority() == ADDRESS_OWNER
             || preempt_policy.preempt
-                && self.path.failure.is_none()
                 && context.now.since(self.since) >= preempt_policy.preempt_delay
                 && !self.reach.is_unsteady(context.now)
                 && !self.is_returning_without_backends(context)
@@ -274,7 +273,8 @@ impl Candidate {
         let priority = self.standing.priority_to_exceed;
         let has_dropped = priority < self.peak_priority;
         let preempts = |id, vip: &VipAdvertisement| {
-            vip.preempt && can_succeed(id, vip) && (has_dropped || !self.path.is_worse_on(id, context))
+            let is_trusted = || vip.preempts_steady_holder() && !self.path.is_worse_on(id, context);
+            vip.preempt && can_succeed(id, vip) && (has_dropped || is_trusted())
         };
         let better = ranking.best(|id, vip| {
             vip.effective_priority > priority
@@ -324,7 +324,7 @@ impl Candidate {
             return None;
         }
         let to = Ranking::new(self, context)
-            .best(|_, vip| vip.preempt && vip.effective_priority > self.priority())?;
+            .best(|_, vip| vip.preempts_steady_holder() && vip.effective_priority > self.priority())?;
         let left = self.damping.delayed_until(to, context.now)?.since(context.now);
         Some(DelayedHandBack { to, seconds: u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX) })
     }
