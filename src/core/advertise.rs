@@ -40,6 +40,8 @@ pub(super) struct Advertiser {
     pub(super) advertise_at: Time,
     /// The fence needs a beacon as soon as one is allowed. With a long interval the next regular one would be too late.
     pub(super) is_beacon_due: bool,
+    /// When the fence closes without the beacon that is not sent yet.
+    fence_without_beacon: Option<Time>,
     /// When another node last advertised that it holds a VIP.
     holder_seen_at: Option<Time>,
     /// When the guard's holds have to be renewed.
@@ -99,11 +101,22 @@ impl Advertiser {
         }
         self.is_beacon_due = !may_beacon(node, vips, now);
         if !self.is_beacon_due {
+            self.fence_without_beacon.get_or_insert(node.fence_closes_at);
             node.fence_closes_at = now + node.timing.fence();
         }
         self.interval = interval_to_advertise(node, vips, now);
         effects.push(Output::Advertise(self.broadcast(node, vips, now)));
         self.schedule_next(node, vips, now);
+    }
+
+    /// Whether a beacon goes with the advertisement that leaves now. After a stall, the grants can be too short for a planned one.
+    pub(super) fn take_beacon(&mut self, node: &mut NodeState, vips: &[VipInstance], now: Time) -> bool {
+        let is_allowed = may_beacon(node, vips, now);
+        if let Some(closes_at) = self.fence_without_beacon.take().filter(|_| !is_allowed) {
+            node.fence_closes_at = node.fence_closes_at.min(closes_at);
+            self.is_beacon_due = true;
+        }
+        is_allowed
     }
 
     /// Keeps the regular schedule, also after an extra advertisement. Missed advertisements are not sent later.

@@ -412,9 +412,9 @@ impl Core {
         self.node.leaving && !holds_vip && self.outbox.is_empty()
     }
 
-    /// Whether this node's beacons may be sent.
-    pub fn may_beacon(&self, now: Time) -> bool {
-        advertise::may_beacon(&self.node, &self.vips, now)
+    /// Whether the driver sends a beacon with the advertisement that it sends now.
+    pub fn take_beacon(&mut self, now: Time) -> bool {
+        self.advertiser.take_beacon(&mut self.node, &self.vips, now)
     }
 
     /// The holder of a VIP, if this node knows one that may be alive.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Core;
+use super::advertise::may_beacon;
 use super::event::{Claimant, Output};
 use super::ids::{BackendId, MemberId, ServiceId};
 use super::message::{Advertisement, Grant, Incarnation, Message, Resignation, VoteRequest};
@@ -239,11 +240,11 @@ impl Core {
     }
 
     fn receive_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
-        let could_beacon = self.may_beacon(now);
+        let could_beacon = may_beacon(&self.node, &self.vips, now);
         if let Some(quorum) = &mut self.node.quorum {
             quorum.record_grant(from, grant, now);
         }
         // The fence waits for the beacon that the missing grants prevented.
-        self.effects.advertise_now |= !could_beacon && self.may_beacon(now);
+        self.effects.advertise_now |= !could_beacon && may_beacon(&self.node, &self.vips, now);
     }
 }

@@ -280,7 +280,11 @@ fn inherited_vips(core: &mut Core, holds_end_at: Option<Time>, now: Time) -> BTr
     }
     let vips = core.vips().iter().map(|vip| {
         let until = vip.hold_until().filter(|until| now < *until);
-        let hold = until.map(|until| InheritedHold { until, term: vip.term() });
+        let hold = until.map(|until| InheritedHold {
+            until,
+            fence_closes_at: core.node.fence_closes_at,
+            term: vip.term(),
+        });
         let (ring, routed_until) = (vip.membership.ring, vip.membership.routed_until);
         (vip.id(), Inherited { hold, is_draining: vip.is_draining, ring, routed_until })
     });

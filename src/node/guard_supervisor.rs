@@ -512,8 +512,9 @@ mod tests {
         let (mut supervisor, mut core, now) = supervisor();
         let holds = replace(&mut supervisor, &mut core, now);
         let until = now + HOLD_WITHOUT_GUARD;
-        let hold = InheritedHold { until, term: core.vips()[0].term() };
-        assert_eq!(holds, [(core.vips()[0].id(), hold)].into());
+        let hold = holds[&core.vips()[0].id()];
+        assert_eq!((holds.len(), hold.until, hold.term), (1, until, core.vips()[0].term()));
+        assert!(hold.fence_closes_at < until, "the time for the start does not open the fence");
         assert_eq!(core.vips()[0].hold_until(), Some(hold.until));
         assert!(replace(&mut supervisor, &mut core, now).is_empty(), "the hold has expired");
     }

@@ -129,7 +129,7 @@ impl World {
         }
         // A beacon takes another path with its own losses, so it does not count for the measured packet loss.
         let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
-        let may_beacon = daemon.core.may_beacon(local);
+        let may_beacon = daemon.core.take_beacon(local);
         if may_beacon {
             self.machines[index].kernel.extend_fence(local + self.timing.fence());
         }

@@ -319,8 +319,8 @@ impl Guard {
                 VipOrder::Hold { until, term, opens_fence } => {
                     match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
                         Some(hold) if now < hold.until() => {
+                            opened.extend((opens_fence || hold.outlasts_fence()).then_some(at));
                             hold.renew(until, term);
-                            opened.extend(opens_fence.then_some(at));
                             self.actions.push_back(Action::Report(Report::Vip(id, hold.report())));
                         }
                         // A renewal after the deadline has no effect. The guard is about to remove the addresses.
@@ -588,7 +588,9 @@ impl Guard {
             self.actions.push_back(Action::UpdateMoveRules);
         }
         let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
-        self.act_for(without(&all, &kept), Action::RemoveFence);
+        // The loopback interface can still have an address from an earlier hold.
+        let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_draining);
+        self.act_for(without(&without(&all, &kept), &lingering), Action::RemoveFence);
         let report = match reason {
             // The state of the interface usually shows why, and when to try again.
             Reason::Refused => {

@@ -44,6 +44,8 @@ pub struct Inherited {
 pub struct InheritedHold {
     /// The deadline of the hold.
     pub until: Time,
+    /// When the fence of the guard before closes. The deadline is later if it includes the time for a guard's start.
+    pub fence_closes_at: Time,
     /// The term of the election that the hold belongs to.
     pub term: u32,
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::protocol::{GuardVip, Inherited, VipReport};
+use super::protocol::{GuardVip, Inherited, InheritedHold, VipReport};
 use super::ring::Ring;
 use crate::timing::FENCE_MARGIN;
 use crate::{Mac, Time};
@@ -75,7 +75,7 @@ impl GuardedVip {
     pub(super) fn new(config: GuardVip, leased_until: Time, now: Time) -> Self {
         let Inherited { hold, is_draining, ring, routed_until } = config.inherited;
         Self {
-            hold: hold.map(|hold| Hold::new(hold.until, hold.term, leased_until, now)),
+            hold: hold.map(|hold| Hold::inherit(hold, leased_until, now)),
             ended_term: None,
             is_draining: is_draining && hold.is_none() && !config.is_owner,
             left_at: None,
@@ -127,8 +127,8 @@ impl GuardedVip {
         if now >= hold.until {
             return Some(Duration::ZERO);
         }
-        // The fence closes a little after the ordered end, as it does with beacons. A lease that ends earlier may still be renewed.
-        Some(hold.ordered_until.since(now) + FENCE_MARGIN)
+        // A lease that ends earlier may still be renewed.
+        Some(hold.fence_closes_at.since(now))
     }
 
     /// Whether the kernel has leases or rules for the VIP.
@@ -213,6 +213,8 @@ pub(super) struct Hold {
     until: Time,
     /// The deadline that the daemon has ordered. It is later than `until` if the lease is too short for it.
     ordered_until: Time,
+    /// The fence closes a little after the last ordered end, as it does with beacons.
+    fence_closes_at: Time,
     /// The term of the election that the hold belongs to.
     pub(super) term: u32,
     pub(super) announcements: Announcements,
@@ -226,7 +228,19 @@ impl Hold {
     /// A new hold. The kernel adds the addresses after `now`, and keeps them until `leased_until`.
     pub(super) fn new(ordered_until: Time, term: u32, leased_until: Time, now: Time) -> Self {
         let (until, announcements) = (ordered_until.min(leased_until), Announcements::start(now));
-        Self { until, ordered_until, term, announcements, leased_until, closed_checks: 0 }
+        let fence_closes_at = ordered_until + FENCE_MARGIN;
+        Self { until, ordered_until, fence_closes_at, term, announcements, leased_until, closed_checks: 0 }
+    }
+
+    /// The daemon may have stalled since it started this guard. So only a renewal opens the fence for longer than it was open.
+    fn inherit(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
+        let hold = Self::new(inherited.until, inherited.term, leased_until, now);
+        Self { fence_closes_at: hold.fence_closes_at.min(inherited.fence_closes_at), ..hold }
+    }
+
+    /// Whether the fence can have closed although the hold lasts. Beacons don't open it again.
+    pub(super) fn outlasts_fence(&self) -> bool {
+        self.fence_closes_at < self.ordered_until
     }
 
     /// The kernel has added the addresses.
@@ -242,6 +256,7 @@ impl Hold {
     /// Moves the deadline to `until`, but never back, and not beyond the end of the lease.
     pub(super) fn renew(&mut self, until: Time, term: u32) {
         self.ordered_until = self.ordered_until.max(until);
+        self.fence_closes_at = self.fence_closes_at.max(until + FENCE_MARGIN);
         self.until = self.ordered_until.min(self.leased_until);
         self.term = term;
     }
@@ -254,7 +269,7 @@ impl Hold {
     pub(super) fn lease_renewed(&mut self, leased_until: Time, now: Time) -> Option<VipReport> {
         self.leased_until = self.leased_until.max(leased_until);
         (now < self.until && self.until < self.ordered_until).then(|| {
-            self.renew(self.ordered_until, self.term);
+            self.until = self.ordered_until.min(self.leased_until);
             self.report()
         })
     }

@@ -331,7 +331,12 @@ impl VipInstance {
                 |id: &MemberId| context.members.get(*id).is_some_and(|member| self.is_rival(member, context));
             context.members.holder(self.id(), context.now).filter(is_rival)
         };
-        other_holder.or_else(late).or_else(|| if self.agreement.is_exclusive() { None } else { reported() })
+        if self.agreement.is_exclusive() {
+            return other_holder.or_else(late);
+        }
+        // Of several, the one with the latest term may be about to yield to this node.
+        let best = other_holder.and_then(|_| context.members.other_holders(self.id(), context.now).0);
+        best.map(|holder| holder.member).or_else(late).or_else(reported)
     }
 
     /// Whether a member holds the VIP beside this node. A late one counts if it has advertised that during this node's hold: two

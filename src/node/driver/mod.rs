@@ -509,7 +509,7 @@ impl Driver {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Advertise(advertisement) => {
-                self.network.advertise(advertisement, &self.core, &self.report);
+                self.network.advertise(advertisement, &mut self.core, &self.report);
             }
             Output::Send { to, message } => self.network.send(to, message, &self.core, &self.report),
             Output::Hold { vip, until, term, opens_fence } => {

@@ -93,9 +93,9 @@ impl Network {
         (inputs, has_new_peers || is_proven)
     }
 
-    pub(super) fn advertise(&mut self, mut advertisement: Advertisement, core: &Core, report: &Reporter) {
+    pub(super) fn advertise(&mut self, mut advertisement: Advertisement, core: &mut Core, report: &Reporter) {
         advertisement.wall_clock = wall_clock();
-        let (sent, beacons) = self.peers.advertise(advertisement, core.may_beacon(clock::now()));
+        let (sent, beacons) = self.peers.advertise(advertisement, core.take_beacon(clock::now()));
         report.count_messages(Channel::Advertisement, "out", sent);
         report.count_messages(Channel::Beacon, "out", beacons);
     }

@@ -84,7 +84,11 @@ mod tests {
             interface: "x".repeat(15),
             is_routed: false,
             inherited: Inherited {
-                hold: Some(InheritedHold { until: Time::from_nanos(u64::MAX), term: u32::MAX }),
+                hold: Some(InheritedHold {
+                    until: Time::from_nanos(u64::MAX),
+                    fence_closes_at: Time::from_nanos(u64::MAX),
+                    term: u32::MAX,
+                }),
                 is_draining: false,
                 ring: Ring { next: Some(Mac::default()), steps: Ring::MAX_STEPS, is_in_doubt: false },
                 routed_until: Some(Time::from_nanos(u64::MAX)),
