@@ -474,7 +474,11 @@ impl Guard {
         for NewHold { vip, until, term } in new {
             if self.vips[vip].ended_term == Some(term) {
                 // The daemon has sent this renewal before it read that the hold has ended. Another node may hold the VIP by now.
-                self.report(vip, VipReport::Released);
+                if self.vips[vip].lingers_until.is_some() {
+                    self.steps.push_back(Step::Remove(vec![vip], Reason::Released));
+                } else {
+                    self.report(vip, VipReport::Released);
+                }
             } else if now >= until {
                 self.report(vip, VipReport::Expired);
             } else if self.vips[vip]
@@ -553,7 +557,9 @@ impl Guard {
         let mut ended = Vec::new();
         for at in &vips {
             let vip = &mut self.vips[*at];
-            ended.push((*at, vip.hold.take().map(|hold| hold.term)));
+            let term = vip.hold.take().map(|hold| hold.term);
+            vip.ended_term = term.or(vip.ended_term);
+            ended.push((*at, term));
             // The route to the subnet goes with the address. A draining VIP still needs it, and IPv6 VIPs share it.
             if vip.config.subnets.iter().any(|(address, _)| vip.is_draining || address.is_ipv6()) {
                 self.renewal_due = now;
@@ -603,14 +609,8 @@ impl Guard {
         ended.retain(|(vip, _)| !kept.contains(vip));
         let mut resignations = Vec::new();
         for (at, term) in ended {
-            let vip = &mut self.vips[at];
-            vip.ended_term = term.or(vip.ended_term);
-            resignations.extend(term.map(|term| Resignation {
-                id: 0,
-                vip: vip.config.id,
-                term,
-                successor: None,
-            }));
+            let vip = self.vips[at].config.id;
+            resignations.extend(term.map(|term| Resignation { id: 0, vip, term, successor: None }));
             self.report(at, report.clone());
         }
         if matches!(reason, Reason::Abandoned | Reason::DaemonEnded) {
