@@ -178,9 +178,8 @@ impl<'a> Ranking<'a> {
             },
             packet_loss: node.packet_loss(self.now),
             members_missing: self.members.alive(self.now).count() < node.settings.expected_peers,
-            holder_may_be_unknown: node
-                .stalled_at
-                .is_some_and(|at| self.now.since(at) < node.timing.longest_lease()),
+            holder_may_be_unknown: node.readiness.has_just_started(self.now)
+                || node.stalled_at.is_some_and(|at| self.now.since(at) < node.timing.longest_lease()),
             better_candidates: self.better_candidates(),
             acquisition_time: node.acquisition_time,
         }

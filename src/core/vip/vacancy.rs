@@ -125,7 +125,7 @@ pub(super) struct Conditions {
     pub(super) packet_loss: u32,
     /// Fewer nodes are alive than configured. A missing one may hold the VIP, and its packet loss is unknown.
     pub(super) members_missing: bool,
-    /// This node has stalled lately. An unknown link-layer address can be that of a node that has joined meanwhile.
+    /// This node has started or stalled lately. An unknown link-layer address can be that of a node that it has not received yet.
     pub(super) holder_may_be_unknown: bool,
     /// Candidates that acquire the VIP before this node.
     pub(super) better_candidates: u32,
@@ -196,7 +196,7 @@ impl VacancyCheck {
             (Phase::Probing(conditions.better_candidates), self.probes.wrapping_add(1));
         self.credible_for = conditions.timing.longest_lease();
         // The answer of a machine outside the cluster says nothing about a known holder. But an unknown node can have replaced
-        // that holder during a stall, and be late itself now.
+        // that holder meanwhile, and be late itself now.
         self.counts_strangers = self.holder.is_none() || conditions.holder_may_be_unknown;
         match self.method {
             // Usually the guard's confirmation comes first and schedules the next probe.
