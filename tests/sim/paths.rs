@@ -139,12 +139,39 @@ fn a_node_that_has_failed_the_checks_replaces_a_holder_whose_priority_has_droppe
 }
 
 #[test]
+fn a_node_that_has_failed_the_checks_comes_last_when_its_successor_fails() {
+    let nodes = [110, 101, 100].map(|priority| Node { checks: vec![(2, false)], ..Node::plain(priority) });
+    let faults = Faults { as_holder: &[0], ..Faults::default() };
+    for fault in [Fault::PowerOff(1), Fault::Check { machine: 1, check: 0, succeeds: false }] {
+        let mut world =
+            cluster_of(&nodes, 1, &Common { check_interval: Some(STEP), ..Common::defaults(false) });
+        assert_eq!(run(&mut world, faults, 5).0, [0, 1]);
+        world.inject(&fault);
+        let holders = run(&mut world, faults, 10).0;
+        assert!(!holders.contains(&0) && holders.ends_with(&[2]), "{fault:?}: {holders:?}");
+    }
+}
+
+#[test]
+fn a_vip_does_not_end_on_a_node_that_fails_the_checks_however_often_its_successor_is_weakened() {
+    let nodes = [110, 100].map(|priority| Node { checks: vec![(2, false)], ..Node::plain(priority) });
+    let mut world = cluster_of(&nodes, 1, &Common { check_interval: Some(STEP), ..Common::defaults(false) });
+    for succeeds in [true, false].repeat(5) {
+        world.inject(&Fault::Check { machine: 1, check: 0, succeeds });
+        let holders = run(&mut world, Faults { as_holder: &[0], ..Faults::default() }, 5).0;
+        assert_eq!(holders.last(), Some(&1));
+    }
+}
+
+#[test]
 fn a_holder_hands_over_again_if_its_successor_has_died_without_failing_the_checks() {
-    let mut world = cluster_with(3, 1, &Common::defaults(false));
+    let mut world = cluster_with(2, 1, &Common::defaults(false));
     let faults = Faults { as_holder: &[0], has_no_results_of: &[1], ..Faults::default() };
     assert_eq!(run(&mut world, faults, 5).0, [0, 1]);
     world.inject(&Fault::PowerOff(1));
-    assert_eq!(run(&mut world, faults, 10).0, [0, 2]);
+    assert_eq!(run(&mut world, faults, 3).0, [0]);
+    world.inject(&Fault::Start(1));
+    assert_eq!(run(&mut world, faults, 10).0, [0, 1]);
 }
 
 #[test]

@@ -6,8 +6,9 @@
 //! * All nodes that check the holder have to fail. A holder that has reached a limit of connections stays.
 //! * If the successor's own ports are checked, they have to be open. The nodes form a ring, in which each one checks the next.
 //! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until a check of a holder succeeds.
-//! * The old holder only preempts a holder whose priority has dropped, until its closed ports are open again or it holds the VIP.
-//! * A node with a closed port only preempts such a holder, or one that fails the checks.
+//! * The old holder ranks last, until its closed ports are open again or it holds the VIP. It only preempts a holder whose priority
+//!   has dropped or that has fewer usable services, and only if it could hand the VIP over again.
+//! * A node with a closed port only preempts a holder that fails the checks, or whose priority has dropped.
 //!
 //! Two nodes that fail each other's checks can't tell which of them has the fault. So the VIP returns once, after [`RETURN_TIME`],
 //! and stays where it would be without path checks.
@@ -125,19 +126,30 @@ impl Path {
     /// Whether this holder looks for a successor.
     pub(super) fn needs_successor(&self, settings: &VipSettings, context: &ElectionContext<'_>) -> bool {
         let ElectionContext { now, members, .. } = *context;
-        let recent = self.hand_overs.iter().filter(|at| now.since(**at) <= HAND_OVER_PERIOD);
         let Some(due_at) = self.due_at(settings).filter(|at| now >= *at) else { return false };
         let is_first = members
             .alive_or_suspect(now)
             .filter_map(|(_, member)| member.advertised(settings.id)?.path_failure)
             .all(|failure| failure == PathFailure::Avoided);
         let returns = members.alive_or_suspect(now).count() == 1 && now >= due_at + RETURN_TIME;
-        !self.awaits_success && recent.count() < MAX_HAND_OVERS && (is_first || returns)
+        !self.awaits_success && self.may_hand_over(now) && (is_first || returns)
     }
 
-    /// Whether a port of a candidate is closed or still being checked, while the checks of this holder don't fail.
-    pub(super) fn is_worse_on(&self, id: MemberId, context: &ElectionContext<'_>) -> bool {
-        self.fails_since.is_none() && !may_have_open_ports(id, context)
+    /// Whether this node is below its limit of hand-overs.
+    pub(super) fn may_hand_over(&self, now: Time) -> bool {
+        self.hand_overs.iter().filter(|at| now.since(**at) <= HAND_OVER_PERIOD).count() < MAX_HAND_OVERS
+    }
+
+    /// Whether a candidate has failed the checks, and has no more usable services than this holder. Or whether one of its ports is
+    /// closed or still being checked, while the checks of this holder don't fail.
+    pub(super) fn is_worse_on(
+        &self,
+        id: MemberId,
+        vip: &VipAdvertisement,
+        context: &ElectionContext<'_>,
+    ) -> bool {
+        vip.path_failure.is_some() && usable_services(id, context) <= context.node.services.count_usable()
+            || self.fails_since.is_none() && !may_have_open_ports(id, context)
     }
 
     pub(super) fn record_hand_over(&mut self, now: Time) {
@@ -154,10 +166,13 @@ pub(super) fn may_serve(
     has_neighbour: bool,
     context: &ElectionContext<'_>,
 ) -> bool {
-    let usable_services = context.members.get(id).map_or(0, |member| member.advertisement().usable_services);
     may_have_open_ports(id, context)
-        && usable_services >= context.node.services.count_usable()
+        && usable_services(id, context) >= context.node.services.count_usable()
         && (vip.neighbour.is_some() || !has_neighbour)
+}
+
+fn usable_services(id: MemberId, context: &ElectionContext<'_>) -> u16 {
+    context.members.get(id).map_or(0, |member| member.advertisement().usable_services)
 }
 
 /// A node's ports are not checked if its services listen only on VIPs, or are all forwarded by the kernel.

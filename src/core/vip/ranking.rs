@@ -25,7 +25,7 @@ use super::standing::Candidate;
 use super::vacancy::Conditions;
 use crate::ids::{MemberId, VipId};
 use crate::members::{Member, Members};
-use crate::message::{Mac, VipAdvertisement};
+use crate::message::{Mac, PathFailure, VipAdvertisement};
 use crate::time::Time;
 use crate::timing::Timing;
 
@@ -61,6 +61,8 @@ pub(crate) enum Contest {
 struct Rank {
     /// An operator or the VIP's group wants the VIP on this node.
     is_pinned: bool,
+    /// The node has not handed the VIP over because of the path checks.
+    has_sound_path: bool,
     effective_priority: u8,
     /// The position in the VIP's own order of the nodes, if VIPs are spread.
     position: u64,
@@ -102,18 +104,26 @@ impl<'a> Ranking<'a> {
         Self { vip: own.settings.id, own, members: context.members, now: context.now, context }
     }
 
-    fn rank(&self, id: MemberId, effective_priority: u8, address: IpAddr) -> Rank {
+    fn rank(
+        &self,
+        id: MemberId,
+        failure: Option<PathFailure>,
+        effective_priority: u8,
+        address: IpAddr,
+    ) -> Rank {
         let position = position(self.own.settings.preempt_policy.placement, self.vip, id);
-        Rank { is_pinned: self.own.pinned_to() == Some(id), effective_priority, position, address }
+        let is_pinned = self.own.pinned_to() == Some(id);
+        Rank { is_pinned, has_sound_path: failure.is_none(), effective_priority, position, address }
     }
 
     fn rank_of(&self, (id, member, advertised): &Advertising<'_>) -> Rank {
-        self.rank(*id, advertised.effective_priority, member.address())
+        self.rank(*id, advertised.path_failure, advertised.effective_priority, member.address())
     }
 
     /// Whether a member ranks above this node.
     fn is_better(&self, other: &Advertising<'_>) -> bool {
-        self.rank_of(other) > self.rank(self.context.me, self.own.priority(), self.own_address())
+        self.rank_of(other)
+            > self.rank(self.context.me, self.own.path.failure, self.own.priority(), self.own_address())
     }
 
     fn own_address(&self) -> IpAddr {

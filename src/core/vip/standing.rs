@@ -161,6 +161,7 @@ impl Candidate {
         let VipSettings { preempt_policy, track, .. } = &self.settings;
         self.priority() == ADDRESS_OWNER
             || preempt_policy.preempt
+                && (self.path.failure.is_none() || self.path.may_hand_over(context.now))
                 && context.now.since(self.since) >= preempt_policy.preempt_delay
                 && !self.reach.is_unsteady(context.now)
                 && !self.is_returning_without_backends(context)
@@ -264,8 +265,7 @@ impl Candidate {
             let has_neighbour = self.reach.neighbour.is_some();
             let is_suitable =
                 |id, vip: &_| can_succeed(id, vip) && may_serve(id, vip, has_neighbour, context);
-            let untried = ranking.best(|id, vip| vip.path_failure.is_none() && is_suitable(id, vip));
-            if let Some(successor) = untried.or_else(|| ranking.best(is_suitable)) {
+            if let Some(successor) = ranking.best(is_suitable) {
                 self.path.record_hand_over(now);
                 return Some((Cause::PathFailed, successor));
             }
@@ -273,8 +273,7 @@ impl Candidate {
         let priority = self.standing.priority_to_exceed;
         let has_dropped = priority < self.peak_priority;
         let preempts = |id, vip: &VipAdvertisement| {
-            let is_trusted = || vip.preempts_steady_holder() && !self.path.is_worse_on(id, context);
-            vip.preempt && can_succeed(id, vip) && (has_dropped || is_trusted())
+            vip.preempt && can_succeed(id, vip) && (has_dropped || !self.path.is_worse_on(id, vip, context))
         };
         let better = ranking.best(|id, vip| {
             vip.effective_priority > priority
