@@ -142,3 +142,23 @@ fn of_two_holders_that_stall_in_turn_one_releases_the_vip() {
     }
     assert_eq!([0, 1].map(|machine| world.machines[machine].answers(0)), [true, false]);
 }
+
+#[test]
+fn daemons_that_run_only_in_short_time_slices_still_take_a_vip_over() {
+    for (fault, seed) in (0..20).flat_map(|seed| [(Fault::PowerOff(0), seed), (Fault::Terminate(0), seed)]) {
+        let mut world = cluster_with(2 + seed as usize % 3, seed, &Common::defaults(false));
+        let (time, mut faults) = (Duration::from_secs(40), vec![(Duration::from_secs(1), fault.clone())]);
+        for machine in 1..world.machines.len() {
+            let mut at = Duration::ZERO;
+            while at < time {
+                at += world.random.between(milliseconds(1), milliseconds(8));
+                faults.push((at, Fault::Stop { machine, daemon: true, guard: false }));
+                at += world.random.between(milliseconds(60), milliseconds(200));
+                faults.push((at, Fault::Continue(machine)));
+            }
+        }
+        faults.sort_by_key(|(at, _)| *at);
+        silence(&mut world, &faults, 0, time);
+        assert!(world.machines[1..].iter().any(|machine| machine.answers(0)), "{fault:?}, seed {seed}");
+    }
+}

@@ -171,11 +171,19 @@ impl VipInstance {
     }
 
     /// This node ran late, so what it has observed is out of date: another node may have acquired the VIP since. Every check begins
-    /// again, and every attempt to acquire the VIP ends.
+    /// again, and every attempt to acquire the VIP ends. But a node that only runs in short time slices has to finish at some time.
     pub(crate) fn stalled(&mut self, late: Duration, context: &ElectionContext<'_>) {
         let now = context.now;
         self.membership.record_stall(late, context);
+        let is_brief = late < context.node.new_hold;
         match &mut self.state {
+            Suspecting(check) | Claiming(Claim { check: Some(check), .. }, _)
+                if is_brief && check.is_overdue() =>
+            {
+                check.count_all_probes()
+            }
+            // The guard adds the addresses only until the end of the new hold.
+            Acquiring { .. } if is_brief => {}
             // The messages of a short stall wait in the socket, so the holder's silence still counts.
             Suspecting(check) if late < context.node.timing.hang_timeout => check.repeat_probes(now),
             Suspecting(check) => check.restart(now),

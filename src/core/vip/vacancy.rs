@@ -76,6 +76,8 @@ pub(super) struct VacancyCheck {
     required: u32,
     /// Confirmed probes since the last answer. The latest one may still be answered.
     unanswered: u32,
+    /// The same, including those that were repeated because of stalls.
+    all_unanswered: u32,
     last_confirmed_at: Option<Time>,
     /// The highest number of probes from one answer to the next. Those before the last one were lost.
     most_lost: u32,
@@ -153,6 +155,7 @@ impl VacancyCheck {
             probes: 0,
             required: u32::MAX,
             unanswered: 0,
+            all_unanswered: 0,
             last_confirmed_at: None,
             most_lost: 0,
             silent_since: now,
@@ -231,6 +234,7 @@ impl VacancyCheck {
         }
         self.last_confirmed_at = Some(now);
         self.unanswered = self.unanswered.saturating_add(1);
+        self.all_unanswered = self.all_unanswered.saturating_add(1);
         self.required = self.required_probes(conditions);
         self.due_at = now
             + match self.competition {
@@ -282,7 +286,7 @@ impl VacancyCheck {
                 Responders::One(known) if known == mac => Responders::One(mac),
                 Responders::One(_) | Responders::Several => Responders::Several,
             };
-            (self.unanswered, self.silent_since, self.competition) = (0, now, None);
+            (self.unanswered, self.all_unanswered, self.silent_since, self.competition) = (0, 0, now, None);
             self.due_at = self.due_at.min(now + CONFIRMATION_TIMEOUT);
         }
     }
@@ -315,7 +319,7 @@ impl VacancyCheck {
     pub(super) fn restart(&mut self, now: Time) {
         self.repeat_probes(now);
         (self.silent_since, self.responders, self.competition) = (now, Responders::None, None);
-        (self.member_answered_at, self.stranger_answered_at) = (None, None);
+        (self.member_answered_at, self.stranger_answered_at, self.all_unanswered) = (None, None, 0);
         if self.method == ProbeMethod::Timeout {
             self.phase = Phase::Waiting(now);
         }
@@ -324,6 +328,16 @@ impl VacancyCheck {
     /// Discards the unanswered probes. The time that passed in silence still counts.
     pub(super) fn repeat_probes(&mut self, now: Time) {
         (self.unanswered, self.due_at) = (0, now);
+    }
+
+    /// Whether the check would have ended, if stalls had not interrupted it again and again.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.all_unanswered > self.unanswered.max(self.required)
+    }
+
+    /// Lets the probes before the stalls count. One more follows.
+    pub(super) fn count_all_probes(&mut self) {
+        self.unanswered = self.unanswered.max(self.required);
     }
 
     /// When this node sends its first probe, if the slots count from `since`.
