@@ -180,7 +180,7 @@ impl VipInstance {
             Suspecting(check) | Claiming(Claim { check: Some(check), .. }, _)
                 if is_brief && check.is_overdue() =>
             {
-                check.count_all_probes()
+                check.count_all_probes();
             }
             // The guard adds the addresses only until the end of the new hold.
             Acquiring { .. } if is_brief => {}
