@@ -319,7 +319,11 @@ impl Guard {
                 VipOrder::Hold { until, term, opens_fence } => {
                     match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
                         Some(hold) if now < hold.until() => {
-                            opened.extend((opens_fence || hold.outlasts_fence()).then_some(at));
+                            // An old order would open the fence for less time than the beacons since have done.
+                            let is_recent = until.since(now) >= self.timing.hold() / 2;
+                            if (is_recent && hold.take_opening() || opens_fence) && !opened.contains(&at) {
+                                opened.push(at);
+                            }
                             hold.renew(until, term);
                             self.actions.push_back(Action::Report(Report::Vip(id, hold.report())));
                         }

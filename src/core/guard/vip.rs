@@ -215,6 +215,8 @@ pub(super) struct Hold {
     ordered_until: Time,
     /// The fence closes a little after the last ordered end, as it does with beacons.
     fence_closes_at: Time,
+    /// The hold is inherited, and its fence can have closed while this guard started. Beacons don't open it again.
+    may_be_closed: bool,
     /// The term of the election that the hold belongs to.
     pub(super) term: u32,
     pub(super) announcements: Announcements,
@@ -229,18 +231,28 @@ impl Hold {
     pub(super) fn new(ordered_until: Time, term: u32, leased_until: Time, now: Time) -> Self {
         let (until, announcements) = (ordered_until.min(leased_until), Announcements::start(now));
         let fence_closes_at = ordered_until + FENCE_MARGIN;
-        Self { until, ordered_until, fence_closes_at, term, announcements, leased_until, closed_checks: 0 }
+        Self {
+            until,
+            ordered_until,
+            fence_closes_at,
+            may_be_closed: false,
+            term,
+            announcements,
+            leased_until,
+            closed_checks: 0,
+        }
     }
 
     /// The daemon may have stalled since it started this guard. So only a renewal opens the fence for longer than it was open.
     fn inherit(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
         let hold = Self::new(inherited.until, inherited.term, leased_until, now);
-        Self { fence_closes_at: hold.fence_closes_at.min(inherited.fence_closes_at), ..hold }
+        let fence_closes_at = hold.fence_closes_at.min(inherited.fence_closes_at);
+        Self { fence_closes_at, may_be_closed: fence_closes_at < inherited.until, ..hold }
     }
 
-    /// Whether the fence can have closed although the hold lasts. Beacons don't open it again.
-    pub(super) fn outlasts_fence(&self) -> bool {
-        self.fence_closes_at < self.ordered_until
+    /// Whether the fence of an inherited hold has to be opened. True once at most.
+    pub(super) fn take_opening(&mut self) -> bool {
+        std::mem::take(&mut self.may_be_closed)
     }
 
     /// The kernel has added the addresses.
