@@ -276,7 +276,7 @@ impl GuardSupervisor {
             }
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
             Report::Vip(..)
-            | Report::CopiesDropped
+            | Report::Copies { .. }
             | Report::DroppingChains(_)
             | Report::FenceInstalled
             | Report::Waiting

@@ -270,6 +270,8 @@ fn output_chain(sandbox: Sandbox) -> Outcome {
     // The rule of the hint.
     nft(ha2.machine(), &["add rule inet firewall output ct state untracked accept"])?;
     await_progress(&scene, &sessions)?;
+    let is_forgotten = || !is_reported_by(ha1) && !is_reported_by(ha2);
+    scene.lab.wait_for("the problem to end", PATIENCE, is_forgotten)?;
     assert_all_survive(sessions);
     Ok(())
 }

@@ -121,8 +121,11 @@ pub enum Report {
         /// The guard has removed the address.
         removed: bool,
     },
-    /// The host's firewall drops the packets that this node passes on in the ring of a VIP.
-    CopiesDropped,
+    /// About the packets that this node passes on in the ring of a VIP.
+    Copies {
+        /// The host's firewall drops them. False: they leave again, or no ring is left.
+        are_dropped: bool,
+    },
     /// The chains of the host's firewall that drop packets, as table and chain.
     DroppingChains(Vec<String>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.

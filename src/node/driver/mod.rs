@@ -250,7 +250,9 @@ impl Driver {
                         announcements.push((vip, failed, first));
                     }
                     Report::Vip(vip, VipReport::NotDraining) => self.services.draining.end(vip),
-                    Report::CopiesDropped => self.report.incidents.copies_dropped_at = Some(clock::now()),
+                    Report::Copies { are_dropped } => {
+                        self.report.incidents.copies_dropped_at = are_dropped.then(clock::now);
+                    }
                     Report::NetworkChanged => self.handle_network_change(),
                     _ => {}
                 }

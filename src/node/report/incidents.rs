@@ -15,7 +15,7 @@ use chinthe_wire::seal::Reject;
 const RECENT: Duration = Duration::from_secs(10);
 /// How long the proxy can need to learn that a backend is up, and to report the clients that it has closed until then.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
-/// Dropped packets count for this long, because the clients of stalled connections repeat them less and less often.
+/// Dropped packets count for this long unless later ones leave, because the clients of stalled connections repeat them less and less often.
 const STALLED: Duration = Duration::from_secs(60);
 /// A long stall counts for this long, so that an operator sees it.
 const LATE: Duration = Duration::from_secs(300);

@@ -264,6 +264,8 @@ pub(super) struct MoveRules {
     listings: Vec<(Family, [PendingAnswer; 2])>,
     /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a sent copy.
     misses: [u32; 2],
+    /// The latest result of [`check_copies`](Self::check_copies).
+    are_dropped: bool,
     /// False if [`try_out`](Self::try_out) has failed.
     is_supported: bool,
 }
@@ -285,6 +287,7 @@ impl MoveRules {
             renewals: Vec::new(),
             listings: Vec::new(),
             misses: [0; 2],
+            are_dropped: false,
             is_supported: true,
         })
     }
@@ -340,6 +343,8 @@ impl MoveRules {
             if moves.addresses_in(family).any(|moved| moved.ring.next.is_some()) {
                 let list = |set| self.requests.send(list_elements(family, &self.table, set));
                 self.listings.push((family, ["copied", "sent"].map(list)));
+            } else {
+                self.misses[usize::from(family == Family::Ipv6)] = 0;
             }
         }
         let answer = self.send(&moves);
@@ -356,8 +361,9 @@ impl MoveRules {
         is_refused
     }
 
-    /// Whether a renewal since the last call has found that the host's firewall drops the copies for the next node.
-    pub(super) fn has_dropped_copies(&mut self) -> bool {
+    /// What the renewals since the last call have found. True: the host's firewall drops the copies for the next node. False: it did
+    /// so before, but they leave again, or no VIP has a next node any more. `None`: nothing new.
+    pub(super) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
         let has_elements = |answer: io::Result<Answer>| {
             Some(answer.and_then(Answer::accepted).ok()?.iter().any(|part| keys(part).next().is_some()))
@@ -374,7 +380,10 @@ impl MoveRules {
             false
         });
         // One miss can be a copy that was on its way while the sets were emptied.
-        self.misses.into_iter().zip(before).any(|(misses, before)| misses > before.max(1))
+        let has_missed = self.misses.into_iter().zip(before).any(|(misses, before)| misses > before.max(1));
+        let were_dropped =
+            std::mem::replace(&mut self.are_dropped, self.misses.iter().any(|misses| *misses > 1));
+        (has_missed || were_dropped && !self.are_dropped).then_some(self.are_dropped)
     }
 
     /// Lets the next change write all tables, because the kernel may have other ones.

@@ -216,8 +216,8 @@ impl Firewall {
             self.remove_unused_forwarding();
         }
         if let Some(rules) = &mut self.move_rules {
-            if rules.has_dropped_copies() {
-                self.reporter.add(&Report::CopiesDropped);
+            if let Some(are_dropped) = rules.check_copies() {
+                self.reporter.add(&Report::Copies { are_dropped });
             }
             if rules.has_refused_renewal() {
                 rules.mark_as_unknown();
