@@ -131,7 +131,7 @@ impl World {
         let beacon = Advertisement { broadcast_sequence: None, ..advertisement.clone() };
         let may_beacon = daemon.core.take_beacon(local);
         if may_beacon {
-            self.machines[index].kernel.extend_fence(local + self.timing.fence());
+            self.machines[index].kernel.record_beacon(local + self.timing.fence());
         }
         for advertisement in may_beacon.then_some(beacon).into_iter().chain([advertisement]) {
             let payload = Rc::new(Payload::Message(Message::Advertisement(advertisement)));

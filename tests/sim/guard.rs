@@ -149,7 +149,10 @@ impl GuardProcess {
     fn waits_for_kernel(&self, action: &Action) -> bool {
         match action {
             Action::UpdateMoveRules => !self.needed_move_rules().eq(self.move_rules.iter().copied()),
-            Action::OpenFence(_) | Action::CloseFence(_) | Action::UninstallFence(_) => self.has_fence,
+            Action::OpenFence(_)
+            | Action::ExtendFence(_)
+            | Action::CloseFence(_)
+            | Action::UninstallFence(_) => self.has_fence,
             Action::InstallFence
             | Action::ReadInterfaces
             | Action::RemoveLeftovers(_)
@@ -366,9 +369,16 @@ impl World {
                 process.reports.push(Report::FenceInstalled);
             }
             Action::OpenFence(vips) if process.has_fence => self.open_fence(index, process, vips, decided_at),
+            Action::ExtendFence(vips) if process.has_fence => {
+                for vip in vips {
+                    let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
+                    let end = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
+                    kernel.set(vip, Entry::FenceExtension, end, now);
+                }
+            }
             Action::CloseFence(vips) if process.has_fence => {
                 for vip in vips {
-                    kernel.set(vip, Entry::FenceOpen, None, now);
+                    kernel.set_fence(vip, None, now);
                 }
             }
             Action::RemoveFence(vips) => {
@@ -407,6 +417,7 @@ impl World {
             Action::UpdateMoveRules
             | Action::InstallFence
             | Action::OpenFence(_)
+            | Action::ExtendFence(_)
             | Action::CloseFence(_)
             | Action::Probe(..)
             | Action::Ping(..)
@@ -428,7 +439,7 @@ impl World {
         for vip in vips {
             let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
             let open_until = open_for.filter(|time| !time.is_zero()).map(|time| local + time);
-            kernel.set(vip, Entry::FenceOpen, open_until, self.now);
+            kernel.set_fence(vip, open_until, self.now);
             kernel.set(vip, Entry::Fenced, open_for.map(|_| local + self.timing.rule_lifetime()), self.now);
         }
     }
@@ -469,7 +480,7 @@ impl World {
         let kernel = &mut self.machines[index].kernel;
         for (vip, _) in leases.iter().filter(|(_, entry)| process.has_fence && *entry == Entry::Address) {
             kernel.set(*vip, Entry::Fenced, Some(local + self.timing.rule_lifetime()), now);
-            process.guard.handle(guard::Event::FenceChecked(*vip, kernel.has(*vip, Entry::FenceOpen)), local);
+            process.guard.handle(guard::Event::FenceChecked(*vip, kernel.is_fence_open(*vip)), local);
         }
         if !leases.is_empty() {
             let ends_at = if kernel.delay.is_zero() { now } else { now + self.random.up_to(kernel.delay) };

@@ -45,12 +45,14 @@ pub(crate) enum Entry {
     /// The fence is around the VIP. It drops all packets unless it is open.
     Fenced,
     FenceOpen,
+    /// The fence is open as well while this lasts. Beacons don't change it.
+    FenceExtension,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Vip {
     /// The end of each [`Entry`].
-    ends: [Option<Time>; 5],
+    ends: [Option<Time>; 6],
     /// When the kernel last stopped answering, in simulation time.
     silent_since: Time,
 }
@@ -66,6 +68,16 @@ impl Kernel {
 
     pub(crate) fn has(&self, vip: usize, entry: Entry) -> bool {
         self.vips[vip].has(entry)
+    }
+
+    pub(crate) fn is_fence_open(&self, vip: usize) -> bool {
+        self.vips[vip].is_open()
+    }
+
+    /// Opens the fence until `end`, or closes it.
+    pub(crate) fn set_fence(&mut self, vip: usize, end: Option<Time>, now: Time) {
+        self.vips[vip].ends[Entry::FenceExtension as usize] = None;
+        self.set(vip, Entry::FenceOpen, end, now);
     }
 
     /// Whether the kernel answers ARP requests for the VIP.
@@ -101,14 +113,14 @@ impl Kernel {
     /// The machine loses its power.
     pub(crate) fn clear(&mut self, now: Time) {
         for vip in 0..self.vips.len() {
-            self.vips[vip].ends = [None; 5];
+            self.vips[vip].ends = [None; 6];
             self.update(vip, now);
         }
     }
 
     /// A beacon keeps an open fence open. It does not open a closed one.
-    pub(crate) fn extend_fence(&mut self, until: Time) {
-        for vip in self.vips.iter_mut().filter(|vip| vip.has(Entry::Fenced) && vip.has(Entry::FenceOpen)) {
+    pub(crate) fn record_beacon(&mut self, until: Time) {
+        for vip in self.vips.iter_mut().filter(|vip| vip.has(Entry::Fenced) && vip.is_open()) {
             vip.ends[Entry::FenceOpen as usize] = Some(until);
         }
     }
@@ -136,9 +148,13 @@ impl Vip {
         self.ends[entry as usize].is_some()
     }
 
+    fn is_open(&self) -> bool {
+        self.has(Entry::FenceOpen) || self.has(Entry::FenceExtension)
+    }
+
     fn answers(&self) -> bool {
         let has_address = self.has(Entry::Address) || self.has(Entry::LoopbackAddress);
-        let is_blocked = self.has(Entry::Hidden) || self.has(Entry::Fenced) && !self.has(Entry::FenceOpen);
+        let is_blocked = self.has(Entry::Hidden) || self.has(Entry::Fenced) && !self.is_open();
         has_address && !is_blocked
     }
 }

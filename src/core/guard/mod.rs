@@ -94,6 +94,9 @@ pub enum Action {
     InstallFence,
     /// Puts the fence around VIPs, and opens it for [`GuardedVip::fence_open_for`].
     OpenFence(Vec<usize>),
+    /// Keeps the fence of VIPs open for at least [`GuardedVip::fence_open_for`], or opens it again. It must not close earlier than
+    /// without this action: the guard may not have read yet that later beacons have left.
+    ExtendFence(Vec<usize>),
     /// Lets the kernel drop all packets from and to VIPs.
     CloseFence(Vec<usize>),
     /// Removes the fence around VIPs whose addresses are gone.
@@ -130,6 +133,7 @@ enum Step {
     Start(Vec<NewHold>),
     OpenFence(Vec<usize>),
     FenceOpened(Vec<usize>),
+    ExtendFence(Vec<usize>),
     AddAddresses(Vec<usize>),
     AddressesAdded {
         vips: Vec<usize>,
@@ -310,7 +314,7 @@ impl Guard {
     /// Renews holds at once. All releases are carried out together, and so are all new holds: otherwise one of them could end
     /// while the guard is busy with the others.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
-        let (mut released, mut new, mut opened) = (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
+        let (mut released, mut new, mut extended) = (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
         for (id, order) in orders {
             // After a reload the daemon can have VIPs that only the next guard gets.
             let Some(at) = self.vips.iter().position(|vip| vip.config.id == id) else { continue };
@@ -319,11 +323,11 @@ impl Guard {
                 VipOrder::Hold { until, term, opens_fence } => {
                     match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
                         Some(hold) if now < hold.until() => {
-                            // An old order would open the fence for less time than the beacons since have done.
-                            let is_recent = until.since(now) >= self.timing.hold() / 2;
-                            if (is_recent && hold.take_opening() || opens_fence) && !opened.contains(&at) {
-                                opened.push(at);
+                            if (opens_fence || hold.may_be_closed) && !extended.contains(&at) {
+                                extended.push(at);
                             }
+                            // After an old order the fence could close again before the next beacon.
+                            hold.may_be_closed &= until.since(now) < self.timing.hold() / 2;
                             hold.renew(until, term);
                             self.actions.push_back(Action::Report(Report::Vip(id, hold.report())));
                         }
@@ -357,7 +361,7 @@ impl Guard {
             }
         }
         self.steps.extend((!released.is_empty()).then_some(Step::Release(released)));
-        self.steps.extend((!opened.is_empty()).then_some(Step::OpenFence(opened)));
+        self.steps.extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
         self.steps.extend((!new.is_empty()).then_some(Step::Start(new)));
     }
 
@@ -380,6 +384,7 @@ impl Guard {
             Step::Start(new) => self.start(new, now),
             // If a hold has ended meanwhile, another node may have the VIP.
             Step::OpenFence(vips) => self.act_for(self.held(&vips, now), Action::OpenFence),
+            Step::ExtendFence(vips) => self.act_for(self.held(&vips, now), Action::ExtendFence),
             Step::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
             Step::AddAddresses(vips) => {
                 self.refused.clear();

@@ -216,7 +216,7 @@ pub(super) struct Hold {
     /// The fence closes a little after the last ordered end, as it does with beacons.
     fence_closes_at: Time,
     /// The hold is inherited, and its fence can have closed while this guard started. Beacons don't open it again.
-    may_be_closed: bool,
+    pub(super) may_be_closed: bool,
     /// The term of the election that the hold belongs to.
     pub(super) term: u32,
     pub(super) announcements: Announcements,
@@ -248,11 +248,6 @@ impl Hold {
         let hold = Self::new(inherited.until, inherited.term, leased_until, now);
         let fence_closes_at = hold.fence_closes_at.min(inherited.fence_closes_at);
         Self { fence_closes_at, may_be_closed: fence_closes_at < inherited.until, ..hold }
-    }
-
-    /// Whether the fence of an inherited hold has to be opened. True once at most.
-    pub(super) fn take_opening(&mut self) -> bool {
-        std::mem::take(&mut self.may_be_closed)
     }
 
     /// The kernel has added the addresses.

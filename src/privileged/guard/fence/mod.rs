@@ -131,9 +131,13 @@ impl Fence {
     }
 
     /// Opens the fence for VIPs, each for its time. Fails if another program has removed the fence.
-    pub(super) async fn open_around(&self, vips: &[(usize, Duration)]) -> io::Result<()> {
-        let vips: Vec<_> = vips.iter().map(|(vip, time)| (*vip as u32, *time)).collect();
-        self.change(&self.table.open(&vips)).await
+    pub(super) async fn open_around(&self, vips: &[(u32, Duration)]) -> io::Result<()> {
+        self.change(&self.table.open(vips)).await
+    }
+
+    /// Keeps the fence open for VIPs, each for at least its time. Fails if another program has removed the fence.
+    pub(super) async fn extend_around(&self, vips: &[(u32, Duration)]) -> io::Result<()> {
+        self.change(&self.table.extend(vips)).await
     }
 
     /// Closes the fence for VIPs.

@@ -9,6 +9,9 @@
 //!   open           those of the `held` that are not blocked. Beacons renew them.
 //! ```
 //!
+//! A VIP can have a second element in `open`, its *extension*, which only the guard writes. The fence is open while either one lasts. So
+//! the guard never replaces the time of a beacon by a shorter one.
+//!
 //! The rules drop
 //!
 //! ```text
@@ -40,6 +43,9 @@ pub(super) const FAMILY: Family = Family::Netdev;
 const MAX_INTERFACES: usize = 250;
 /// The size of each set.
 const SET_SIZE: u32 = 65_536;
+
+/// The bit that makes the number of a VIP the number of its extension.
+const EXTENSION: u32 = 1 << 31;
 
 const NF_NETDEV_INGRESS: u32 = 0;
 const NF_NETDEV_EGRESS: u32 = 1;
@@ -82,7 +88,9 @@ impl Table {
             batch.add_chain(chain);
         }
         for (number, vip) in (0..).zip(vips) {
-            batch.add_rule("beacons", &renew_open(number, vip.interface, self.timing.fence()));
+            for open in [number, number | EXTENSION] {
+                batch.add_rule("beacons", &renew_open(number, open, vip.interface, self.timing.fence()));
+            }
             add_chains(&mut batch, number, vip);
             if let Some(open_for) = vip.open_for {
                 self.add_open(&mut batch, &[(number, open_for)]);
@@ -122,8 +130,18 @@ impl Table {
         // Adding an element that exists does not renew it, so it has to be removed.
         let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
         let mut batch = self.release(&numbers);
-        remove_from(&mut batch, "open", &numbers);
+        remove_from(&mut batch, "open", &with_extensions(&numbers));
         self.add_open(&mut batch, vips);
+        batch
+    }
+
+    /// Keeps the fence open for VIPs, for at least each one's time.
+    pub(super) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
+        let mut batch = Batch::new(FAMILY, &self.name);
+        remove_from(&mut batch, "open", &vips.iter().map(|(vip, _)| vip | EXTENSION).collect::<Vec<_>>());
+        let lasting = vips.iter().filter(|(_, time)| !time.is_zero());
+        let extensions: Vec<_> = lasting.map(|(vip, time)| timed(vip | EXTENSION, *time)).collect();
+        batch.change_elements(Operation::AddElements, "open", &extensions);
         batch
     }
 
@@ -140,7 +158,7 @@ impl Table {
     /// Closes the fence for VIPs.
     pub(super) fn close(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
-        remove_from(&mut batch, "open", vips);
+        remove_from(&mut batch, "open", &with_extensions(vips));
         batch
     }
 
@@ -189,7 +207,8 @@ fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
     let if_held = |rule: Rule| rule.load_key(number).in_set("held");
     batch.add_chain(&packets);
-    batch.add_rule(&packets, &if_held(Rule::new()).not_in_set("open").verdict(Verdict::Drop));
+    let if_closed = if_held(Rule::new()).not_in_set("open").load_key(number | EXTENSION).not_in_set("open");
+    batch.add_rule(&packets, &if_closed.verdict(Verdict::Drop));
     batch.add_chain(&claims);
     batch.add_rule(&claims, &Rule::new().verdict(Verdict::Jump(&packets)));
     if vip.addresses.iter().any(IpAddr::is_ipv4) {
@@ -215,6 +234,10 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
     addresses.filter(|(_, address)| is_version(address)).map(jump).collect()
 }
 
+fn with_extensions(vips: &[u32]) -> Vec<u32> {
+    vips.iter().flat_map(|vip| [*vip, vip | EXTENSION]).collect()
+}
+
 /// Removes VIPs from a set, whether they are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
     // The kernel refuses to remove an element that does not exist, so this adds it before.
@@ -234,7 +257,7 @@ fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], ta
 /// Reads the kernel's answer to [`Table::list_open`].
 pub(super) fn open_vips(answer: &[Vec<u8>]) -> impl Iterator<Item = u32> {
     let keys = answer.iter().flat_map(|part| nf_tables::keys(part));
-    keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?)))
+    keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
 fn outgoing_rules() -> Vec<Rule> {
@@ -275,13 +298,15 @@ fn load_ipv6(offset: u32) -> Rule {
     Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).load(Header::Network, offset, 16, 0)
 }
 
-/// Lets a beacon that leaves through this interface keep the VIP open. A closed one stays closed.
-fn renew_open(vip: u32, interface: [u8; 16], timeout: Duration) -> Rule {
+/// Lets a beacon that leaves through this interface keep the VIP open, if the set has the element `open`. A closed VIP stays closed.
+fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Rule {
     Rule::new()
         .meta_is(Meta::OutputInterface, &interface)
         .load_key(vip)
         .in_set("held")
+        .load_key(open)
         .in_set("open")
+        .load_key(vip)
         .renew_in("open", timeout)
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
@@ -72,10 +73,20 @@ impl Firewall {
 
     pub(super) async fn open_fence(&mut self, new: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
         let Some(fence) = self.installed_fence() else { return };
-        let open_for = |vip: &usize| Some((*vip, vips[*vip].fence_open_for(now())?));
-        let opened: Vec<_> = new.iter().filter_map(open_for).collect();
-        if self.reporter.wait_for(fence.open_around(&opened)).await.is_err() {
+        if self.reporter.wait_for(fence.open_around(&opening_times(new, vips))).await.is_err() {
             // Another program has removed the table, and the guard has not read that message yet.
+            self.install_fence(vips, interfaces).await;
+        }
+    }
+
+    pub(super) async fn extend_fence(
+        &mut self,
+        held: &[usize],
+        vips: &[GuardedVip],
+        interfaces: &Interfaces,
+    ) {
+        let Some(fence) = self.installed_fence() else { return };
+        if self.reporter.wait_for(fence.extend_around(&opening_times(held, vips))).await.is_err() {
             self.install_fence(vips, interfaces).await;
         }
     }
@@ -292,4 +303,9 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
         }
     }
     moves
+}
+
+/// The numbers of some of the VIPs in the fence, and how long it stays open for each one.
+fn opening_times(chosen: &[usize], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
+    chosen.iter().filter_map(|vip| Some((*vip as u32, vips[*vip].fence_open_for(now())?))).collect()
 }

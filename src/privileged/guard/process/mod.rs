@@ -216,6 +216,7 @@ impl GuardProcess {
 
             Action::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
             Action::OpenFence(vips) => firewall.open_fence(&vips, guard.vips(), interfaces).await,
+            Action::ExtendFence(vips) => firewall.extend_fence(&vips, guard.vips(), interfaces).await,
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
             Action::RemoveFence(vips) => firewall.remove_fence_around(&vips),
             Action::UninstallFence(blocked) => {
