@@ -172,8 +172,15 @@ impl VacancyCheck {
     pub(super) fn set_method(&mut self, method: ProbeMethod) {
         if self.method != method {
             // The probes so far were of another kind.
-            (self.method, self.phase, self.unanswered) = (method, Phase::Waiting(self.started_at), 0);
+            self.method = method;
+            self.stop_probing(Phase::Waiting(self.started_at));
         }
+    }
+
+    /// The probes so far say nothing about the time without probes: another node can acquire the VIP in it.
+    fn stop_probing(&mut self, phase: Phase) {
+        (self.phase, self.responders) = (phase, Responders::None);
+        (self.unanswered, self.all_unanswered) = (0, 0);
     }
 
     /// When the next probe is due, or the check may end.
@@ -187,7 +194,7 @@ impl VacancyCheck {
         let has_lost_place =
             matches!(self.phase, Phase::Probing(better) if conditions.better_candidates > better);
         if has_lost_place || self.is_postponed() {
-            (self.phase, self.unanswered, self.responders) = (Phase::Waiting(now), 0, Responders::None);
+            self.stop_probing(Phase::Waiting(now));
         }
         if let Phase::Waiting(since) = self.phase {
             self.due_at = self.begins_at(since, conditions);
@@ -260,7 +267,7 @@ impl VacancyCheck {
 
     /// Sends nothing for now. With the next [`take_probe`](Self::take_probe) the slots of the better candidates begin again.
     pub(super) fn postpone(&mut self, conditions: Conditions, now: Time) {
-        (self.phase, self.unanswered, self.responders) = (Phase::Postponed, 0, Responders::None);
+        self.stop_probing(Phase::Postponed);
         self.due_at = now + self.delay(conditions).max(ANSWERED_INTERVAL);
     }
 
@@ -622,6 +629,22 @@ mod tests {
         }
         (0..10).for_each(|_| check.probe_confirmed(NO_LOSS, now));
         assert_ne!(step(&mut check, NO_LOSS, now), Step::Acquire);
+    }
+
+    #[test]
+    fn probes_from_before_a_stall_count_later_but_not_those_from_before_another_nodes_turn() {
+        for is_postponed in [false, true] {
+            let (mut check, mut now) = (check(HOLDER, ProbeMethod::Arp), START);
+            while step(&mut check, NO_LOSS, now) == Step::Probe {
+                check.probe_confirmed(NO_LOSS, now);
+                now = check.deadline(now);
+            }
+            if is_postponed {
+                check.postpone(NO_LOSS, now);
+            }
+            check.repeat_probes(now);
+            assert_eq!(check.is_overdue(), !is_postponed);
+        }
     }
 
     #[test]
