@@ -62,7 +62,7 @@ struct Rank {
     /// An operator or the VIP's group wants the VIP on this node.
     is_pinned: bool,
     /// The node has not handed the VIP over because of the path checks.
-    has_sound_path: bool,
+    has_no_path_failure: bool,
     effective_priority: u8,
     /// The position in the VIP's own order of the nodes, if VIPs are spread.
     position: u64,
@@ -113,7 +113,7 @@ impl<'a> Ranking<'a> {
     ) -> Rank {
         let position = position(self.own.settings.preempt_policy.placement, self.vip, id);
         let is_pinned = self.own.pinned_to() == Some(id);
-        Rank { is_pinned, has_sound_path: failure.is_none(), effective_priority, position, address }
+        Rank { is_pinned, has_no_path_failure: failure.is_none(), effective_priority, position, address }
     }
 
     fn rank_of(&self, (id, member, advertised): &Advertising<'_>) -> Rank {
