@@ -70,8 +70,11 @@ impl Core {
         if holds {
             self.advertiser.join_holder(&self.node, &self.vips, now);
         }
-        if acquires {
-            // A node that acquires a VIP waits for the answers of all others.
+        let has_missed_claim = self.node.members.get(from).is_some_and(|member| {
+            self.vips.iter().any(|vip| vip.has_claim_unknown_to(member, self.node.settings.me))
+        });
+        if acquires || has_missed_claim {
+            // A node that acquires a VIP waits until the advertisements of all others show that they know it.
             self.reply(from, now);
         }
     }

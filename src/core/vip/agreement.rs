@@ -4,6 +4,7 @@
 //! received it:
 //!
 //! * A node that has received a claim starts none of its own.
+//! * A node whose advertisement shows that the claim was lost gets it again.
 //! * If two nodes have claimed the VIP, the worse candidate withdraws its claim, and then the better one continues.
 //! * A node that receives a holder's advertisements reports the holder, and the claim is withdrawn.
 //!
@@ -199,7 +200,7 @@ impl Claim {
 
     /// Whether a member's last advertisement shows that it has received the claim. The time counts as well: after a
     /// restart of this node, members can still report a higher number from before.
-    fn is_known_to(&self, member: &Member, me: MemberId) -> bool {
+    pub(super) fn is_known_to(&self, member: &Member, me: MemberId) -> bool {
         member.last_receipt_from(me).is_some_and(|(seen_at, sequence)| {
             seen_at >= self.advertised_at && sequence > self.sequence_before
         })

@@ -69,7 +69,7 @@ use serde::{Deserialize, Serialize};
 use super::event::{LinkState, Output};
 use super::guard::{Ring, Shares};
 use super::ids::{MemberId, VipId};
-use super::members::Members;
+use super::members::{Member, Members};
 use super::message::{Holder, Mac, PathFailure, Resignation, VipAdvertisement};
 use super::node::NodeState;
 use super::quorum::Intent;
@@ -434,6 +434,11 @@ impl VipInstance {
             Suspecting(_) | AwaitingTurn { .. } => self.agreement.is_requesting_votes(),
             Initialize | Following { .. } | Holding { .. } | Releasing { .. } => false,
         }
+    }
+
+    /// Whether this node claims the VIP, and a member's last advertisement doesn't show that it knows that.
+    pub(super) fn has_claim_unknown_to(&self, member: &Member, me: MemberId) -> bool {
+        matches!(&self.state, Claiming(claim, _) if !claim.is_known_to(member, me))
     }
 
     /// Whether this node probes the address, and another machine answers.
