@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use chinthe_core::guard::{Event, VipOrder};
+
 use crate::faults::{Fault, draw_stalls};
-use crate::machine::Common;
+use crate::machine::{Common, vip_id};
 use crate::takeover::{STEP, cluster_with, wait_about};
 use crate::world::World;
 
@@ -161,4 +163,30 @@ fn daemons_that_run_only_in_short_time_slices_still_take_a_vip_over() {
         silence(&mut world, &faults, 0, time);
         assert!(world.machines[1..].iter().any(|machine| machine.answers(0)), "{fault:?}, seed {seed}");
     }
+}
+
+#[test]
+fn an_old_order_to_open_the_fence_does_not_shorten_the_time_that_later_beacons_have_given() {
+    let mut world = cluster_with(3, 0, &Common::defaults(false));
+    world.inject(&Fault::Stop { machine: 0, daemon: false, guard: true });
+    let until = world.local(0) + world.timing.hold();
+    let term = world.machines[0].daemon.as_ref().expect("it runs").core.vips()[0].term();
+    let order = (vip_id(0), VipOrder::Hold { until, term, opens_fence: true });
+    world.machines[0].guard.as_mut().expect("it runs").channel.push_back(Event::Orders(vec![order]));
+    // The guard reads the order after the last beacon of a daemon that is then late.
+    let stop = Fault::Stop { machine: 0, daemon: true, guard: false };
+    let faults = [(800, Fault::Continue(0)), (800, stop), (2600, Fault::Continue(0))];
+    let faults = faults.map(|(at, fault)| (milliseconds(at), fault));
+    assert_eq!(silence(&mut world, &faults, 0, Duration::from_secs(3)), Duration::ZERO);
+}
+
+#[test]
+fn a_holder_does_not_count_the_time_of_a_stall_as_time_without_neighbours() {
+    let mut world = cluster_with(2, 0, &Common { watches_neighbours: true, ..Common::defaults(false) });
+    let begin = world.now;
+    world.inject_for(&Fault::Neighbours { machine: 0, reached: false }, milliseconds(100));
+    world.inject_for(&Fault::Stop { machine: 0, daemon: true, guard: true }, milliseconds(1200));
+    world.inject_for(&Fault::Continue(0), milliseconds(100));
+    world.inject_for(&Fault::Neighbours { machine: 0, reached: true }, Duration::from_secs(2));
+    assert_eq!(world.invariants.transitions_since(begin), 0);
 }

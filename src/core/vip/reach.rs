@@ -221,6 +221,12 @@ impl Reach {
         self.neighbour = address;
     }
 
+    /// This node ran late, and its guard may not have asked any neighbour meanwhile. So that time doesn't count.
+    pub(super) fn record_stall(&mut self, late: Duration, now: Time) {
+        let since = self.neighbours.contradicted_since.as_mut().filter(|_| !self.neighbours.yields);
+        since.into_iter().for_each(|since| *since = now.min(*since + late));
+    }
+
     /// The VIP's interface has its link again, which proves nothing about the backends yet. The node waits as after a loss.
     pub(crate) fn suspect_loss(&mut self, now: Time) {
         self.loss.ended_at = Some(now);

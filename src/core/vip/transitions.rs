@@ -175,6 +175,7 @@ impl VipInstance {
     pub(crate) fn stalled(&mut self, late: Duration, context: &ElectionContext<'_>) {
         let now = context.now;
         self.membership.record_stall(late, context);
+        self.candidate.reach.record_stall(late, now);
         let is_brief = late < context.node.new_hold;
         match &mut self.state {
             Suspecting(check) | Claiming(Claim { check: Some(check), .. }, _)
