@@ -452,12 +452,20 @@ impl VipInstance {
     /// Whether the member that resigned may not have been the only holder, or not the latest one. A late daemon keeps its VIPs.
     fn has_other_holder(&self, context: &ElectionContext<'_>) -> bool {
         let holder = context.members.holder(self.id(), context.now).and_then(|id| context.members.get(id));
-        holder.is_some_and(|holder| {
+        let may_still_hold = |holder: &Member| {
             // Terms don't order the holds of nodes that were late or cut off.
             holder.is_responsive(context.now)
                 || holder.has_advertised_since(self.latest_hold_began_at)
                 || holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term)
-        })
+        };
+        // A daemon can stall between the acquisition and its first advertisement as the holder.
+        let may_have_acquired = |member: &Member| {
+            member.advertised(self.id()).is_some_and(|vip| vip.acquiring)
+                && member.has_advertised_since(self.latest_hold_began_at)
+                && !member.is_responsive(context.now)
+        };
+        holder.is_some_and(may_still_hold)
+            || context.members.iter().any(|(_, member)| may_have_acquired(member))
     }
 
     fn wait_for_turn(&self, resigned_at: Time, turn: Turn, context: &ElectionContext<'_>) -> State {
