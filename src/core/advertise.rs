@@ -109,10 +109,12 @@ impl Advertiser {
         self.schedule_next(node, vips, now);
     }
 
-    /// Whether a beacon goes with the advertisement that leaves now. After a stall, the grants can be too short for a planned one.
+    /// Whether a beacon goes with the advertisement that leaves now. After a stall, the grants can be too short for a planned one, or
+    /// the fence can have closed.
     pub(super) fn take_beacon(&mut self, node: &mut NodeState, vips: &[VipInstance], now: Time) -> bool {
-        let is_allowed = may_beacon(node, vips, now);
-        if let Some(closes_at) = self.fence_without_beacon.take().filter(|_| !is_allowed) {
+        let closes_at = self.fence_without_beacon.take();
+        let is_allowed = may_beacon(node, vips, now) && closes_at.is_none_or(|at| now < at);
+        if let Some(closes_at) = closes_at.filter(|_| !is_allowed) {
             node.fence_closes_at = node.fence_closes_at.min(closes_at);
             self.is_beacon_due = true;
         }
