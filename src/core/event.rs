@@ -109,7 +109,7 @@ pub enum Input {
     GuardRuns(bool),
     /// The guard has installed the fence, which is open only until the holds end. A beacon has to follow before.
     FenceInstalled,
-    /// The control loop ran late by this time, which is more than half an advertisement interval. The core decides nothing until the
+    /// The control loop ran late by this time, which is more than half an advertisement interval or 50 ms. The core decides nothing until the
     /// next [`Deadline`](Self::Deadline), so that it first gets everything that has arrived meanwhile.
     Stalled(Duration),
     /// The node is stopping: hand over every VIP and acquire none.

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use crate::{Core, Time};
 
-/// The loop has stalled if it wakes up later than this, and later than half an advertisement interval.
-const LATE: Duration = Duration::from_millis(15);
+/// The loop has stalled if it wakes up later than half an advertisement interval, but within these limits. After the longer time,
+/// another candidate can have acquired a VIP in this node's place.
+const LATE: (Duration, Duration) = (Duration::from_millis(15), Duration::from_millis(50));
 /// If reading took longer than this, more may have arrived meanwhile.
 const LONG_READ: Duration = Duration::from_millis(1);
 /// How long a stopping node waits until its successors have acknowledged the VIPs, and gossip its leave.
@@ -45,7 +46,7 @@ impl Pacing {
 
 /// Whether the loop has stalled, if it does something this late.
 pub(crate) fn is_stall(late: Duration, interval: Duration) -> bool {
-    late > LATE.max(interval / 2)
+    late > (interval / 2).clamp(LATE.0, LATE.1)
 }
 
 /// The progress of a node that stops.
