@@ -324,7 +324,9 @@ impl Core {
 
     /// Derives the consequences of everything that is known. Each step uses the results of the steps before it.
     fn update(&mut self, now: Time) {
-        if self.node.is_catching_up {
+        // After a stall in the middle of a round, the driver reports it only with the next one.
+        let is_overdue = pacing::is_stall(now.since(self.advertiser.deadline()), self.interval());
+        if self.node.is_catching_up || is_overdue && !self.node.caught_up {
             return;
         }
         self.apply_overrides(now);

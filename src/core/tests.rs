@@ -152,6 +152,17 @@ impl Node {
 }
 
 #[test]
+fn an_input_after_an_unreported_stall_leads_to_no_decision_before_the_next_deadline() {
+    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    node.outputs.clear();
+    node.now = node.now + Duration::from_secs(1);
+    node.check_backend("web1", true);
+    assert!(node.outputs.is_empty() && node.core.next_deadline(node.now) < node.now, "{:?}", node.outputs);
+    node.handle(Input::Deadline);
+    assert!(!node.outputs.is_empty());
+}
+
+#[test]
 fn a_reload_of_the_same_settings_changes_nothing() {
     let same = || settings(101, &["web1", "web2"], &["disk"]);
     let mut node = Node::holding(same());
