@@ -361,6 +361,11 @@ impl Members {
             .map(|(id, _, _)| id)
     }
 
+    /// Of the members that advertise that they hold the VIP, the one that did so last. Terms don't order the holds of late nodes.
+    pub(super) fn latest_holder(&self, vip: VipId) -> Option<(MemberId, &Member)> {
+        self.active(vip).map(|(id, member, _)| (id, member)).max_by_key(|(_, member)| member.advertised_at)
+    }
+
     /// The member that advertises that it holds the VIP, if it is alive.
     pub(super) fn alive_holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
         self.holder(vip, now).filter(|holder| self.get(*holder).is_some_and(|member| member.is_alive(now)))
@@ -493,7 +498,8 @@ impl Members {
     }
 
     /// Whether there is a node with a higher address than this one's that a member has recently seen, but from which this
-    /// node receives nothing. One that this node has never received counts with any address: it can be the named successor.
+    /// node receives nothing. One that this node has never received counts with any address, and for longer: it can be the named
+    /// successor, or a late holder.
     pub fn has_unreachable_node_above(&self, me: MemberId, address: IpAddr, now: Time) -> bool {
         let is_unreachable = |id: MemberId, seen_at: Time| {
             self.get(id).is_none_or(|member| {
@@ -507,13 +513,12 @@ impl Members {
             let recent = member.advertisement.interval * RESPONSIVE_INTERVALS;
             // The only report can be that of a hung daemon, whose guard resigns after `hang_timeout`.
             let is_current = now.since(member.advertised_at) < recent + member.advertisement.hang_timeout;
-            let mut seen = member.advertisement.last_seen.iter().filter(|seen| seen.age < recent);
-            is_current
-                && seen.any(|seen| {
-                    seen.member != me
-                        && (seen.address > address || self.get(seen.member).is_none())
-                        && is_unreachable(seen.member, member.advertised_at - seen.age)
-                })
+            let counts = |seen: &LastSeen| match self.get(seen.member) {
+                Some(_) => seen.address > address && seen.age < recent,
+                None => seen.member != me && seen.age < recent + LOSS_WINDOW,
+            };
+            let mut seen = member.advertisement.last_seen.iter().filter(|seen| counts(seen));
+            is_current && seen.any(|seen| is_unreachable(seen.member, member.advertised_at - seen.age))
         })
     }
 

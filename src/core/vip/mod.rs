@@ -254,7 +254,7 @@ impl VipInstance {
         if let Some((until, last_backup_sequence)) = saved.hold {
             self.state = Holding { until, last_backup_sequence };
         } else if saved.is_backup {
-            self.state = self.follow_or_suspect(None, context);
+            self.state = self.follow_or_suspect(context);
         }
     }
 

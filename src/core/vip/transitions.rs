@@ -138,7 +138,7 @@ impl VipInstance {
         let is_doubtful = self.doubts_resignation(successor == Some(context.me), context);
         match &self.state {
             Following { .. } | Suspecting(_) | AwaitingTurn { .. } if was_holder && is_doubtful => {
-                self.state = self.follow_or_suspect(None, context);
+                self.state = self.follow_or_suspect(context);
             }
             Following { .. } if was_holder => self.state = self.after_resignation(successor, context),
             // If the address still answers, a second node has it. Replies by the node that resigned don't count:
@@ -190,7 +190,7 @@ impl VipInstance {
             Suspecting(check) => check.restart(now),
             &mut AwaitingTurn { resigned_at, turn, .. } => {
                 if self.doubts_resignation(turn == Turn::Successor, context) {
-                    self.state = self.follow_or_suspect(None, context);
+                    self.state = self.follow_or_suspect(context);
                     return;
                 }
                 self.state = self.wait_for_turn(resigned_at, turn, context);
@@ -225,7 +225,7 @@ impl VipInstance {
         } else if successor.is_some() {
             self.after_resignation(successor, context)
         } else {
-            self.follow_or_suspect(None, context)
+            self.follow_or_suspect(context)
         };
         self.resigned_at = Some(context.now);
         self.report_transition(VipState::Active, cause, None, context.now);
@@ -233,7 +233,7 @@ impl VipInstance {
 
     fn give_up_acquisition(&mut self, context: &ElectionContext<'_>) -> State {
         self.request_release(false);
-        self.follow_or_suspect(None, context)
+        self.follow_or_suspect(context)
     }
 
     fn report_transition(&mut self, from: VipState, cause: Cause, phases: Option<Phases>, at: Time) {
@@ -269,6 +269,7 @@ impl VipInstance {
         self.state = match std::mem::replace(&mut self.state, Initialize) {
             Initialize => Initialize,
             Following { holder, suspect_at } => self.check_silence(holder, suspect_at, context),
+            Suspecting(check) if self.has_news_of_holder(&check, context) => self.follow_or_suspect(context),
             Suspecting(check) => self.check_vacancy(check, context),
             AwaitingTurn { resigned_at, turn_at, turn } => {
                 self.await_turn(resigned_at, turn_at, turn, context)
@@ -301,7 +302,7 @@ impl VipInstance {
         self.candidate.standing = self.candidate.calculate_standing(self.is_holding(), context);
         match (self.state(), self.candidate.standing.obstacle) {
             (VipState::Initialize, None) => {
-                self.state = self.follow_or_suspect(None, context);
+                self.state = self.follow_or_suspect(context);
                 self.report_transition(VipState::Initialize, Cause::Ready, None, now);
             }
             (VipState::Backup, Some(cause)) => {
@@ -378,16 +379,12 @@ impl VipInstance {
         }
     }
 
-    /// Follows the holder if it is alive. Otherwise starts a vacancy check, with `suspect` as the dead holder if known.
-    pub(super) fn follow_or_suspect(
-        &self,
-        suspect: Option<MemberId>,
-        context: &ElectionContext<'_>,
-    ) -> State {
+    /// Follows the holder if it is alive. Otherwise starts a vacancy check.
+    pub(super) fn follow_or_suspect(&self, context: &ElectionContext<'_>) -> State {
         if let Some(holder) = context.members.alive_holder(self.id(), context.now) {
             return following(holder, context);
         }
-        let suspect = suspect.or_else(|| context.members.holder(self.id(), context.now));
+        let suspect = context.members.latest_holder(self.id()).map(|(id, _)| id);
         Suspecting(VacancyCheck::new(suspect, self.settings().probe_method, context.now))
     }
 
@@ -399,7 +396,15 @@ impl VipInstance {
         if is_active && (context.now < suspect_at || !context.node.caught_up) {
             return Following { holder, suspect_at };
         }
-        self.follow_or_suspect(is_active.then_some(holder), context)
+        self.follow_or_suspect(context)
+    }
+
+    /// Whether a holder has advertised during a check, and was silent again when this node read that after a stall.
+    fn has_news_of_holder(&self, check: &VacancyCheck, context: &ElectionContext<'_>) -> bool {
+        context
+            .members
+            .latest_holder(self.id())
+            .is_some_and(|(_, holder)| holder.advertised_at() > check.started_at)
     }
 
     fn check_vacancy(&mut self, mut check: VacancyCheck, context: &ElectionContext<'_>) -> State {
@@ -444,7 +449,7 @@ impl VipInstance {
     /// The holder has resigned: its successor acquires the VIP at once, the others wait for their turn.
     fn after_resignation(&self, successor: Option<MemberId>, context: &ElectionContext<'_>) -> State {
         if self.has_other_holder(context) {
-            return self.follow_or_suspect(None, context);
+            return self.follow_or_suspect(context);
         }
         self.wait_for_turn(context.now, self.ranking(context).turn(successor), context)
     }
@@ -492,14 +497,14 @@ impl VipInstance {
     ) -> State {
         if self.has_other_holder(context) {
             self.agreement.end_attempt();
-            return self.follow_or_suspect(None, context);
+            return self.follow_or_suspect(context);
         }
         let now = context.now;
         let is_due = now >= turn_at;
         let wait_until = |turn_at| AwaitingTurn { resigned_at, turn_at, turn };
         if turn == Turn::Other {
             // The better candidate should hold the VIP by now. Its advertisement may be lost, so a check follows.
-            return if is_due { self.follow_or_suspect(None, context) } else { wait_until(turn_at) };
+            return if is_due { self.follow_or_suspect(context) } else { wait_until(turn_at) };
         }
         let is_first_attempt = !self.agreement.has_attempt();
         if is_first_attempt {
@@ -514,7 +519,7 @@ impl VipInstance {
                 // The members vote for this node as soon as they have received the resignation as well.
                 wait_until(now + TURN_TIME * 5)
             } else if is_due {
-                self.follow_or_suspect(None, context)
+                self.follow_or_suspect(context)
             } else {
                 wait_until(turn_at)
             };
@@ -564,7 +569,7 @@ impl VipInstance {
 
     /// Another node holds the VIP or is about to acquire it. The vacancy check before the claim starts again.
     fn withdraw_claim(&self, check: Option<VacancyCheck>, context: &ElectionContext<'_>) -> State {
-        let Some(mut check) = check else { return self.follow_or_suspect(None, context) };
+        let Some(mut check) = check else { return self.follow_or_suspect(context) };
         check.restart(context.now);
         Suspecting(check)
     }
@@ -574,7 +579,7 @@ impl VipInstance {
         self.agreement.end_attempt();
         // A guard that is starting would add the addresses late, when another candidate may have acquired the VIP.
         if !context.node.guard_runs {
-            return self.follow_or_suspect(None, context);
+            return self.follow_or_suspect(context);
         }
         self.term = self.term.saturating_add(1);
         let until = self.agreement.hold_end(context.node.new_hold, context);
