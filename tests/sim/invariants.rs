@@ -242,9 +242,9 @@ impl Invariants {
             // answers until the fence closes or the lease expires. A daemon whose guard hangs keeps the fence open until
             // it receives the other holder.
             for c in others() {
-                // The other holder may have received the VIP from a machine that was connected later.
+                // The other holder may have received the VIP from a machine that was connected later, or came back later.
                 let connected = world.network.connected_since(a, c).max(world.network.connected_since(b, c));
-                reunited = reunited.max(connected);
+                reunited = reunited.max(connected).max(world.machines[c].back_since);
             }
             // A node that has just started does not know of a leftover. If a machine that can't reach the leftover hands
             // the VIP to it, both answer.
