@@ -19,10 +19,12 @@ use super::ranking::{OtherClaims, Ranking};
 use super::standing::Candidate;
 use super::vacancy::{VacancyCheck, probe_interval};
 use crate::event::Output;
+use crate::guard::ProbeTarget;
 use crate::ids::{MemberId, VipId};
 use crate::members::{Member, probes_needed};
 use crate::message::Message;
 use crate::quorum::Grants;
+use crate::settings::ProbeMethod;
 use crate::time::Time;
 use crate::transition::Cause;
 
@@ -193,9 +195,23 @@ impl Claim {
         if is_query_due {
             self.queries += 1;
             self.query_at = now + probe_interval(node.timing.interval);
+            outputs.extend(self.probe_one_of(&unaware, own, context));
             outputs.extend(unaware.into_iter().map(|to| Output::Send { to, message: Message::Query }));
         }
         Consent::Pending
+    }
+
+    /// A probe to the next of the members that haven't answered. One of them can have acquired the VIP, and stalled.
+    fn probe_one_of(
+        &self,
+        unaware: &[MemberId],
+        own: &Candidate,
+        context: &ElectionContext<'_>,
+    ) -> Option<Output> {
+        self.check.as_ref().filter(|_| own.settings.probe_method == ProbeMethod::Arp)?;
+        let (vip, member) = (own.settings.id, unaware.get(self.queries as usize % unaware.len().max(1))?);
+        let mac = Some(context.members.advertised(*member, vip)?.mac);
+        Some(Output::ProbeAddress { vip, target: ProbeTarget { mac, is_broadcast: false } })
     }
 
     /// Whether a member's last advertisement shows that it has received the claim. The time counts as well: after a
