@@ -5,7 +5,7 @@
 //! | situation | first is | method of [`Ranking`] |
 //! |---|---|---|
 //! | the holder chooses a successor | the highest rank that is suitable (`standing`) | `best` |
-//! | the holder has resigned | its successor, then by rank; the higher address if two don't receive each other | `turn`, `wait_for` |
+//! | the holder has resigned | its successor, then by rank; the higher address if two don't receive each other | `turn`, `wait_for`, `successor_acts_until` |
 //! | the holder is silent | by rank, in [slots](delay_of); no node begins while a better one is at work | `check_conditions`, `is_better_busy` |
 //! | the whole cluster starts | by rank, also among the nodes that are not ready yet | `waits_for_starting_node` |
 //! | the VIP needs path checks | the two best candidates; without any, all other nodes | `checks_path` |
@@ -76,8 +76,8 @@ pub(super) enum Turn {
     Successor,
     /// This node: it is the best candidate that it knows.
     BestCandidate,
-    /// A better candidate. This node only acts if that one fails.
-    Other,
+    /// The named successor, or else a better candidate. This node only acts if that one fails.
+    Other(Option<MemberId>),
 }
 
 /// Which other nodes are about to acquire the VIP.
@@ -165,15 +165,26 @@ impl<'a> Ranking<'a> {
         match successor {
             Some(named) if named == self.context.me => Turn::Successor,
             None if is_best() => Turn::BestCandidate,
-            Some(_) | None => Turn::Other,
+            Some(_) | None => Turn::Other(successor),
         }
     }
 
     /// How long this node waits for the other candidates, if it can't act at once after a resignation.
     pub(super) fn wait_for(&self, turn: Turn) -> Duration {
-        let each =
-            if turn == Turn::Other { TURN_TIME.max(self.context.node.acquisition_time) } else { TURN_TIME };
+        let each = if matches!(turn, Turn::Other(_)) {
+            TURN_TIME.max(self.context.node.acquisition_time)
+        } else {
+            TURN_TIME
+        };
         delay_of(self.better_candidates().max(1), each)
+    }
+
+    /// Until when the guard of a named successor can add the addresses, although the others have heard nothing from it: a
+    /// successor sends no claim first. `None` if it is no candidate, or if votes prevent a second holder anyway.
+    pub(super) fn successor_acts_until(&self, successor: MemberId, resigned_at: Time) -> Option<Time> {
+        let is_candidate = self.members.candidates(self.vip, self.now).any(|(id, ..)| id == successor);
+        (is_candidate && self.context.node.quorum.is_none())
+            .then(|| resigned_at + self.context.node.new_hold + TURN_TIME)
     }
 
     /// What the length of a vacancy check depends on.

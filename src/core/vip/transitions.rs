@@ -480,7 +480,7 @@ impl VipInstance {
         let has_resigned = self.resigned_at.is_some_and(|at| context.now.since(at) < TURN_TIME * 5);
         let turn =
             if (has_stalled || has_resigned) && turn == Turn::Successor { Turn::BestCandidate } else { turn };
-        let wait = if has_stalled || turn == Turn::Other {
+        let wait = if has_stalled || matches!(turn, Turn::Other(_)) {
             self.ranking(context).wait_for(turn)
         } else {
             Duration::ZERO
@@ -502,9 +502,15 @@ impl VipInstance {
         let now = context.now;
         let is_due = now >= turn_at;
         let wait_until = |turn_at| AwaitingTurn { resigned_at, turn_at, turn };
-        if turn == Turn::Other {
-            // The better candidate should hold the VIP by now. Its advertisement may be lost, so a check follows.
-            return if is_due { self.follow_or_suspect(context) } else { wait_until(turn_at) };
+        if let Turn::Other(successor) = turn {
+            let acts_until =
+                successor.and_then(|id| self.ranking(context).successor_acts_until(id, resigned_at));
+            return match acts_until.filter(|until| now < *until) {
+                _ if !is_due => wait_until(turn_at),
+                Some(until) => wait_until(until.min(now + TURN_TIME)),
+                // The better candidate should hold the VIP by now. Its advertisement may be lost, so a check follows.
+                None => self.follow_or_suspect(context),
+            };
         }
         let is_first_attempt = !self.agreement.has_attempt();
         if is_first_attempt {
