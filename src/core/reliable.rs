@@ -35,6 +35,8 @@ impl Outbox {
     /// network split that has just healed, and only other members may have received its advertisements.
     pub(super) fn broadcast(&mut self, resignation: Resignation, members: &Members, now: Time) {
         self.last_id = self.last_id.wrapping_add(1);
+        // A resignation also ends all earlier terms.
+        self.messages.retain(|message| message.resignation.vip != resignation.vip);
         for (to, member) in members.iter() {
             if member.is_present(now) || resignation.successor == Some(to) {
                 self.push(to, Resignation { id: self.last_id, ..resignation }, now);
