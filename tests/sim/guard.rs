@@ -349,6 +349,9 @@ impl World {
                 for vip in vips {
                     kernel.set(vip, Entry::Address, None, now);
                 }
+                for vip in all.clone().filter(|vip| !kernel.has(*vip, Entry::Address)) {
+                    process.guard.handle(guard::Event::AddressMissing(vip), local);
+                }
                 let ended = all.filter(|vip| !process.guard.vips()[*vip].is_draining);
                 ended.for_each(|vip| kernel.set(vip, Entry::LoopbackAddress, None, now));
             }

@@ -74,7 +74,7 @@ pub enum Action {
     ReadInterfaces,
 
     /// Removes what an earlier guard has left: these VIPs from their interfaces, and those that don't drain from the loopback
-    /// interface. The process ends if the kernel refuses that.
+    /// interface. The process ends if the kernel refuses that. [`Event::AddressMissing`] follows for inherited holds without addresses.
     RemoveLeftovers(Vec<usize>),
     /// Adds the addresses of VIPs; those of draining VIPs to the loopback interface. [`Event::Finished`] follows.
     AddAddresses(Vec<usize>),
@@ -274,7 +274,7 @@ impl Guard {
             Event::WasDraining(vip) => self.vips[vip].left_at = Some(now),
             Event::AddressMissing(vip) => {
                 if self.vips[vip].is_held(now) {
-                    self.steps.push_back(Step::Remove(vec![vip], Reason::Removed));
+                    self.then([Step::Remove(vec![vip], Reason::Removed)]);
                 }
             }
             Event::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),

@@ -209,6 +209,12 @@ impl Leases {
             let ours = guard.vips()[*vip].config.addresses.iter().filter(|address| !is_foreign(address));
             ours.for_each(|address| batch.remove(interfaces.of(*vip).index(), *address));
         }
+        // Another node may have taken a VIP that was removed while no guard ran. But a reload can have changed all of its addresses.
+        for vip in (0..guard.vips().len()).filter(|_| self.former_addresses.is_empty()) {
+            if !all.iter().any(|found| guard.vips()[vip].config.addresses.contains(&found.ip)) {
+                guard.handle(Event::AddressMissing(vip), now());
+            }
+        }
         for found in all.iter().filter(|found| found.is_lease) {
             let vip = interfaces.vip_with(found.ip);
             if vip.is_some_and(|vip| interfaces.of(vip).index() == found.interface) {
