@@ -53,6 +53,7 @@ impl Core {
         let acquires = advertisement.vips.iter().any(|vip| vip.acquiring);
         let known = self.node.members.get(from);
         let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
+        let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));
         let is_new_contact = is_returning || known.is_none();
         // A new member gets an advertisement at once, not only after an interval.
         self.effects.advertise_now |= known.is_none();
@@ -62,7 +63,7 @@ impl Core {
         }
         // The holder hands over as soon as this node proves that it still reaches these backends.
         self.node.services.check_now(|service| lost_services.contains(&service), &mut self.effects);
-        self.report_conflicts(from, now);
+        self.report_conflicts(from, was_alive, now);
         self.announce_after_conflict(from, is_returning);
         if holds && is_new_contact {
             self.restart_preempt_delays(from, now);
@@ -125,23 +126,27 @@ impl Core {
     }
 
     /// Reports the VIPs that both this node and `from` hold, and announces those that this node keeps.
-    fn report_conflicts(&mut self, from: MemberId, now: Time) {
+    fn report_conflicts(&mut self, from: MemberId, was_alive: bool, now: Time) {
         let Some(member) = self.node.members.get(from) else { return };
-        let mut is_open = false;
+        let mut needs_answer = false;
         for vip in &self.vips {
             let advertises_hold =
                 member.advertised(vip.id()).is_some_and(|vip| vip.state == VipState::Active);
             if vip.is_holding() && advertises_hold {
                 self.effects.push(Output::Conflict { vip: vip.id(), by: Claimant::Member(from) });
                 match vip.contest(from, &ElectionContext::new(&self.node, now)) {
-                    Contest::Won => self.effects.push(Output::Announce { vip: vip.id(), restart: false }),
-                    Contest::Open => is_open = true,
+                    Contest::Won => {
+                        // The other holder may wait for this node's decision.
+                        needs_answer |= !was_alive;
+                        self.effects.push(Output::Announce { vip: vip.id(), restart: false });
+                    }
+                    // The other holder has to decide. It may have dropped this node's advertisements before their handshake.
+                    Contest::Open => needs_answer = true,
                     Contest::Lost => {}
                 }
             }
         }
-        // The other holder has to decide. It may have dropped this node's advertisements before their handshake.
-        self.effects.advertise_now |= is_open;
+        self.effects.advertise_now |= needs_answer;
     }
 
     /// Announces this node's VIPs if clients may still use another holder: `from` was cut off until now, or it sees

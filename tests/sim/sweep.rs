@@ -126,6 +126,11 @@ const GUARD_FAILURES: [u64; 6] = [0x73d, 0x8b4, 0x8da, 0xd28, 0xdbe, 0x1327];
 /// * `0xbee31fc`: after a stall, the probes went to the holder from before it, not to the late one that had replaced it.
 /// * `0xbeeddba`, `0xbf0adcb`: a new node took a released VIP at once, although it had never received a node that another one knew.
 /// * `0xbef1350`, `0x5f9eaee`: a daemon stalled in the middle of a round, and decided with its old knowledge before it noticed that.
+/// * `0xbf62868`, `0x600573c`: a successor stalled before its order reached the guard, and the others did not wait that long.
+/// * `0xbf728aa`: during a long claim, a node that did not answer acquired the VIP and stalled.
+/// * `0x60202a5`: after a stall, a node sent the resignations of several terms at once.
+/// * `0xbfa986b`: as `0x3a2da57`, but the daemon stalled, too.
+/// * `0xbfbbff9`: after a split, the winner of a conflict did not tell the other holder at once, because a third node had reported it.
 /// * `0xbf42257`: the test itself was wrong: a holder whose link has returned can hand the VIP on before it learns of a late one.
 /// * `0x3954c60`, `0x3a45f76`, `0x3a472f2`, `0x3b3d383`: the test itself was wrong: a node can notice a removed address after the
 ///   healing, two holders can be late one after the other, and a guard's next attempt waits while its clock stands still.
@@ -135,7 +140,9 @@ const OVERLOAD_FAILURES: &[u64] = &[
     0x2e4b, 0x18960, 0x2fafcc2, 0x3939851, 0x3950f2e, 0x395316c, 0x395455f, 0x395315d, 0x393c8ef, 0x3a2da57, 0x3a4718f, 0x3b2137f,
     0x3b255f7, 0x3c18f22, 0x3b22dc9, 0x4c4c504, 0x4c4dc68, 0x4d4035e, 0x4d40cff, 0x4d45258, 0x4f33197,
     0x4f36aa1, 0x502d2d8, 0x501fad3, 0x52f8acc, 0x54e0f03, 0x53f8116, 0xbed138f, 0xbed4b50,
-    0xbee31fc, 0xbeeddba, 0xbf0adcb, 0xbef1350, 0x5f9eaee, 0xbf42257, 0x3954c60, 0x3a45f76, 0x3a472f2, 0x3b3d383,
+    0xbee31fc, 0xbeeddba, 0xbf0adcb, 0xbef1350, 0x5f9eaee, 0xbf42257,
+    0xbf62868, 0x600573c, 0xbf728aa, 0x60202a5, 0xbfa986b, 0xbfbbff9,
+    0x3954c60, 0x3a45f76, 0x3a472f2, 0x3b3d383,
 ];
 
 #[test]
