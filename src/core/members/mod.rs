@@ -361,9 +361,26 @@ impl Members {
             .map(|(id, _, _)| id)
     }
 
-    /// Of the members that advertise that they hold the VIP, the one that did so last. Terms don't order the holds of late nodes.
-    pub(super) fn latest_holder(&self, vip: VipId) -> Option<(MemberId, &Member)> {
-        self.active(vip).map(|(id, member, _)| (id, member)).max_by_key(|(_, member)| member.advertised_at)
+    /// The members that have fallen silent while they were acquiring the VIP, not before `since`. A daemon can stall between the
+    /// acquisition and its first advertisement as the holder.
+    pub(super) fn silent_acquirers(
+        &self,
+        vip: VipId,
+        since: Time,
+        now: Time,
+    ) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.iter().filter(move |(_, member)| {
+            !member.is_responsive(now)
+                && member.has_advertised_since(since)
+                && member.advertised(vip).is_some_and(|vip| vip.acquiring)
+        })
+    }
+
+    /// Of the holders and the [silent acquirers](Self::silent_acquirers), the one that has advertised last. Terms don't order the holds
+    /// of late nodes.
+    pub(super) fn suspect(&self, vip: VipId, since: Time, now: Time) -> Option<(MemberId, &Member)> {
+        let holders = self.active(vip).map(|(id, member, _)| (id, member));
+        holders.chain(self.silent_acquirers(vip, since, now)).max_by_key(|(_, member)| member.advertised_at)
     }
 
     /// The member that advertises that it holds the VIP, if it is alive.

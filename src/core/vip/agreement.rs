@@ -180,11 +180,15 @@ impl Claim {
         if others.by_better || has_timed_out || members.report_holder(own.settings.id, me, now) {
             return Consent::Refused;
         }
-        // The vacancy check has shown that the suspect is silent.
-        let suspect = self.check.as_ref().and_then(|check| check.holder);
+        // The vacancy check has shown that the suspect is silent, unless it has advertised as a backup since.
+        let is_silent = |id, member: &Member| {
+            self.check
+                .as_ref()
+                .is_some_and(|check| check.holder == Some(id) && member.advertised_at() <= check.started_at)
+        };
         let unaware: Vec<MemberId> = members
             .responsive(now)
-            .filter(|(id, member)| Some(*id) != suspect && !self.is_known_to(member, me))
+            .filter(|(id, member)| !is_silent(*id, member) && !self.is_known_to(member, me))
             .map(|(id, _)| id)
             .collect();
         let is_query_due = now >= self.query_at;

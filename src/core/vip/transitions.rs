@@ -384,8 +384,8 @@ impl VipInstance {
         if let Some(holder) = context.members.alive_holder(self.id(), context.now) {
             return following(holder, context);
         }
-        let suspect = context.members.latest_holder(self.id()).map(|(id, _)| id);
-        Suspecting(VacancyCheck::new(suspect, self.settings().probe_method, context.now))
+        let suspect = context.members.suspect(self.id(), self.latest_hold_began_at, context.now);
+        Suspecting(VacancyCheck::new(suspect.map(|(id, _)| id), self.settings().probe_method, context.now))
     }
 
     /// The holder doesn't advertise the VIP any more, or it is silent.
@@ -399,12 +399,10 @@ impl VipInstance {
         self.follow_or_suspect(context)
     }
 
-    /// Whether a holder has advertised during a check, and was silent again when this node read that after a stall.
+    /// Whether another node may have become the holder during a check, although it is silent by now.
     fn has_news_of_holder(&self, check: &VacancyCheck, context: &ElectionContext<'_>) -> bool {
-        context
-            .members
-            .latest_holder(self.id())
-            .is_some_and(|(_, holder)| holder.advertised_at() > check.started_at)
+        let suspect = context.members.suspect(self.id(), self.latest_hold_began_at, context.now);
+        suspect.is_some_and(|(_, holder)| holder.advertised_at() > check.started_at)
     }
 
     fn check_vacancy(&mut self, mut check: VacancyCheck, context: &ElectionContext<'_>) -> State {
@@ -463,14 +461,9 @@ impl VipInstance {
                 || holder.has_advertised_since(self.latest_hold_began_at)
                 || holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term)
         };
-        // A daemon can stall between the acquisition and its first advertisement as the holder.
-        let may_have_acquired = |member: &Member| {
-            member.advertised(self.id()).is_some_and(|vip| vip.acquiring)
-                && member.has_advertised_since(self.latest_hold_began_at)
-                && !member.is_responsive(context.now)
-        };
-        holder.is_some_and(may_still_hold)
-            || context.members.iter().any(|(_, member)| may_have_acquired(member))
+        let mut acquirers =
+            context.members.silent_acquirers(self.id(), self.latest_hold_began_at, context.now);
+        holder.is_some_and(may_still_hold) || acquirers.next().is_some()
     }
 
     fn wait_for_turn(&self, resigned_at: Time, turn: Turn, context: &ElectionContext<'_>) -> State {
