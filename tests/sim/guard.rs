@@ -284,6 +284,8 @@ impl World {
             }
             _ => (0..process.guard.vips().len()).filter(|vip| !machine.kernel.answers(*vip)).collect(),
         };
+        // A renewal lets the kernel answer only if it replaces rules that the kernel has refused to remove.
+        let is_repetition = matches!(call.action, Action::Renew(_));
         if leases.is_empty() {
             self.act(index, process, call.action, call.decided_at);
         } else {
@@ -296,7 +298,7 @@ impl World {
                 continue;
             }
             self.trace.note(now, || format!("n{} kernel: answers for vip{}", index + 1, vip + 1));
-            if machine.delayed_until >= now {
+            if machine.delayed_until >= now || is_repetition {
                 machine.answered_late_at = now;
             }
             // A guard that is delayed for longer than its rules last can't rely on them.
