@@ -272,10 +272,12 @@ impl Invariants {
     /// If a third machine reaches both holders, it reports the better one, and the other one releases the VIP.
     fn check_relayed_pair(&mut self, world: &World, a: usize, b: usize, since: Time) {
         let is_whole = |index: usize| self.whole_since[index].is_some_and(|whole| whole <= since);
-        let allowed = if is_whole(a) && is_whole(b) {
+        let late = u32::from(!is_whole(a)) + u32::from(!is_whole(b));
+        let allowed = if late == 0 {
             advertisement_time(world) * 2 + ROUND_TRIPS + world.wake_up_delay * 2
         } else {
-            leftover_time(world) + ROUND_TRIPS + world.wake_up_delay
+            // As with two that reach each other, each one can be late once.
+            leftover_time(world) * late + ROUND_TRIPS + world.wake_up_delay
         };
         if world.now > since.max(hindered_until(world, a, b)) + allowed {
             let (a, b) = (a + 1, b + 1);
