@@ -162,9 +162,16 @@ impl<'a> Ranking<'a> {
             self.better_candidates() == 0
                 && !self.members.has_unreachable_node_above(self.context.me, self.own_address(), self.now)
         };
+        // A holder before the one that has resigned can still have the address, if only some nodes reach it.
+        let has_leftover = || {
+            let earlier = self.members.suspect(self.vip, Time::ZERO, self.now);
+            earlier.is_some_and(|(_, member)| {
+                self.now.since(member.advertised_at()) < self.context.node.timing.longest_leftover()
+            })
+        };
         match successor {
             Some(named) if named == self.context.me => Turn::Successor,
-            None if is_best() => Turn::BestCandidate,
+            None if is_best() && !has_leftover() => Turn::BestCandidate,
             Some(_) | None => Turn::Other(successor),
         }
     }
