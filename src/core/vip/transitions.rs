@@ -402,7 +402,11 @@ impl VipInstance {
     /// Whether another node may have become the holder during a check, although it is silent by now.
     fn has_news_of_holder(&self, check: &VacancyCheck, context: &ElectionContext<'_>) -> bool {
         let suspect = context.members.suspect(self.id(), self.latest_hold_began_at, context.now);
-        suspect.is_some_and(|(_, holder)| holder.advertised_at() > check.started_at)
+        // After a stall, the check can begin before the advertisements that have waited are read.
+        let known_at = check.holder.and_then(|id| context.members.get(id)).map(Member::advertised_at);
+        suspect.is_some_and(|(_, holder)| {
+            holder.advertised_at() > check.started_at || Some(holder.advertised_at()) > known_at
+        })
     }
 
     fn check_vacancy(&mut self, mut check: VacancyCheck, context: &ElectionContext<'_>) -> State {
