@@ -571,7 +571,9 @@ impl Driver {
     /// A due deadline of the core, for example a takeover, comes before the status.
     fn publish_status_if_idle(&mut self) {
         let now = clock::now();
-        if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
+        let status = &self.report.status;
+        if now < self.core.next_deadline(now) && !status.is_pausing(&self.core, now) || status.is_overdue(now)
+        {
             self.publish_status();
         }
     }

@@ -14,6 +14,9 @@ use chinthe_report::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older, because some values change with time alone.
 const MAX_AGE: Duration = Duration::from_secs(1);
+/// With this many other nodes, the snapshots are at least this far apart.
+const LARGE_CLUSTER: usize = 8;
+const LARGE_CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 
 /// Publishes a snapshot when the status has changed, and reports changed members in the log.
 pub(crate) struct StatusPublisher {
@@ -69,6 +72,12 @@ impl StatusPublisher {
     /// The latest snapshot is so old that a new one is due although nothing has changed.
     pub(crate) fn is_overdue(&self, now: Time) -> bool {
         now.since(self.published_at) > MAX_AGE
+    }
+
+    /// Whether further changes should gather first. In a large cluster each node reports the same event, and a snapshot for each
+    /// report would take the processor from the takeover. The control loop wakes often enough to end the pause.
+    pub(crate) fn is_pausing(&self, core: &Core, now: Time) -> bool {
+        core.members().iter().len() >= LARGE_CLUSTER && now.since(self.published_at) < LARGE_CLUSTER_PAUSE
     }
 
     pub(crate) fn is_due(&self, core: &Core, now: Time) -> bool {
