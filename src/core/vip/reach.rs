@@ -223,8 +223,9 @@ impl Reach {
 
     /// This node ran late, and its guard may not have asked any neighbour meanwhile. So that time doesn't count.
     pub(super) fn record_stall(&mut self, late: Duration, now: Time) {
-        let since = self.neighbours.contradicted_since.as_mut().filter(|_| !self.neighbours.yields);
-        since.into_iter().for_each(|since| *since = now.min(*since + late));
+        if let Some(since) = self.neighbours.contradicted_since.as_mut().filter(|_| !self.neighbours.yields) {
+            *since = now.min(*since + late);
+        }
     }
 
     /// The VIP's interface has its link again, which proves nothing about the backends yet. The node waits as after a loss.
