@@ -153,7 +153,11 @@ impl Core {
     /// Handles events that have arrived together, and derives their consequences once.
     pub fn handle_all(&mut self, inputs: impl IntoIterator<Item = Input>, now: Time) {
         inputs.into_iter().for_each(|input| self.record(input, now));
-        self.update(now);
+        // The driver reports a stall in the middle of a round only with the next round.
+        let is_overdue = pacing::is_stall(now.since(self.advertiser.deadline()), self.interval());
+        if !is_overdue || self.node.caught_up {
+            self.update(now);
+        }
     }
 
     /// Passes an input to the part that it concerns.
@@ -324,9 +328,7 @@ impl Core {
 
     /// Derives the consequences of everything that is known. Each step uses the results of the steps before it.
     fn update(&mut self, now: Time) {
-        // After a stall in the middle of a round, the driver reports it only with the next one.
-        let is_overdue = pacing::is_stall(now.since(self.advertiser.deadline()), self.interval());
-        if self.node.is_catching_up || is_overdue && !self.node.caught_up {
+        if self.node.is_catching_up {
             return;
         }
         self.apply_overrides(now);

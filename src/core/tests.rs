@@ -340,8 +340,10 @@ fn old_daemon() -> Node {
 }
 
 fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
-    let mut core = Core::new(settings, now);
+    // The new daemon has waited for the state.
+    let mut core = Core::new(settings, now - Duration::from_secs(1));
     core.restore(&serde_json::from_str(json).expect("a saved state"), Vec::new(), now);
+    assert!(core.vips()[0].candidacy().effective_priority > 1, "its first advertisement has its priority");
     let mut node = Node { core, now, outputs: Vec::new() };
     node.carry_out_outputs();
     node.run_for(Duration::from_secs(2));

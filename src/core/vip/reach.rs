@@ -224,7 +224,7 @@ impl Reach {
     /// This node ran late, and its guard may not have asked any neighbour meanwhile. So that time doesn't count.
     pub(super) fn record_stall(&mut self, late: Duration, now: Time) {
         if let Some(since) = self.neighbours.contradicted_since.as_mut().filter(|_| !self.neighbours.yields) {
-            *since = now.min(*since + late);
+            *since = *since + late.min(now.since(*since));
         }
     }
 
