@@ -1,12 +1,13 @@
 //! The pace of the control loop: when it has stalled, when the core's deadline counts, and the steps of a stop.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::{Core, Time};
 
 /// The loop has stalled if it wakes up later than half an advertisement interval, but within these limits. After the longer time,
 /// another candidate can have acquired a VIP in this node's place.
-const LATE: (Duration, Duration) = (Duration::from_millis(15), Duration::from_millis(50));
+const SHORTEST_STALL: RangeInclusive<Duration> = Duration::from_millis(15)..=Duration::from_millis(50);
 /// If reading took longer than this, more may have arrived meanwhile.
 const LONG_READ: Duration = Duration::from_millis(1);
 /// How long a stopping node waits until its successors have acknowledged the VIPs, and gossip its leave.
@@ -46,7 +47,7 @@ impl Pacing {
 
 /// Whether the loop has stalled, if it does something this late.
 pub(crate) fn is_stall(late: Duration, interval: Duration) -> bool {
-    late > (interval / 2).clamp(LATE.0, LATE.1)
+    late > (interval / 2).clamp(*SHORTEST_STALL.start(), *SHORTEST_STALL.end())
 }
 
 /// The progress of a node that stops.

@@ -378,7 +378,7 @@ impl Members {
 
     /// Of the holders and the [silent acquirers](Self::silent_acquirers), the one that has advertised last. Terms don't order the holds
     /// of late nodes.
-    pub(super) fn suspect(&self, vip: VipId, since: Time, now: Time) -> Option<(MemberId, &Member)> {
+    pub(super) fn latest_holder(&self, vip: VipId, since: Time, now: Time) -> Option<(MemberId, &Member)> {
         let holders = self.active(vip).map(|(id, member, _)| (id, member));
         holders.chain(self.silent_acquirers(vip, since, now)).max_by_key(|(_, member)| member.advertised_at)
     }

@@ -164,7 +164,7 @@ impl<'a> Ranking<'a> {
         };
         // A holder before the one that has resigned can still have the address, if only some nodes reach it.
         let has_leftover = || {
-            let earlier = self.members.suspect(self.vip, Time::ZERO, self.now);
+            let earlier = self.members.latest_holder(self.vip, Time::ZERO, self.now);
             earlier.is_some_and(|(_, member)| {
                 self.now.since(member.advertised_at()) < self.context.node.timing.longest_leftover()
             })

@@ -384,8 +384,8 @@ impl VipInstance {
         if let Some(holder) = context.members.alive_holder(self.id(), context.now) {
             return following(holder, context);
         }
-        let suspect = context.members.suspect(self.id(), self.latest_hold_began_at, context.now);
-        Suspecting(VacancyCheck::new(suspect.map(|(id, _)| id), self.settings().probe_method, context.now))
+        let latest = context.members.latest_holder(self.id(), self.latest_hold_began_at, context.now);
+        Suspecting(VacancyCheck::new(latest.map(|(id, _)| id), self.settings().probe_method, context.now))
     }
 
     /// The holder doesn't advertise the VIP any more, or it is silent.
@@ -401,10 +401,10 @@ impl VipInstance {
 
     /// Whether another node may have become the holder during a check, although it is silent by now.
     fn has_news_of_holder(&self, check: &VacancyCheck, context: &ElectionContext<'_>) -> bool {
-        let suspect = context.members.suspect(self.id(), self.latest_hold_began_at, context.now);
+        let latest = context.members.latest_holder(self.id(), self.latest_hold_began_at, context.now);
         // After a stall, the check can begin before the advertisements that have waited are read.
         let known_at = check.holder.and_then(|id| context.members.get(id)).map(Member::advertised_at);
-        suspect.is_some_and(|(_, holder)| {
+        latest.is_some_and(|(_, holder)| {
             holder.advertised_at() > check.started_at || Some(holder.advertised_at()) > known_at
         })
     }
