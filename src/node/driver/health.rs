@@ -107,14 +107,11 @@ pub(super) fn read_health_check(
     report.metrics.backend_checked(service, backend, outcome.copied());
     if let Err(reason) = &result.outcome {
         tracing::debug!(service, backend, %reason, "health check failed");
-    }
-    match &result.outcome {
-        Err(HealthCheckFailure::Resources) => {
+        if matches!(reason, HealthCheckFailure::Resources) {
             report.incidents.record_shortage(clock::now());
             return None;
         }
-        Err(failure) => report.incidents.record_backend_failure(id, address, failure.clone()),
-        Ok(_) => {}
+        report.incidents.backend_failures.insert((id, address), reason.clone());
     }
     Some(Input::HealthChecked { backend: id, address, success: result.outcome.is_ok() })
 }
@@ -128,7 +125,7 @@ pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &mut Reporter)
     if let Some(reason) = reason {
         let failure = HealthCheckFailure::Agent(reason);
         report.metrics.backend_checked(service.name(), backend.name(), Err(failure.label()));
-        report.incidents.record_backend_failure(id, Some(address), failure);
+        report.incidents.backend_failures.insert((id, Some(address)), failure);
     }
     Some(Input::Advised { backend: id, address, advice })
 }
@@ -146,7 +143,10 @@ pub(super) fn read_lookup(result: LookupResult, core: &Core, report: &mut Report
             Event::BackendResolved { service, backend, name, addresses: &addresses.join(" ") }.emit();
         }
     }
-    report.incidents.record_lookup(id, failure);
+    match failure {
+        Some(failure) => report.incidents.lookup_failures.insert(id, failure),
+        None => report.incidents.lookup_failures.remove(&id),
+    };
     Some(Input::Resolved { backend: id, name, addresses })
 }
 
@@ -161,7 +161,7 @@ pub(super) fn read_check(
             report.incidents.record_shortage(clock::now());
             return None;
         }
-        Err(failure) => report.incidents.record_check_failure(id, failure.clone()),
+        Err(failure) => _ = report.incidents.check_failures.insert(id, failure.clone()),
         Ok(()) => {}
     }
     let check = config.checks.iter().find(|check| check.id == id)?;

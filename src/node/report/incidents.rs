@@ -29,11 +29,11 @@ const MAX_REFUSED: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Incidents {
     /// The latest failed health check of each address of a backend.
-    backends: BTreeMap<(BackendId, Option<SocketAddr>), HealthCheckFailure>,
+    pub(crate) backend_failures: BTreeMap<(BackendId, Option<SocketAddr>), HealthCheckFailure>,
     /// Why the lookup of a backend's name fails.
-    lookups: BTreeMap<BackendId, String>,
+    pub(crate) lookup_failures: BTreeMap<BackendId, String>,
     /// The latest failure of each `[[check]]`.
-    checks: BTreeMap<CheckId, CommandFailure>,
+    pub(crate) check_failures: BTreeMap<CheckId, CommandFailure>,
     /// The VIPs whose `notify` has failed for their latest transition, with the reason.
     pub(crate) notify_failures: BTreeMap<VipId, NotifyFailure>,
     refused: BTreeMap<IpAddr, Refused>,
@@ -95,15 +95,6 @@ impl Incidents {
         is_long
     }
 
-    pub(crate) fn record_backend_failure(
-        &mut self,
-        backend: BackendId,
-        address: Option<SocketAddr>,
-        failure: HealthCheckFailure,
-    ) {
-        self.backends.insert((backend, address), failure);
-    }
-
     /// Why the first address of a backend with a failed health check has failed.
     pub(crate) fn backend_failure(&self, backend: &Backend) -> Option<&HealthCheckFailure> {
         backend.endpoints().iter().find_map(|endpoint| self.endpoint_failure(backend, endpoint))
@@ -114,35 +105,15 @@ impl Incidents {
         backend: &Backend,
         endpoint: &Endpoint,
     ) -> Option<&HealthCheckFailure> {
-        self.backends.get(&(backend.id(), endpoint.address()))
-    }
-
-    /// Records the result of the lookup of a backend's name.
-    pub(crate) fn record_lookup(&mut self, backend: BackendId, failure: Option<String>) {
-        match failure {
-            Some(failure) => self.lookups.insert(backend, failure),
-            None => self.lookups.remove(&backend),
-        };
-    }
-
-    pub(crate) fn lookup_failure(&self, backend: &Backend) -> Option<&String> {
-        self.lookups.get(&backend.id())
-    }
-
-    pub(crate) fn record_check_failure(&mut self, check: CheckId, failure: CommandFailure) {
-        self.checks.insert(check, failure);
-    }
-
-    pub(crate) fn check_failure(&self, check: CheckId) -> Option<CommandFailure> {
-        self.checks.get(&check).cloned()
+        self.backend_failures.get(&(backend.id(), endpoint.address()))
     }
 
     /// Removes the failures of checks, backends and addresses that no longer exist.
     pub(crate) fn retain(&mut self, core: &Core) {
-        self.backends
+        self.backend_failures
             .retain(|(id, address), _| core.backend(*id).is_some_and(|(_, one)| one.has_endpoint(*address)));
-        self.lookups.retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
-        self.checks.retain(|id, _| core.checks().contains_key(id));
+        self.lookup_failures.retain(|id, _| core.backend(*id).is_some_and(|(_, one)| one.has_name()));
+        self.check_failures.retain(|id, _| core.checks().contains_key(id));
         self.notify_failures.retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
         self.foreign_hosts.retain(|id, _| core.vip(*id).is_some());
         self.probed.retain(|id, _| core.vip(*id).is_some());

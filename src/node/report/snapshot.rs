@@ -210,12 +210,8 @@ impl StatusSource<'_> {
         let check = &self.node.config.checks[index];
         let id = check.id;
         let health = self.core.checks().get(&id)?.verdict();
-        let failure = self.incidents.check_failure(id).filter(|_| health == Verdict::Down);
-        Some(status::Check {
-            name: check.name.clone(),
-            health,
-            reason: failure.map(|failure| failure.to_string()),
-        })
+        let failure = self.incidents.check_failures.get(&id).filter(|_| health == Verdict::Down);
+        Some(status::Check { name: check.name.clone(), health, reason: failure.map(ToString::to_string) })
     }
 
     fn vip(&self, index: usize) -> status::Vip {
@@ -323,7 +319,7 @@ impl StatusSource<'_> {
                 name: configured.name.clone(),
                 address: configured.address.to_string(),
                 endpoints: self.endpoints(health),
-                lookup_failure: self.incidents.lookup_failure(health).cloned(),
+                lookup_failure: self.incidents.lookup_failures.get(&health.id()).cloned(),
                 health: health.verdict(),
                 reason: match health.verdict() {
                     Verdict::Down => self.incidents.backend_failure(health).map(ToString::to_string),
