@@ -55,8 +55,7 @@ impl Explainer<'_> {
     }
 
     /// Every node that is configured for a VIP, by descending priority.
-    pub(super) fn candidates(&self, index: usize) -> Vec<status::Candidate> {
-        let vip = &self.config.vips[index];
+    pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
         let views = self.views(vip);
         let holder =
             self.core.holder(vip.id, self.now).and_then(|id| views.iter().find(|view| view.id == id));

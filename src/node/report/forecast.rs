@@ -378,7 +378,7 @@ impl ForecastInput {
                 now: rehearsal.now(),
             };
             result.holder = holder.map(|_| name.clone());
-            result.candidates = source.candidates(0);
+            result.candidates = source.candidates(&self.config.vips[0]);
         }
         result.candidates.retain(|candidate| nodes.get(&candidate.node).is_some_and(|node| node.is_running));
         let original = |name: &str| nodes.get(name).and_then(|node| node.obstacles.get(&vip));

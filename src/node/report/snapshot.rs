@@ -18,7 +18,7 @@ use crate::setup::Node;
 use chinthe_config::{self as config, Identity};
 use chinthe_core::{
     AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget, OverrideValue,
-    Service, Time, Tracked, Verdict, VipId,
+    Service, Time, Tracked, Verdict, VipInstance,
 };
 use chinthe_proxy::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
@@ -105,9 +105,14 @@ impl StatusSource<'_> {
             quorum: cluster.quorum.as_str().into(),
             majority: self.majority(),
             members: self.members(),
-            vips: (0..config.vips.len()).map(|vip| self.vip(vip)).collect(),
+            vips: config
+                .vips
+                .iter()
+                .zip(core.vips())
+                .map(|(vip, election)| self.vip(vip, election))
+                .collect(),
             services: self.services(),
-            checks: (0..config.checks.len()).filter_map(|check| self.check(check)).collect(),
+            checks: config.checks.iter().filter_map(|check| self.check(check)).collect(),
             overrides: overrides
                 .entries
                 .iter()
@@ -206,17 +211,14 @@ impl StatusSource<'_> {
         members
     }
 
-    fn check(&self, index: usize) -> Option<status::Check> {
-        let check = &self.node.config.checks[index];
-        let id = check.id;
-        let health = self.core.checks().get(&id)?.verdict();
-        let failure = self.incidents.check_failures.get(&id).filter(|_| health == Verdict::Down);
+    fn check(&self, check: &config::Check) -> Option<status::Check> {
+        let health = self.core.checks().get(&check.id)?.verdict();
+        let failure = self.incidents.check_failures.get(&check.id).filter(|_| health == Verdict::Down);
         Some(status::Check { name: check.name.clone(), health, reason: failure.map(ToString::to_string) })
     }
 
-    fn vip(&self, index: usize) -> status::Vip {
+    fn vip(&self, vip: &config::Vip, election: &VipInstance) -> status::Vip {
         let Self { core, node: Node { identity, .. }, now, .. } = *self;
-        let (vip, election) = (&self.node.config.vips[index], &core.vips()[index]);
         let trace = self.failovers.latest_trace(election, core, self.cluster, now);
         let address = |address: &config::VipAddress| match address.prefix {
             Some(prefix) => format!("{}/{prefix}", address.ip),
@@ -259,7 +261,7 @@ impl StatusSource<'_> {
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
             own_path_checks: own_path_checks.collect(),
-            candidates: self.explainer().candidates(index),
+            candidates: self.explainer().candidates(vip),
             draining_connections: self
                 .services
                 .draining
@@ -267,7 +269,7 @@ impl StatusSource<'_> {
                 .filter(|_| !election.keeps_addresses()),
             shares: serving.iter().map(|id| (self.member_name(*id), percent)).collect(),
             address_present: self.guard.supervisor.is_present(election.id()),
-            tracks: self.tracks(vip, election.id()),
+            tracks: self.tracks(vip),
         }
     }
 
@@ -282,8 +284,8 @@ impl StatusSource<'_> {
         results.map(|(name, verdict)| (name.to_owned(), verdict)).collect()
     }
 
-    fn tracks(&self, vip: &config::Vip, id: VipId) -> Vec<status::Track> {
-        let tracks = vip.track.iter().zip(self.core.contributions(id)).map(|(track, contribution)| {
+    fn tracks(&self, vip: &config::Vip) -> Vec<status::Track> {
+        let tracks = vip.track.iter().zip(self.core.contributions(vip.id)).map(|(track, contribution)| {
             let kind = match track.what {
                 Tracked::Service(_) => "service",
                 Tracked::Check(_) => "check",
@@ -300,7 +302,8 @@ impl StatusSource<'_> {
 
     fn services(&self) -> Vec<status::Service> {
         let others = self.cluster.connections(self.core, self.now);
-        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service, &others));
+        let enabled = self.node.config.services.iter().zip(self.core.services());
+        let enabled = enabled.map(|(service, health)| self.service(service, health, &others));
         let disabled = self.node.config.disabled_services.iter().map(|name| status::Service {
             name: name.clone(),
             enabled: false,
@@ -309,9 +312,8 @@ impl StatusSource<'_> {
         enabled.chain(disabled).collect()
     }
 
-    fn service(&self, index: usize, others: &Connections) -> status::Service {
+    fn service(&self, service: &config::Service, health: &Service, others: &Connections) -> status::Service {
         let elsewhere = |id: u64| others.get(&id).copied().unwrap_or_default();
-        let (service, health) = (&self.node.config.services[index], &self.core.services()[index]);
         let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
             // Ignore the views of members that are gone.
             let views = health.views().filter_members(|id| self.explainer().is_present(id));
