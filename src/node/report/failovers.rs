@@ -41,6 +41,7 @@ pub(crate) struct FailoverReport {
 }
 
 /// The latest changes of one VIP.
+#[derive(Default)]
 struct Timeline {
     name: String,
     /// When the state on this node last changed.
@@ -88,16 +89,7 @@ struct Move {
 
 impl Timeline {
     fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            state_since: Timestamp::now(),
-            holder: None,
-            vacant_since: None,
-            acquired: None,
-            release_ordered_at: None,
-            completed_term: None,
-            awaited_client: None,
-        }
+        Self { name: name.to_owned(), state_since: Timestamp::now(), ..Self::default() }
     }
 
     /// A VIP without a holder has not moved yet: every takeover has such a moment.

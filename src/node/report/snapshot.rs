@@ -25,9 +25,7 @@ use chinthe_proxy::{
     Histogram, Rejection, ServiceCounters,
 };
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
-use chinthe_report::status::{
-    self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
-};
+use chinthe_report::status::{self, BackendTraffic, Durations, Fence, ProxyTraffic, ServiceTraffic, Status};
 use chinthe_report::telemetry::{self, Metrics, Totals};
 use chinthe_wire::{backend_id, member_id, service_id, vip_id};
 
@@ -119,10 +117,7 @@ impl StatusSource<'_> {
                 .filter(|entry| self.has_effect(entry))
                 .map(shown_override)
                 .collect(),
-            problems: Vec::new(),
             forwarding: self.services.forwarding.status(),
-            // Known only when a request arrives.
-            age_ms: 0,
             taken_at: now,
             conditions: vec![
                 ("listeners".into(), core.services().iter().all(Service::is_listening)),
@@ -132,9 +127,8 @@ impl StatusSource<'_> {
             expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
             removed_members: removed.map(|(_, member)| member.name().to_owned()).collect(),
-            nodes_up: BTreeMap::new(),
-            proxy: ProxyTraffic::default(),
-            daemon: DaemonCounters::default(),
+            // The age and the counters are known only when a request arrives.
+            ..Status::default()
         }
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct Draining {
     changes: Vec<Input>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct DrainingVip {
     addresses: Vec<IpAddr>,
     since: Time,
@@ -121,15 +121,7 @@ impl Draining {
 
 impl DrainingVip {
     fn new(addresses: Vec<IpAddr>, now: Time) -> Self {
-        Self {
-            addresses,
-            since: now,
-            expired: BTreeSet::new(),
-            cut_at: None,
-            counted_at: now,
-            count: None,
-            connections: 0,
-        }
+        Self { addresses, since: now, counted_at: now, ..Self::default() }
     }
 
     fn cut_expired(
