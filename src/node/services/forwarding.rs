@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::services::pools::pools;
@@ -27,8 +26,8 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The forwarder process, and the state that it has reported.
+#[derive(Default)]
 pub(crate) struct Forwarding {
-    launcher: Arc<Launcher>,
     forwarder: Option<Forwarder>,
     /// `None` while no service needs the rules, or if the kernel has no firewall.
     pub(crate) spare_owner: Option<SpareOwner>,
@@ -58,24 +57,8 @@ pub(crate) struct Forwarding {
 
 impl Forwarding {
     /// `instance` is the number of the daemon in its network namespace.
-    pub(crate) fn new(launcher: Arc<Launcher>, instance: u8) -> Self {
-        Self {
-            launcher,
-            forwarder: None,
-            spare_owner: None,
-            stopping: None,
-            watch: Watch::default(),
-            start_at: Time::ZERO,
-            task: Task { instance, ..Task::default() },
-            configured: 0,
-            sent: None,
-            state: Self::initial_state(),
-            reported: None,
-            owners: BTreeMap::new(),
-            nodes: BTreeSet::new(),
-            is_local: BTreeMap::new(),
-            on_nodes: Vec::new(),
-        }
+    pub(crate) fn new(instance: u8) -> Self {
+        Self { task: Task { instance, ..Task::default() }, state: Self::initial_state(), ..Self::default() }
     }
 
     /// Sets what the kernel forwards, after a change of the configuration or of the backends.
@@ -172,8 +155,15 @@ impl Forwarding {
     }
 
     /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
-    pub(crate) fn update(&mut self, core: &Core, config: &Config, node: &str, now: Time) {
-        self.supervise_stop(now);
+    pub(crate) fn update(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        node: &str,
+        launcher: &Launcher,
+        now: Time,
+    ) {
+        self.supervise_stop(launcher, now);
         if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;
@@ -196,14 +186,14 @@ impl Forwarding {
         let connections = self.state.copies + self.state.counts.iter().map(|count| count.open).sum::<u64>();
         if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, connections, now) {
             // Fails if the launcher is dead. Then this process dies, too.
-            let _ = self.launcher.kill(Role::Forwarder);
+            let _ = launcher.kill(Role::Forwarder);
             self.lose("the process hangs");
         }
         if self.forwarder.is_none() && self.stopping.is_none() && now >= self.start_at {
             self.watch.reset(now);
             self.start_at = now + RESTART_INTERVAL;
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
-            match Forwarder::start(&self.launcher, self.spare_owner.as_ref()) {
+            match Forwarder::start(launcher, self.spare_owner.as_ref()) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
                 Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),
             }
@@ -216,13 +206,13 @@ impl Forwarding {
         }
     }
 
-    fn supervise_stop(&mut self, now: Time) {
+    fn supervise_stop(&mut self, launcher: &Launcher, now: Time) {
         let Some((forwarder, deadline)) = &mut self.stopping else { return };
         if !matches!(forwarder.receive(), Ok(Some(_))) {
             self.stopping = None;
         } else if now >= *deadline {
             // Fails if the launcher is dead. Then this process dies, too.
-            let _ = self.launcher.kill(Role::Forwarder);
+            let _ = launcher.kill(Role::Forwarder);
             self.stopping = None;
         }
     }
@@ -404,7 +394,7 @@ mod tests {
             let (backend, address) = (backend.id(), backend.endpoints()[0].address());
             core.handle(Input::HealthChecked { backend, address, success: true }, Time::ZERO);
         }
-        let mut forwarding = Forwarding::new(Arc::new(Launcher::missing()), 1);
+        let mut forwarding = Forwarding::new(1);
         forwarding.set_services(&core, &config, &identity.name);
         let backends: Vec<SocketAddr> = ["198.51.100.1:8080", "198.51.100.2:8080", "198.51.100.1:8080"]
             .map(|text| text.parse().unwrap())

@@ -142,7 +142,7 @@ impl Services {
         if self.old_daemons.update(now) {
             self.count_other_connections();
         }
-        self.forwarding.update(core, &node.config, &node.identity.name, now);
+        self.forwarding.update(core, &node.config, &node.identity.name, launcher, now);
     }
 
     /// The services for which the core has to learn whether this node accepts their clients.

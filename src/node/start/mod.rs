@@ -206,7 +206,7 @@ fn assemble(
     let sockets = listeners.reconcile(opened, count_workers(&config.proxy), |_| false).opened;
     let proxy =
         Proxy::start(Plan::new(&config.services), sockets, config.proxy.clone(), report, log_connection)?;
-    let forwarding = Forwarding::new(Arc::clone(&launcher), guard.instance.number());
+    let forwarding = Forwarding::new(guard.instance.number());
     let services = Services::new(proxy, listeners, forwarding);
 
     let sender = inbox_sender.clone();
