@@ -130,20 +130,18 @@ impl Explainer<'_> {
         let takes_over = reason.is_none();
         let is_address_answered = view.is_eligible() && view.advertised.address_answered;
         let mut reason = reason.unwrap_or_else(|| "it takes over in a moment".to_owned());
-        if !view.is_comparable {
-            let reason = format!("{reason}; its configuration differs from that of `{}`", self.identity.name);
-            return Explanation {
-                base_priority: view.priority(),
-                contributions: Vec::new(),
-                reason,
-                takes_over,
-                is_address_answered,
-            };
-        }
-        let base_priority = if self.is_witness(view.name) { 1 } else { vip.priority.value_on(view.name) };
+        let base_priority = if !view.is_comparable {
+            view.priority()
+        } else if self.is_witness(view.name) {
+            1
+        } else {
+            vip.priority.value_on(view.name)
+        };
         let tracks = self.tracks(vip, view);
         let expected = Candidacy::new(base_priority, tracks.iter().map(|(_, _, contribution)| *contribution));
-        if view.is_eligible() && view.priority() < expected.effective_priority {
+        if !view.is_comparable {
+            reason = format!("{reason}; its configuration differs from that of `{}`", self.identity.name);
+        } else if view.is_eligible() && view.priority() < expected.effective_priority {
             reason += "; it reaches fewer backends than another node, which lowers its priority";
         }
         let contributions = tracks.into_iter().filter_map(|(track, _, contribution)| {
