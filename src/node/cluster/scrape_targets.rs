@@ -36,14 +36,7 @@ struct Target {
 }
 
 impl ScrapeTargets {
-    /// Starts with this node, which always stays listed.
-    pub(crate) fn new(name: &str, address: Option<SocketAddr>) -> Self {
-        let mut targets = Self::default();
-        targets.set_own(name, address);
-        targets
-    }
-
-    /// Sets the address of this node's admin server.
+    /// Sets the address of this node's admin server. This node always stays listed.
     pub(crate) fn set_own(&mut self, name: &str, address: Option<SocketAddr>) {
         self.nodes.remove(name);
         let last_seen = Time::from_nanos(u64::MAX);
@@ -125,7 +118,8 @@ mod tests {
     #[test]
     fn a_dead_node_stays_listed_for_a_day_and_a_node_that_left_does_not() {
         let own = "192.0.2.1:7781".parse().ok();
-        let mut targets = ScrapeTargets::new("ha1", own);
+        let mut targets = ScrapeTargets::default();
+        targets.set_own("ha1", own);
         let running = [(STATE, "up"), (ADMIN_ADDRESS, "192.0.2.2:7781")];
         let now = Time::ZERO + HOUR;
         let both = directory(&[("ha2", entry(true, &running)), ("ha3", entry(true, &running))]);
@@ -145,7 +139,8 @@ mod tests {
 
     #[test]
     fn invalid_addresses_are_ignored_and_the_number_of_nodes_is_limited() {
-        let mut targets = ScrapeTargets::new("ha1", None);
+        let mut targets = ScrapeTargets::default();
+        targets.set_own("ha1", None);
         for address in ["", "x", "192.0.2.2", "192.0.2.2:0", "192.0.2.2:99999"] {
             targets.update(&directory(&[("ha2", entry(true, &[(ADMIN_ADDRESS, address)]))]), Time::ZERO);
         }

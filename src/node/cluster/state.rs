@@ -63,14 +63,16 @@ pub(crate) struct Changes {
 
 impl ClusterState {
     pub(crate) fn new(config: &Config, identity: &Identity) -> Self {
-        let admin_address = admin_address(config, identity);
-        let scrape_targets = ScrapeTargets::new(&identity.name, admin_address);
-        Self { admin_address, scrape_targets, ..Self::default() }
+        let mut state = Self::default();
+        state.set_address(config, identity);
+        state
     }
 
     /// This node or its admin server has another address.
     pub(crate) fn set_address(&mut self, config: &Config, identity: &Identity) {
-        self.admin_address = admin_address(config, identity);
+        let on_node =
+            config.admin.node_port.as_ref().map(|node| SocketAddr::new(identity.address, node.port));
+        self.admin_address = reachable_address(on_node.or(config.admin.listen), identity.address);
         self.scrape_targets.set_own(&identity.name, self.admin_address);
     }
 
@@ -218,11 +220,6 @@ impl ClusterState {
             .flat_map(|(name, problems)| problems.iter().map(|problem| (name.clone(), problem.clone())))
             .collect()
     }
-}
-
-fn admin_address(config: &Config, identity: &Identity) -> Option<SocketAddr> {
-    let on_node = config.admin.node_port.as_ref().map(|node| SocketAddr::new(identity.address, node.port));
-    reachable_address(on_node.or(config.admin.listen), identity.address)
 }
 
 #[cfg(test)]
