@@ -64,13 +64,6 @@ pub(crate) struct Clocks<'a> {
     pub(crate) ahead: &'a BTreeMap<MemberId, i64>,
 }
 
-impl Clocks<'_> {
-    /// The wall clock of a member.
-    pub(crate) fn wall_of(self, member: MemberId) -> u64 {
-        self.wall.saturating_add_signed(self.ahead.get(&member).copied().unwrap_or(0))
-    }
-}
-
 /// Milliseconds since the epoch.
 pub(crate) fn wall_clock() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default()
@@ -295,7 +288,7 @@ pub(crate) fn parse_override(value: &str, clocks: Clocks<'_>) -> Option<(Overrid
     let milliseconds = milliseconds.parse().ok().filter(|at| *at < LATEST_STAMP)?;
     let stamp = Stamp { milliseconds, writer: parse_member(writer)? };
     // The time is that of the node on which the operator set the override.
-    let wall = clocks.wall_of(stamp.writer);
+    let wall = clocks.wall.saturating_add_signed(clocks.ahead.get(&stamp.writer).copied().unwrap_or(0));
     let ends = expires.map(|at| clocks.now + Duration::from_millis(at.saturating_sub(wall)));
     Some((target, Override { value: setting, stamp, expires_unix_ms: expires, expires_at: ends }))
 }

@@ -65,8 +65,8 @@ pub fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 /// A listening Unix socket. Its file is removed on drop.
 #[derive(Debug)]
 pub struct SocketListener {
-    listener: UnixListener,
-    removal: SocketRemoval,
+    pub(super) listener: UnixListener,
+    pub(super) removal: SocketRemoval,
 }
 
 impl AsFd for SocketListener {
@@ -82,11 +82,6 @@ impl SocketListener {
         let file = folder.entry(name, FileType::Socket)?;
         file.set_owner(owner)?;
         Ok(Self { listener, removal: SocketRemoval { folder, name: name.to_owned(), file } })
-    }
-
-    /// The listener, and the value that removes its file on drop.
-    pub(super) fn into_parts(self) -> (UnixListener, SocketRemoval) {
-        (self.listener, self.removal)
     }
 }
 

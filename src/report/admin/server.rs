@@ -98,13 +98,8 @@ pub async fn serve(listeners: Listeners, sources: Sources) -> io::Result<Infalli
 
 async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limits) -> io::Result<Infallible> {
     let tcp = listeners.tcp.map(TcpListener::from_std).transpose()?;
-    let (socket, _removal) = match listeners.socket {
-        Some(listener) => {
-            let (listener, removal) = listener.into_parts();
-            (Some(UnixListener::from_std(listener)?), Some(removal))
-        }
-        None => (None, None),
-    };
+    let (socket, _removal) = listeners.socket.map(|socket| (socket.listener, socket.removal)).unzip();
+    let socket = socket.map(UnixListener::from_std).transpose()?;
     let Sources { daemon, token, names, events: mut new_events } = sources;
     let events = Rc::new(EventLog::default());
     let requests = RequestCounter::new(routes::PATHS.into_iter());

@@ -1,7 +1,6 @@
 //! The metric families of one scrape: those of the counters, and those that are made from the status.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use jiff::Timestamp;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
@@ -88,10 +87,10 @@ impl Families {
     }
 
     /// Replaces the value of a counter without labels, if it is there.
-    pub(super) fn set_counter(&mut self, name: &str, value: impl Value) {
+    pub(super) fn set_counter(&mut self, name: &str, value: f64) {
         if let Some(metric) = self.0.get_mut(name).and_then(|family| family.mut_metric().first_mut()) {
             let mut counter = Counter::default();
-            counter.set_value(value.as_f64());
+            counter.set_value(value);
             metric.set_counter(counter);
         }
     }
@@ -172,12 +171,6 @@ numbers!(f64, i32, u8, u16, u32, u64, usize);
 impl Value for bool {
     fn as_f64(self) -> f64 {
         f64::from(self)
-    }
-}
-
-impl Value for Duration {
-    fn as_f64(self) -> f64 {
-        self.as_secs_f64()
     }
 }
 

@@ -212,7 +212,7 @@ impl Metrics {
         // The collector counts whole seconds only.
         let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
         let cpu_time = Duration::new(cpu_time.tv_sec as u64, cpu_time.tv_nsec as u32);
-        families.set_counter("process_cpu_seconds_total", cpu_time);
+        families.set_counter("process_cpu_seconds_total", cpu_time.as_secs_f64());
         families.add(
             "chinthe_config_info",
             &[("sha256", &self.config_digest)],
