@@ -71,18 +71,14 @@ impl Attempt {
         }
         let Some(new) = &mut self.new else { return Ok(None) };
         if new.is_late {
-            let error = match new.link.receive(Time::ZERO) {
-                Ok(_) if now < self.deadline => {
-                    new.is_late = false;
-                    return Ok(Some(new));
-                }
-                Ok(_) => io::ErrorKind::TimedOut.into(),
+            match new.link.receive(Time::ZERO) {
+                Ok(_) if now < self.deadline => new.is_late = false,
+                Ok(_) => return Err(failure(&io::ErrorKind::TimedOut.into()).into()),
                 Err(error) if error.kind() == io::ErrorKind::TimedOut && now < self.deadline => {
                     return Ok(None);
                 }
-                Err(error) => error,
-            };
-            return Err(failure(&error).into());
+                Err(error) => return Err(failure(&error).into()),
+            }
         }
         Ok(Some(new))
     }
