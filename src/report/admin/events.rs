@@ -59,16 +59,15 @@ pub struct EventList {
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     events: RefCell<VecDeque<Rc<Event>>>,
-    last_id: Cell<u64>,
     added: Notify,
 }
 
 impl EventLog {
     pub(super) fn push(&self, event: NewEvent) {
         let microseconds = u64::try_from(event.time.as_microsecond()).unwrap_or_default();
-        let id = microseconds.max(self.last_id.get() + 1);
-        self.last_id.set(id);
         let mut events = self.events.borrow_mut();
+        let last_id = events.back().map_or(0, |last| last.id);
+        let id = microseconds.max(last_id + 1);
         if events.len() == MAX_EVENTS {
             events.pop_front();
         }
