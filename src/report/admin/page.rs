@@ -179,7 +179,7 @@ fn with_names(sentence: &str) -> Markup {
 
 /// Details of the node that serves the page.
 fn node(status: &Status) -> Markup {
-    let own = status.members.iter().find(|member| member.own);
+    let own = status.own_member();
     let alive = status.members.iter().filter(|member| member.state == MemberState::Alive).count();
     html! {
         section #node aria-labelledby="node-title" {

@@ -49,7 +49,7 @@ pub fn render(status: &Status, width: usize) -> String {
 pub fn role(status: &Status) -> String {
     /// More VIPs than this are counted instead of named.
     const MAX_NAMES: usize = 3;
-    let own = status.members.iter().find(|member| member.own);
+    let own = status.own_member();
     let roles = [
         (VipState::Active, "holds"),
         (VipState::Backup, "is backup for"),
