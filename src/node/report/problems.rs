@@ -13,7 +13,7 @@ use chinthe_core::{
 };
 use chinthe_proxy::Counters;
 use chinthe_report::status::{Backend, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip};
-use chinthe_wire::{check_id, member_id, service_id, vip_id};
+use chinthe_wire::{check_id, member_id, vip_id};
 
 /// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
 const START_TIME: Duration = Duration::from_secs(10);
@@ -59,8 +59,8 @@ pub(crate) fn find(
     for vip in &status.vips {
         found.extend(of_vip(source, vip, vip_id(&vip.name)));
     }
-    for (service, health) in status.services.iter().zip(core.services()) {
-        if !is_served_elsewhere(service, status, config) {
+    for ((service, configured), health) in status.services.iter().zip(&config.services).zip(core.services()) {
+        if !is_served_elsewhere(service, configured, status, config) {
             found.extend(of_service(source, service, health, counters));
         }
     }
@@ -187,11 +187,13 @@ fn passes_elsewhere(backend: &Backend, configured: &config::Backend) -> bool {
 }
 
 /// Whether another node serves the clients of a service that is meant to be up on one node only.
-fn is_served_elsewhere(service: &Service, status: &Status, config: &Config) -> bool {
-    let tracked = Tracked::Service(service_id(&service.name));
-    let Some(configured) = config.position(tracked).map(|index| &config.services[index]) else {
-        return false;
-    };
+fn is_served_elsewhere(
+    service: &Service,
+    configured: &config::Service,
+    status: &Status,
+    config: &Config,
+) -> bool {
+    let tracked = Tracked::Service(configured.id);
     let tracks = |vip: &config::Vip| vip.track.iter().any(|track| track.what == tracked);
     // The clients of a service that no VIP tracks can use any VIP.
     let is_tracked = config.vips.iter().any(tracks);
@@ -289,7 +291,7 @@ fn of_service<'a>(
     health: &chinthe_core::Service,
     counters: &Counters,
 ) -> impl Iterator<Item = Problem<'a>> + use<'a> {
-    let id = service_id(&service.name);
+    let id = health.id();
     let mut backends = service.backends.iter().zip(health.backends());
     let is_served = backends
         .any(|(shown, backend)| (shown.usable || !backend.last_resorts().is_empty()) && shown.weight > 0);
