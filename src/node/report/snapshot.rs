@@ -18,16 +18,14 @@ use crate::setup::Node;
 use chinthe_config::{self as config, Identity};
 use chinthe_core::{
     AdminState, Backend, Contribution, Core, Mac, MemberId, MemberState, OverrideTarget, OverrideValue,
-    Service, Time, Tracked, Verdict, VipId,
+    Service, Time, Tracked, Verdict, VipInstance,
 };
 use chinthe_proxy::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectFailure, Counters,
     Histogram, Rejection, ServiceCounters,
 };
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
-use chinthe_report::status::{
-    self, BackendTraffic, DaemonCounters, Durations, Fence, ProxyTraffic, ServiceTraffic, Status,
-};
+use chinthe_report::status::{self, BackendTraffic, Durations, Fence, ProxyTraffic, ServiceTraffic, Status};
 use chinthe_report::telemetry::{self, Metrics, Totals};
 use chinthe_wire::{backend_id, member_id, service_id, vip_id};
 
@@ -105,19 +103,21 @@ impl StatusSource<'_> {
             quorum: cluster.quorum.as_str().into(),
             majority: self.majority(),
             members: self.members(),
-            vips: (0..config.vips.len()).map(|vip| self.vip(vip)).collect(),
+            vips: config
+                .vips
+                .iter()
+                .zip(core.vips())
+                .map(|(vip, election)| self.vip(vip, election))
+                .collect(),
             services: self.services(),
-            checks: (0..config.checks.len()).filter_map(|check| self.check(check)).collect(),
+            checks: config.checks.iter().filter_map(|check| self.check(check)).collect(),
             overrides: overrides
                 .entries
                 .iter()
                 .filter(|entry| self.has_effect(entry))
                 .map(shown_override)
                 .collect(),
-            problems: Vec::new(),
             forwarding: self.services.forwarding.status(),
-            // Known only when a request arrives.
-            age_ms: 0,
             taken_at: now,
             conditions: vec![
                 ("listeners".into(), core.services().iter().all(Service::is_listening)),
@@ -127,9 +127,8 @@ impl StatusSource<'_> {
             expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
             removed_members: removed.map(|(_, member)| member.name().to_owned()).collect(),
-            nodes_up: BTreeMap::new(),
-            proxy: ProxyTraffic::default(),
-            daemon: DaemonCounters::default(),
+            // The age and the counters are known only when a request arrives.
+            ..Status::default()
         }
     }
 
@@ -206,21 +205,14 @@ impl StatusSource<'_> {
         members
     }
 
-    fn check(&self, index: usize) -> Option<status::Check> {
-        let check = &self.node.config.checks[index];
-        let id = check.id;
-        let health = self.core.checks().get(&id)?.verdict();
-        let failure = self.incidents.check_failure(id).filter(|_| health == Verdict::Down);
-        Some(status::Check {
-            name: check.name.clone(),
-            health,
-            reason: failure.map(|failure| failure.to_string()),
-        })
+    fn check(&self, check: &config::Check) -> Option<status::Check> {
+        let health = self.core.checks().get(&check.id)?.verdict();
+        let failure = self.incidents.check_failures.get(&check.id).filter(|_| health == Verdict::Down);
+        Some(status::Check { name: check.name.clone(), health, reason: failure.map(ToString::to_string) })
     }
 
-    fn vip(&self, index: usize) -> status::Vip {
+    fn vip(&self, vip: &config::Vip, election: &VipInstance) -> status::Vip {
         let Self { core, node: Node { identity, .. }, now, .. } = *self;
-        let (vip, election) = (&self.node.config.vips[index], &core.vips()[index]);
         let trace = self.failovers.latest_trace(election, core, self.cluster, now);
         let address = |address: &config::VipAddress| match address.prefix {
             Some(prefix) => format!("{}/{prefix}", address.ip),
@@ -263,7 +255,7 @@ impl StatusSource<'_> {
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
             own_path_checks: own_path_checks.collect(),
-            candidates: self.explainer().candidates(index),
+            candidates: self.explainer().candidates(vip),
             draining_connections: self
                 .services
                 .draining
@@ -271,7 +263,7 @@ impl StatusSource<'_> {
                 .filter(|_| !election.keeps_addresses()),
             shares: serving.iter().map(|id| (self.member_name(*id), percent)).collect(),
             address_present: self.guard.supervisor.is_present(election.id()),
-            tracks: self.tracks(vip, election.id()),
+            tracks: self.tracks(vip),
         }
     }
 
@@ -286,8 +278,8 @@ impl StatusSource<'_> {
         results.map(|(name, verdict)| (name.to_owned(), verdict)).collect()
     }
 
-    fn tracks(&self, vip: &config::Vip, id: VipId) -> Vec<status::Track> {
-        let tracks = vip.track.iter().zip(self.core.contributions(id)).map(|(track, contribution)| {
+    fn tracks(&self, vip: &config::Vip) -> Vec<status::Track> {
+        let tracks = vip.track.iter().zip(self.core.contributions(vip.id)).map(|(track, contribution)| {
             let kind = match track.what {
                 Tracked::Service(_) => "service",
                 Tracked::Check(_) => "check",
@@ -304,7 +296,8 @@ impl StatusSource<'_> {
 
     fn services(&self) -> Vec<status::Service> {
         let others = self.cluster.connections(self.core, self.now);
-        let enabled = (0..self.node.config.services.len()).map(|service| self.service(service, &others));
+        let enabled = self.node.config.services.iter().zip(self.core.services());
+        let enabled = enabled.map(|(service, health)| self.service(service, health, &others));
         let disabled = self.node.config.disabled_services.iter().map(|name| status::Service {
             name: name.clone(),
             enabled: false,
@@ -313,9 +306,8 @@ impl StatusSource<'_> {
         enabled.chain(disabled).collect()
     }
 
-    fn service(&self, index: usize, others: &Connections) -> status::Service {
+    fn service(&self, service: &config::Service, health: &Service, others: &Connections) -> status::Service {
         let elsewhere = |id: u64| others.get(&id).copied().unwrap_or_default();
-        let (service, health) = (&self.node.config.services[index], &self.core.services()[index]);
         let backends = service.backends.iter().zip(health.backends()).map(|(configured, health)| {
             // Ignore the views of members that are gone.
             let views = health.views().filter_members(|id| self.explainer().is_present(id));
@@ -323,7 +315,7 @@ impl StatusSource<'_> {
                 name: configured.name.clone(),
                 address: configured.address.to_string(),
                 endpoints: self.endpoints(health),
-                lookup_failure: self.incidents.lookup_failure(health).cloned(),
+                lookup_failure: self.incidents.lookup_failures.get(&health.id()).cloned(),
                 health: health.verdict(),
                 reason: match health.verdict() {
                     Verdict::Down => self.incidents.backend_failure(health).map(ToString::to_string),
