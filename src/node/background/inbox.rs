@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use rustix::event::{EventfdFlags, eventfd};
@@ -21,6 +22,8 @@ use chinthe_report::admin::{AdoptRequest, AdoptResult, Operator, OverrideRequest
 
 /// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
 const CAPACITY: usize = 4096;
+/// Reports of other threads leave this many places free, so that a flood of them can't displace a signal or a request.
+const RESERVED: usize = 256;
 
 /// Something that another thread has for the driver.
 #[derive(Debug)]
@@ -68,25 +71,35 @@ pub(crate) enum Notification {
 #[derive(Clone)]
 pub(crate) struct InboxSender {
     queue: SyncSender<Notification>,
+    /// How many reports were sent since the driver last emptied the queue.
+    reports: Arc<AtomicUsize>,
     wakeup: Arc<OwnedFd>,
 }
 
 /// The driver's end. Its file descriptor is readable when something has arrived.
 pub(crate) struct DriverInbox {
     queue: Receiver<Notification>,
+    reports: Arc<AtomicUsize>,
     wakeup: Arc<OwnedFd>,
 }
 
 pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
     let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, queue) = sync_channel(CAPACITY);
-    Ok((InboxSender { queue: sender, wakeup: Arc::clone(&wakeup) }, DriverInbox { queue, wakeup }))
+    let reports = Arc::default();
+    let sender = InboxSender { queue: sender, reports: Arc::clone(&reports), wakeup: Arc::clone(&wakeup) };
+    Ok((sender, DriverInbox { queue, reports, wakeup }))
 }
 
 impl InboxSender {
     /// Never blocks: the notification is dropped if the inbox is full.
     pub(crate) fn send(&self, notification: Notification) {
-        if self.queue.try_send(notification).is_ok() {
+        let is_report = matches!(
+            notification,
+            Notification::Health(_) | Notification::Proxy(_) | Notification::Gossip(_)
+        );
+        let has_room = !is_report || self.reports.fetch_add(1, Ordering::Relaxed) < CAPACITY - RESERVED;
+        if has_room && self.queue.try_send(notification).is_ok() {
             let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
         }
     }
@@ -106,7 +119,9 @@ impl DriverInbox {
     /// Everything that has arrived.
     pub(crate) fn take(&self) -> Vec<Notification> {
         let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
-        self.queue.try_iter().take(CAPACITY).collect()
+        let notifications = self.queue.try_iter().take(CAPACITY).collect();
+        self.reports.store(0, Ordering::Relaxed);
+        notifications
     }
 }
 
@@ -130,6 +145,18 @@ mod tests {
         assert_eq!(inbox.take().len(), 0);
         sender.send(Notification::Terminate);
         assert!(matches!(inbox.take()[..], [Notification::Terminate]));
+    }
+
+    #[test]
+    fn a_signal_arrives_after_a_flood_of_reports() {
+        let (sender, inbox) = inbox().unwrap();
+        let service = chinthe_core::ServiceId(1);
+        let report = || sender.send(Notification::Proxy(ProxyReport::NoBackend { service }));
+        (0..CAPACITY).for_each(|_| report());
+        sender.send(Notification::Terminate);
+        assert!(matches!(inbox.take().last(), Some(Notification::Terminate)));
+        report();
+        assert_eq!(inbox.take().len(), 1);
     }
 
     #[test]
