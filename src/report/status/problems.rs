@@ -201,7 +201,7 @@ problems! {
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
         "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
     KernelRefuses(reason: &'a str, hint: &'a str) "kernel_refuses" Degraded Node after 1 s:
-        "The kernel of a node refuses one of the `routes` of a VIP, or the rules for `share_port`.";
+        "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, or the rules for `share_port` or `active = \"all\"`.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: &'a str, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
