@@ -47,6 +47,8 @@ pub(crate) struct Forwarding {
     reported: Option<Transfers>,
     /// The service and the backend of the connections from a frontend to an address.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
+    /// How many connections have begun on this node.
+    begun: BTreeMap<(ServiceId, BackendId), u64>,
     /// The addresses of all nodes that have been peers.
     nodes: BTreeSet<IpAddr>,
     /// Whether the backends' addresses belong to this machine. Each answer takes some system calls.
@@ -251,6 +253,14 @@ impl Forwarding {
         {
             Event::ForwardingFiltered { chain }.emit();
         }
+        for count in &state.counts {
+            if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
+                *self.begun.entry(*owner).or_default() += count.begun;
+            }
+        }
+        let configured = self.task.frontends.iter().flat_map(|frontend| &frontend.all_backends);
+        let in_use: BTreeSet<_> = configured.chain(state.counts.iter().map(|count| &count.backend)).collect();
+        self.owners.retain(|(_, backend), _| in_use.contains(backend));
         self.state = state;
     }
 
@@ -283,11 +293,11 @@ impl Forwarding {
 
     /// The numbers of connections.
     pub(crate) fn counts(&self) -> Forwarded {
-        let mut counts = BTreeMap::<_, (u64, u64)>::new();
+        let mut counts: BTreeMap<_, _> =
+            self.begun.iter().map(|(owner, begun)| (*owner, (*begun, 0))).collect();
         for count in &self.state.counts {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
-                let sum = counts.entry(*owner).or_default();
-                *sum = (sum.0 + count.begun, sum.1 + count.open);
+                counts.entry(*owner).or_default().1 += count.open;
             }
         }
         Forwarded(counts)
@@ -377,6 +387,7 @@ fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
 mod tests {
     use super::*;
     use crate::setup::example;
+    use chinthe_privileged::forwarding::Count;
 
     #[test]
     fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {
@@ -412,5 +423,22 @@ mod tests {
             .into();
         assert_eq!(forwarding.task.frontends, expected);
         assert_eq!(forwarding.task.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
+    }
+
+    #[test]
+    fn a_former_address_of_a_backend_is_forgotten_after_its_last_connection_which_stays_counted() {
+        let (frontend, backend) = ("192.0.2.69:80".parse().unwrap(), "198.51.100.1:80".parse().unwrap());
+        let owner = (ServiceId(1), BackendId(1));
+        let mut forwarding = Forwarding::new(1);
+        forwarding.owners.insert((frontend, backend), owner);
+        let mut report = |counts: &[(u64, u64)]| {
+            let counts =
+                counts.iter().map(|&(begun, open)| Count { frontend, backend, open, begun }).collect();
+            forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
+            (forwarding.counts().0[&owner], forwarding.owners.len())
+        };
+        assert_eq!(report(&[(2, 2)]), ((2, 2), 1));
+        assert_eq!(report(&[(1, 1)]), ((3, 1), 1));
+        assert_eq!(report(&[]), ((3, 0), 0));
     }
 }

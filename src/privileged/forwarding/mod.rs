@@ -36,7 +36,7 @@ use self::protocol::Order;
 pub use self::settings::{has_flowtables, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
-pub use self::protocol::{ForwarderReport, ForwarderState, Frontend, Missing, Task};
+pub use self::protocol::{Count, ForwarderReport, ForwarderState, Frontend, Missing, Task};
 
 // For the simulator.
 pub use self::conntrack::{Entry, EntryState};

@@ -545,7 +545,8 @@ impl Forwarder {
             is_urgent || (*last != state && now.duration_since(*sent_at) >= COUNT_INTERVAL)
         });
         if is_due && self.channel.add(&ForwarderReport::State(state.clone())).is_ok() {
-            self.last_state = Some((state, now));
+            self.replica.restart_counts();
+            self.last_state = Some((ForwarderState { counts: self.replica.counts(), ..state }, now));
         }
         if now >= self.alive_at && self.channel.add(&ForwarderReport::Alive).is_ok() {
             self.alive_at = now + ALIVE_INTERVAL;

@@ -116,11 +116,13 @@ impl Missing {
 /// The connections from one frontend to one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
+    /// Where the clients connect.
     pub frontend: SocketAddr,
+    /// Where the kernel sends them.
     pub backend: SocketAddr,
     /// Connections that are open and that this node forwards.
     pub open: u64,
-    /// Connections that began on this node.
+    /// Connections that began on this node since the previous report.
     pub begun: u64,
 }
 

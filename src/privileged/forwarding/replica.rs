@@ -475,6 +475,13 @@ impl Replica {
         self.counts.values().map(without_copies).collect()
     }
 
+    /// The daemon has got the [`counts`](Self::counts). Only those with open connections stay, because a backend's name can have
+    /// new addresses again and again.
+    pub(super) fn restart_counts(&mut self) {
+        self.counts.retain(|_, count| count.open > 0);
+        self.counts.values_mut().for_each(|count| count.begun = 0);
+    }
+
     /// Replaces the connection with the same client and frontend.
     fn insert(&mut self, known: Known) {
         if let Some(before) = self.open.insert(known.connection.key(), known) {
@@ -856,6 +863,19 @@ mod tests {
         assert_eq!(counts(cluster.node(21)), [(2, 2), (1, 2)]);
         assert_eq!((counts(cluster.node(22)), cluster.node(22).copies()), (vec![(0, 0), (0, 0)], 3));
         assert_eq!(cluster.node(21).unconfirmed(), 0);
+    }
+
+    #[test]
+    fn a_connection_is_reported_as_begun_once_and_a_backend_without_connections_is_forgotten() {
+        let mut cluster = Cluster::new(&[21]);
+        cluster.report(21, open(connection(1, 11)));
+        // The client uses its port again, for another backend.
+        cluster.report(21, open(connection(1, 12)));
+        let node = cluster.node(21);
+        assert_eq!(node.counts().len(), 2);
+        node.restart_counts();
+        let Connection { frontend, backend, .. } = connection(1, 12);
+        assert_eq!(node.counts(), [Count { frontend, backend, open: 1, begun: 0 }]);
     }
 
     #[test]
