@@ -66,7 +66,7 @@ impl<'s> Parameters<'s> {
         self.0.iter().any(|parameter| parameter.words[0] == name)
     }
 
-    fn is_checked(&self) -> bool {
+    pub(super) fn is_checked(&self) -> bool {
         self.has("check") || self.has("agent-check")
     }
 
@@ -106,11 +106,7 @@ pub(super) fn has_no_port(line: &Line) -> bool {
     split_port(address(line)).1.is_none() && !address(line).starts_with('_')
 }
 
-/// Whether a line has a health check, also by `default-server`.
-pub(super) fn is_checked(line: &Line, defaults: &Parameters<'_>) -> bool {
-    parameters(line, defaults).is_checked()
-}
-
+/// The parameters of a server, with those of the `default-server` lines above it.
 pub(super) fn parameters<'s>(line: &'s Line, defaults: &Parameters<'s>) -> Parameters<'s> {
     let start = match line.word(0) {
         "server" => 3,
@@ -135,14 +131,13 @@ fn address(line: &Line) -> &str {
 /// `port` that of the listener.
 pub(super) fn read(
     line: &Line,
-    defaults: &Parameters<'_>,
+    mut parameters: Parameters<'_>,
     (position, port): (usize, u16),
     (check, surroundings): (&HealthCheck, Surroundings<'_>),
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) {
     let name = if line.word(0) == "dispatch" { "dispatch" } else { line.word(1) };
-    let mut parameters = parameters(line, defaults);
     let owner = format!("server {name}");
     if parameters.has("disabled") {
         report.note(

@@ -212,7 +212,9 @@ fn service(
     for line in &back_lines {
         match line.word(0) {
             "default-server" => defaults.add(line, 1, SERVER_WITH_VALUE),
-            "server" | "server-template" | "dispatch" => servers.push((*line, defaults.clone())),
+            "server" | "server-template" | "dispatch" => {
+                servers.push((*line, server::parameters(line, &defaults)));
+            }
             _ => {}
         }
     }
@@ -238,7 +240,7 @@ fn service(
     };
     let context = Context {
         is_http: mode(front_lines) || mode(&back_lines),
-        is_checked: servers.iter().any(|(line, defaults)| server::is_checked(line, defaults)),
+        is_checked: servers.iter().any(|(_, own)| own.is_checked()),
         has_log_server,
         ..Context::default()
     };
@@ -264,8 +266,7 @@ fn service(
             format!("{}: the log server gets each connection in chinthe's format", service.origin),
         );
     }
-    let parameters = || servers.iter().map(|(line, defaults)| (*line, server::parameters(line, defaults)));
-    let read_check = |(line, own): (&Line, Parameters<'_>)| {
+    let read_check = |(line, own): &(&Line, Parameters<'_>)| {
         if !own.has("check") {
             return HealthCheck::plain(check_timeouts);
         }
@@ -276,25 +277,25 @@ fn service(
         }
         HealthCheck::read(line, (back, &lines), check_timeouts, surroundings, &mut service, report)
     };
-    let checks: Vec<HealthCheck> = parameters().map(read_check).collect();
-    if parameters().any(|(_, parameters)| parameters.has("on-marked-up")) {
-        let backups = parameters().filter(|(_, own)| own.has("backup")).count();
+    let checks: Vec<HealthCheck> = servers.iter().map(read_check).collect();
+    if servers.iter().any(|(_, own)| own.has("on-marked-up")) {
+        let backups = servers.iter().filter(|(_, own)| own.has("backup")).count();
         // In haproxy the parameter has no effect on a backup. The last backup replaces no other one.
-        let mut others = parameters().filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
-        let first_backup = || parameters().find(|(_, own)| backups > 1 && own.has("backup"));
+        let mut others = servers.iter().filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
+        let first_backup = || servers.iter().find(|(_, own)| backups > 1 && own.has("backup"));
         if let Some((line, _)) = others.next().filter(|_| backups > 0).or_else(first_backup) {
             let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
-    if parameters().any(|(_, parameters)| parameters.has("on-marked-down")) {
-        for (line, _) in parameters().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
+    if servers.iter().any(|(_, own)| own.has("on-marked-down")) {
+        for (line, _) in servers.iter().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
             let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
     let is_first = service.options.get(key::SERVICE_BALANCE) == Some("\"first\"");
-    if let Some((line, _)) = parameters().find(|(_, own)| is_first && own.has("id")) {
+    if let Some((line, _)) = servers.iter().find(|(_, own)| is_first && own.has("id")) {
         let reason = "`balance first` follows the order in the file; sort the backends by their `id`";
         report.left_out(line.number, format!("`id` of server {}: {reason}", line.word(1)));
     }
@@ -302,7 +303,8 @@ fn service(
     let has_share = |own: &Parameters<'_>| {
         own.has("agent-check") && own.value("weight").is_some_and(|weight| weight != "1")
     };
-    if let Some((line, _)) = parameters().find(|(_, own)| has_static_weights(&back_lines) && has_share(own)) {
+    if let Some((line, _)) = servers.iter().find(|(_, own)| has_static_weights(&back_lines) && has_share(own))
+    {
         let reason = "a share such as `75%` now applies; haproxy ignores it with this `balance`";
         report.left_out(line.number, format!("`agent-check` of server {}: {reason}", line.word(1)));
     }
@@ -325,12 +327,12 @@ fn service(
             service.name = format!("{}-{port}", service.name);
             service.listen.retain(|listener| listener.address.port() == port);
         }
-        for (((line, defaults), check), position) in servers.iter().zip(&checks).zip(1..) {
-            server::read(line, defaults, (position, port), (check, surroundings), &mut service, report);
+        for (((line, own), check), position) in servers.iter().zip(&checks).zip(1..) {
+            server::read(line, own.clone(), (position, port), (check, surroundings), &mut service, report);
         }
         service.share_checks();
         // An agent can set a limit, too.
-        let is_limited = has_queue(&service) || parameters().any(|(_, own)| own.has("agent-check"));
+        let is_limited = has_queue(&service) || servers.iter().any(|(_, own)| own.has("agent-check"));
         if is_limited && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
             service
