@@ -273,9 +273,7 @@ impl HealthCheck {
         let parameters = &server.parameters;
         let connections = self.connections(parameters)?;
         let (first, encrypted) = (&connections[0], connections.iter().find(|connect| connect.tls));
-        let other_address = |connect: &Connect| {
-            connect.address.filter(|address| server.host.trim_matches(['[', ']']).parse() != Ok(*address))
-        };
+        let other_address = |connect: &Connect| connect.address.filter(|address| server.ip != Some(*address));
         let is_alike = |other: &Connect| {
             let has_same_names =
                 |tls: &Connect| (&tls.server_name, &tls.alpn) == (&other.server_name, &other.alpn);
@@ -373,8 +371,7 @@ fn add_tls(
     check: &mut Options,
 ) -> Result<(), Refusal> {
     // chinthe would send the backend's name, and haproxy sends none.
-    let has_name = server.host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err();
-    let name = connect.server_name.as_deref().or(has_name.then_some("off"));
+    let name = connect.server_name.as_deref().or(server.ip.is_none().then_some("off"));
     if !name.is_none_or(|name| check.set_text(key::SERVICE_CHECK_SERVER_NAME, name)) {
         return Err(("check-sni", OTHER_CHECK));
     }

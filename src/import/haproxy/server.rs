@@ -1,5 +1,7 @@
 //! `server` lines: backends with their health check.
 
+use std::net::IpAddr;
+
 use chinthe_config::{Endpoint, parse_endpoint};
 
 use super::super::options::Options;
@@ -19,8 +21,8 @@ pub(super) struct Server<'s> {
     pub(super) name: &'s str,
     /// Its `id`, or its position in the section from 1 on.
     pub(super) id: usize,
-    /// An IPv6 address has brackets.
-    pub(super) host: String,
+    /// `None` if it has a host name.
+    pub(super) ip: Option<IpAddr>,
     pub(super) port: u16,
     /// Whether SRV records have the real port.
     pub(super) is_record: bool,
@@ -162,7 +164,8 @@ pub(super) fn read(
     let (is_checked, is_encrypted) = (parameters.is_checked(), check.is_encrypted(&parameters));
     let context = Context { is_http: true, is_checked, is_encrypted, ..Context::default() };
     parameters.apply((&[SERVER, SERVER_CHECK], context), &owner, service, &mut options, report);
-    let is_name = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err();
+    let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
+    let is_name = ip.is_none();
     if is_name
         && let Some(name) = parameters.value("resolvers").filter(|name| surroundings.has_name_servers(name))
     {
@@ -197,7 +200,7 @@ pub(super) fn read(
         );
     }
     let id = parameters.value("id").and_then(|id| id.parse().ok()).unwrap_or(position);
-    let server = Server { name, id, host, port, is_record, parameters };
+    let server = Server { name, id, ip, port, is_record, parameters };
     if is_checked && let Err((parameter, reason)) = check.add_to(&server, surroundings, &mut options) {
         service.remark(line.number, Severity::Decide, &format!("`{parameter}` of {owner}"), reason, report);
     }
