@@ -59,50 +59,47 @@ pub(super) struct Context {
     pub(super) has_log_server: bool,
 }
 
-/// A known keyword at the start of a line or parameter.
-#[derive(Clone, Copy)]
-pub(super) struct Keyword<'w> {
-    fate: Fate,
-    arguments: &'w [&'w str],
+/// Finds the longest keyword that `words` start with. Returns its fate and the words after it.
+pub(super) fn find<'w>(tables: &[&[Row]], words: &'w [&'w str]) -> Option<(Fate, &'w [&'w str])> {
+    (1..=words.len().min(3)).rev().find_map(|length| {
+        let keyword = words[..length].join("/");
+        let is_known = |known: &str| match known.strip_suffix('*') {
+            Some(start) => length == start.matches('/').count() + 1 && keyword.starts_with(start),
+            None => keyword == known,
+        };
+        let mut rows = tables.iter().copied().flatten();
+        let (fate, _) = rows.find(|(_, keywords)| keywords.split_whitespace().any(is_known))?;
+        Some((*fate, &words[length..]))
+    })
 }
 
-impl<'w> Keyword<'w> {
-    /// Finds the longest keyword that `words` start with.
-    pub(super) fn find(tables: &[&[Row]], words: &'w [&'w str]) -> Option<Self> {
-        (1..=words.len().min(3)).rev().find_map(|length| {
-            let keyword = words[..length].join("/");
-            let is_known = |known: &str| match known.strip_suffix('*') {
-                Some(start) => length == start.matches('/').count() + 1 && keyword.starts_with(start),
-                None => keyword == known,
-            };
-            let mut rows = tables.iter().copied().flatten();
-            let (fate, _) = rows.find(|(_, keywords)| keywords.split_whitespace().any(is_known))?;
-            Some(Self { fate: *fate, arguments: &words[length..] })
-        })
-    }
-
-    /// Sets the keyword's options. Otherwise returns what the report says about it.
-    pub(super) fn convert(self, context: Context, options: &mut Options) -> Option<(Severity, &'static str)> {
-        match self.fate {
-            Sets(set) | Protects(set) if set(self.arguments, options) => None,
-            Logs(set, _) if context.has_log_server && set(self.arguments, options) => None,
-            Approximates(set, reason) if set(self.arguments, options) => Some((LeftOut, reason)),
-            Protects(_) | Approximates(..) => Some((Decide, NO_ROUTING)),
-            Tls(reason) if context.is_encrypted => Some((LeftOut, reason)),
-            Tls(_) => Some((Note, ONLY_WITH_TLS)),
-            LogLines if context.has_log_server => {
-                Some((LeftOut, "chinthe logs every connection, in a format of its own"))
-            }
-            LogLines => Some((Note, HAPROXYS_LOGS)),
-            Logs(_, reason) => Some((Note, reason)),
-            Sets(_) => Some((LeftOut, "not supported; the default applies")),
-            Http(..) if !context.is_http => Some((Note, "has no effect without `mode http`")),
-            Check(..) | HealthCheck if !context.is_checked => Some((Note, "has no effect without `check`")),
-            Reported(severity, reason) | Http(severity, reason) | Check(severity, reason) => {
-                Some((severity, reason))
-            }
-            Structure | HealthCheck => None,
+/// Sets the options of a line or parameter. Otherwise returns the remark for the report.
+pub(super) fn convert(
+    tables: &[&[Row]],
+    words: &[&str],
+    context: Context,
+    options: &mut Options,
+) -> Option<(Severity, &'static str)> {
+    let Some((fate, arguments)) = find(tables, words) else { return Some(UNKNOWN) };
+    match fate {
+        Sets(set) | Protects(set) if set(arguments, options) => None,
+        Logs(set, _) if context.has_log_server && set(arguments, options) => None,
+        Approximates(set, reason) if set(arguments, options) => Some((LeftOut, reason)),
+        Protects(_) | Approximates(..) => Some((Decide, NO_ROUTING)),
+        Tls(reason) if context.is_encrypted => Some((LeftOut, reason)),
+        Tls(_) => Some((Note, ONLY_WITH_TLS)),
+        LogLines if context.has_log_server => {
+            Some((LeftOut, "chinthe logs every connection, in a format of its own"))
         }
+        LogLines => Some((Note, HAPROXYS_LOGS)),
+        Logs(_, reason) => Some((Note, reason)),
+        Sets(_) => Some((LeftOut, "not supported; the default applies")),
+        Http(..) if !context.is_http => Some((Note, "has no effect without `mode http`")),
+        Check(..) | HealthCheck if !context.is_checked => Some((Note, "has no effect without `check`")),
+        Reported(severity, reason) | Http(severity, reason) | Check(severity, reason) => {
+            Some((severity, reason))
+        }
+        Structure | HealthCheck => None,
     }
 }
 

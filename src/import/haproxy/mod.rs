@@ -25,7 +25,7 @@ use super::host::Host;
 use super::options::Options;
 use super::report::{FileReport, Severity};
 use super::services::Service;
-use keywords::{Context, GLOBAL, Keyword};
+use keywords::{Context, GLOBAL};
 use logs::is_log_server;
 use syntax::{Line, Section};
 
@@ -99,17 +99,14 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
 fn read_globals(section: &Section, options: &mut Options, report: &mut FileReport<'_>) {
     for line in &section.lines {
         let words: Vec<&str> = line.after(0).collect();
-        let keyword = Keyword::find(&[GLOBAL], &words);
         let context = Context {
             has_log_server: is_log_server(words.get(1..).unwrap_or_default()),
             ..Context::default()
         };
-        let (severity, reason) = match keyword.map(|keyword| keyword.convert(context, options)) {
-            Some(None) => continue,
-            Some(Some(remark)) => remark,
-            None => (Severity::LeftOut, "unknown keyword"),
-        };
-        report.add(line.number, severity, format!("{}: {reason}", line.quote()));
+        if let Some((severity, reason)) = keywords::convert(&[GLOBAL], &words, context, options) {
+            // An unknown keyword in `global` disables no service.
+            report.add(line.number, severity.min(Severity::LeftOut), format!("{}: {reason}", line.quote()));
+        }
     }
 }
 

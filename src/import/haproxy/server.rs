@@ -10,9 +10,7 @@ use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
 use super::health_check::HealthCheck;
-use super::keywords::{
-    Context, Keyword, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE, UNKNOWN,
-};
+use super::keywords::{self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
 use super::syntax::Line;
 use chinthe_config::options as key;
 
@@ -88,9 +86,7 @@ impl<'s> Parameters<'s> {
         for Parameter { line, is_default, words } in &self.0 {
             let owner = if *is_default { "`default-server`" } else { owner };
             let quoted = format!("`{}` of {owner}", words.join(" "));
-            let keyword = Keyword::find(tables, words);
-            let remark = keyword.map_or(Some(UNKNOWN), |keyword| keyword.convert(context, options));
-            if let Some((severity, reason)) = remark {
+            if let Some((severity, reason)) = keywords::convert(tables, words, context, options) {
                 service.remark(*line, severity, &quoted, reason, report);
             }
         }

@@ -9,7 +9,7 @@ use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
 use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
-    ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
+    self, ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
 };
 use super::logs::is_log_server;
 use super::proxy::{CHECKS, Proxy};
@@ -389,14 +389,13 @@ fn read_lines(
 ) {
     for line in access::read(lines, service, report) {
         let words: Vec<&str> = line.after(0).collect();
-        let keyword = Keyword::find(tables, &words);
-        if keyword.is_none() && Keyword::find(&[FRONT, BACK, BACK_CHECK], &words).is_some() {
+        let remark = keywords::convert(tables, &words, context, &mut service.options);
+        if remark == Some(UNKNOWN) && keywords::find(&[FRONT, BACK, BACK_CHECK], &words).is_some() {
             if proxy.contains(line) {
                 report.note(line.number, format!("{}: has no effect in a `{}`", line.quote(), proxy.kind()));
             }
             continue;
         }
-        let remark = keyword.map_or(Some(UNKNOWN), |keyword| keyword.convert(context, &mut service.options));
         if let Some((severity, reason)) = remark {
             service.remark(line.number, severity, &line.quote(), reason, report);
         } else if let Some(name) = &line.unknown_variable {
