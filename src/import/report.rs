@@ -80,10 +80,6 @@ pub(super) struct FileReport<'r> {
     pub(super) file: usize,
 }
 
-/// Keywords that are not converted: severity, explanation, and the keywords, separated by spaces. A keyword that ends in
-/// `*` stands for all keywords that start so.
-pub(super) type Unconverted = [(Severity, &'static str, &'static str)];
-
 impl FileReport<'_> {
     pub(super) fn add(&mut self, line: usize, severity: Severity, text: impl Into<String>) {
         // Control characters of an imported file must not reach the terminal.
@@ -101,13 +97,6 @@ impl FileReport<'_> {
 
     pub(super) fn note(&mut self, line: usize, text: impl Into<String>) {
         self.add(line, Severity::Note, text);
-    }
-
-    /// Explains why the line `quoted` is not converted. `table` has the explanation for its `keyword`.
-    pub(super) fn unconverted(&mut self, line: usize, quoted: &str, keyword: &str, table: &Unconverted) {
-        let row = table.iter().find(|(_, _, keywords)| contains(keywords, keyword));
-        let (severity, reason, _) = row.unwrap_or(&(Severity::LeftOut, "unknown keyword", ""));
-        self.add(line, *severity, format!("{quoted}: {reason}"));
     }
 }
 

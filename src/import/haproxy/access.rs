@@ -83,7 +83,7 @@ fn reachable<'s>(lines: &[&'s Line], report: &mut FileReport<'_>) -> Vec<&'s Lin
     lines.retain(|&line| {
         let phase = (line.word(0), line.word(1));
         if ended.contains(&phase) {
-            report.note(line.number, format!("{}: has no effect below `accept`", line.quote()));
+            line.remark(Severity::Note, "has no effect below `accept`", report);
             return false;
         }
         if matches!(phase.0, "tcp-request" | "tcp-response") && line.after(2).eq(["accept"]) {
@@ -181,7 +181,7 @@ fn limit_per_client(
     } else {
         return Some(());
     };
-    report.left_out(rule.number, format!("{}: {difference}", rule.quote()));
+    rule.remark(Severity::LeftOut, difference, report);
     Some(())
 }
 

@@ -1,7 +1,7 @@
 //! `external-check`: a command with the arguments and the environment that haproxy gives to it.
 
 use super::super::host::{Host, code_of, needs_root};
-use super::super::report::FileReport;
+use super::super::report::{FileReport, Severity};
 use super::super::services::Service;
 use super::proxy::Proxy;
 use super::server::Server;
@@ -36,19 +36,15 @@ impl Command {
             |name: &str| lines.iter().rfind(|line| (line.word(0), line.word(1)) == ("external-check", name));
         let line = find("command").filter(|line| line.words.len() == 3)?;
         let command = [line.word(2).to_owned()];
-        let (code, quoted) = (code_of(&command, host), line.quote());
+        let code = code_of(&command, host);
         if let Some(name) = MISSING.iter().find(|name| code.contains(**name)) {
-            report.left_out(line.number, format!("{quoted}: it uses {name}, which chinthe doesn't set"));
+            line.remark(Severity::LeftOut, &format!("it uses {name}, which chinthe doesn't set"), report);
         } else if needs_root(&command, host) {
-            report.left_out(
-                line.number,
-                format!("{quoted}: it needs root or another user, but runs as the daemon's user"),
-            );
+            let reason = "it needs root or another user, but runs as the daemon's user";
+            line.remark(Severity::LeftOut, reason, report);
         } else {
-            report.note(
-                line.number,
-                format!("{quoted}: runs as the daemon's user, without {}", MISSING.join(" and ")),
-            );
+            let reason = format!("runs as the daemon's user, without {}", MISSING.join(" and "));
+            line.remark(Severity::Note, &reason, report);
         }
         // A `backend` has no listener.
         let listener = service.listen.first().filter(|_| service.origin == back.title());

@@ -71,16 +71,13 @@ impl HealthCheck {
         let (rules, unused): (Vec<&Line>, Vec<&Line>) =
             lines.iter().copied().filter(is_rule).partition(|line| line.word(0) == rules);
         for line in unused {
-            report.note(line.number, format!("{}: {UNUSED}", line.quote()));
+            line.remark(Severity::Note, UNUSED, report);
         }
         let changes_headers = |line: &&&Line| {
             line.word(0) == "http-send-name-header" || line.word(1) == "h1-case-adjust-bogus-server"
         };
         for line in lines.iter().filter(changes_headers).filter(|_| name == "httpchk") {
-            report.left_out(
-                line.number,
-                format!("{}: change the headers in `request` of the check", line.quote()),
-            );
+            line.remark(Severity::LeftOut, "change the headers in `request` of the check", report);
         }
         let Some(option) = option else { return check };
         let arguments: Vec<&str> = option.after(2).collect();

@@ -1,7 +1,7 @@
 //! `log` lines. chinthe uses one log server, and sends it only the lines about connections.
 
 use super::super::options::Options;
-use super::super::report::FileReport;
+use super::super::report::{FileReport, Severity};
 use super::syntax::Section;
 use chinthe_config::options as key;
 
@@ -70,6 +70,6 @@ pub(super) fn report_differences(sections: &[Section], globals: &Options, report
         } else {
             continue;
         };
-        report.left_out(line.number, format!("{}: {reason}", line.quote()));
+        line.remark(Severity::LeftOut, reason, report);
     }
 }

@@ -80,13 +80,13 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
             "global" => read_globals(section, &mut options, report),
             "defaults" | "frontend" | "backend" | "listen" | "healthcheck" => {}
             "resolvers" => {
-                report.note(header.number, format!("{}: chinthe uses the host's resolver", header.quote()));
+                header.remark(Severity::Note, "chinthe uses the host's resolver", report);
             }
             "userlist" | "cache" | "http-errors" | "crt-store" | "acme" | "ring" | "log-profile"
             | "traces" => {
-                report.note(header.number, format!("{}: not needed for TCP", header.quote()));
+                header.remark(Severity::Note, "not needed for TCP", report);
             }
-            _ => report.left_out(header.number, format!("{}: not supported", header.quote())),
+            _ => header.remark(Severity::LeftOut, "not supported", report),
         }
     }
     let proxies = proxy::inherit(&sections, report);
@@ -105,7 +105,7 @@ fn read_globals(section: &Section, options: &mut Options, report: &mut FileRepor
         };
         if let Some((severity, reason)) = keywords::convert(&[GLOBAL], &words, context, options) {
             // An unknown keyword in `global` disables no service.
-            report.add(line.number, severity.min(Severity::LeftOut), format!("{}: {reason}", line.quote()));
+            line.remark(severity.min(Severity::LeftOut), reason, report);
         }
     }
 }

@@ -180,7 +180,7 @@ pub(super) fn read(
         .lines("global")
         .filter(|(_, line)| is_encrypted && line.word(0).starts_with("ssl-default-server-"))
     {
-        report.left_out(line.number, format!("{}: {OWN_ALGORITHMS}", line.quote()));
+        line.remark(Severity::LeftOut, OWN_ALGORITHMS, report);
     }
     if line.word(0) == "server-template" {
         let (severity, text) = if is_name {
@@ -188,7 +188,7 @@ pub(super) fn read(
         } else {
             (Severity::LeftOut, "one backend instead of several with the same address")
         };
-        report.add(line.number, severity, format!("{}: {text}", line.quote()));
+        line.remark(severity, text, report);
     } else if is_name {
         report.note(
             line.number,

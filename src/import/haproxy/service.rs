@@ -143,7 +143,7 @@ fn routes<'p, 's>(
     let mut unknown = Vec::new();
     for line in lines.iter().filter(|line| matches!(line.word(0), "use_backend" | "default_backend")) {
         let Some(&back) = backends.get(line.word(1)) else {
-            report.left_out(line.number, format!("{}: there is no backend with this name", line.quote()));
+            line.remark(Severity::LeftOut, "there is no backend with this name", report);
             unknown.push(*line);
             continue;
         };
@@ -166,7 +166,7 @@ fn routes<'p, 's>(
         && std::ptr::eq(only.back, other)
     {
         for line in &only.conditions {
-            report.note(line.number, format!("{}: all other clients get this backend, too", line.quote()));
+            line.remark(Severity::Note, "all other clients get this backend, too", report);
         }
         conditional.clear();
     }
@@ -225,14 +225,14 @@ fn service(
         servers.retain(|(line, _)| {
             let is_used = (line.word(0) == "dispatch") != is_balanced;
             if !is_used {
-                report.note(line.number, format!("{}: gets no clients {reason}", line.quote()));
+                line.remark(Severity::Note, &format!("gets no clients {reason}"), report);
             }
             is_used
         });
     }
     for line in back_lines.iter().filter(|line| line.word(0) == "default-server") {
         if servers.last().is_some_and(|(last, _)| last.number < line.number) {
-            report.note(line.number, format!("{}: has no effect below the last server", line.quote()));
+            line.remark(Severity::Note, "has no effect below the last server", report);
         }
     }
     let mode = |lines: &[&Line]| {
@@ -421,7 +421,7 @@ fn set_timeouts(
         let line = lines.iter().find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
         let timeout = parse_duration(line.word(2)).filter(|_| line.words.len() == 3);
         if timeout.is_none() {
-            report.left_out(line.number, format!("{}: not a duration", line.quote()));
+            line.remark(Severity::LeftOut, "not a duration", report);
         }
         timeout.filter(|timeout| !timeout.is_zero())
     };

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::super::host::Host;
-use super::super::report::{FileReport, contains};
+use super::super::report::{FileReport, Severity, contains};
 use super::super::words::{Escapes, Format, VARIABLE, Word, quote, split_words};
 
 const FORMAT: Format = Format { comments: &['#'], escapes: Escapes::Haproxy };
@@ -43,6 +43,11 @@ impl Line {
     pub(super) fn quote(&self) -> String {
         quote(&self.words)
     }
+
+    /// Reports the line with its words and a reason.
+    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut FileReport<'_>) {
+        report.add(self.number, severity, format!("{}: {reason}", self.quote()));
+    }
 }
 
 /// Reads all sections. Lines before the first section are reported.
@@ -68,17 +73,17 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> V
         variables.resolve(&mut line, report);
         variables.define(&line);
         if line.words.iter().any(|word| word.has_typographic_quotes) {
-            report.repaired(line.number, format!("{}: replaced the typographic quotes", line.quote()));
+            line.remark(Severity::Repaired, "replaced the typographic quotes", report);
         }
         if line.word(0) == ".if" {
-            report.left_out(line.number, format!("{}: the lines of all its branches are read", line.quote()));
+            line.remark(Severity::LeftOut, "the lines of all its branches are read", report);
         }
         if contains(SECTIONS, line.word(0)) {
             sections.push(Section { header: line, lines: Vec::new() });
         } else if let Some(section) = sections.last_mut() {
             section.lines.push(line);
         } else {
-            report.left_out(line.number, format!("{}: it is before the first section", line.quote()));
+            line.remark(Severity::LeftOut, "it is before the first section", report);
         }
     }
     sections

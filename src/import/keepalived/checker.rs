@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use super::super::options::Options;
 use super::super::patterns::from_pcre;
-use super::super::report::Severity::Decide;
-use super::super::report::{FileReport, Unconverted, contains};
+use super::super::report::Severity::{Decide, Note};
+use super::super::report::{FileReport, contains};
 use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
 use super::super::words::quote;
-use super::syntax::Statement;
+use super::syntax::{Statement, Unconverted};
 use super::{parse_seconds, script, virtual_server};
 use chinthe_config::options::{self as key, Setting};
 
@@ -69,7 +69,7 @@ pub(super) fn read(
     for statement in block.children().iter().flat_map(|child| std::iter::once(child).chain(child.children()))
     {
         if !is_known(statement.keyword()) {
-            virtual_server::remark(statement, statement.keyword(), OTHERS, service, report);
+            virtual_server::remark(statement, OTHERS, service, report);
         }
     }
     let hosts: Vec<&Statement> = block.children().iter().filter(|child| child.keyword() == "host").collect();
@@ -109,10 +109,7 @@ impl<'s> Checker<'s> {
                 let line = self.find("misc_path").ok_or(block)?;
                 self.options
                     .set(key::SERVICE_CHECK_COMMAND, list(script::read_reported_command(line, report)));
-                report.note(
-                    line.line,
-                    format!("{}: runs as the daemon's user, not as root", quote(&line.words)),
-                );
+                line.remark(Note, "runs as the daemon's user, not as root", report);
                 "exec"
             }
             _ => "tcp",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::super::report::FileReport;
 use super::super::report::Severity::{LeftOut, Note};
-use super::super::words::{quote, valid_name};
+use super::super::words::valid_name;
 use super::syntax::Statement;
 use super::{Instance, Node, TrackedScript, instance, script};
 
@@ -36,36 +36,30 @@ pub(super) fn read(block: &Statement, node: &mut Node, report: &mut FileReport<'
     let Some(first) = members.first_mut() else { return };
     let (severity, difference) =
         if differs { (LeftOut, "; keepalived ignores them in a group") } else { (Note, "") };
-    report.add(
-        block.line,
-        severity,
-        format!("{}: all weights count, for the whole group{difference}", quote(&block.words)),
-    );
+    block.remark(severity, &format!("all weights count, for the whole group{difference}"), report);
     for statement in block.children() {
-        let (line, quoted) = (statement.line, quote(&statement.words));
         match statement.keyword() {
             "group" => {}
             keyword if instance::TRACK.contains(&keyword) => {
                 first.tracked_scripts.extend(instance::read_track(statement, &mut node.scripts, report));
             }
             keyword if first.notify.contains_key(keyword) => {
-                report.left_out(line, format!("{quoted}: instance {} has such a command, too", first.name));
+                let reason = format!("instance {} has such a command, too", first.name);
+                statement.remark(LeftOut, &reason, report);
             }
             keyword if script::NOTIFY.contains(&keyword) => {
                 first.notify.extend(script::read_notify(statement, report));
                 if keyword == "notify" {
-                    report.left_out(
-                        line,
-                        format!("{quoted}: it gets `INSTANCE {}` instead of the group's name", first.name),
-                    );
+                    let reason = format!("it gets `INSTANCE {}` instead of the group's name", first.name);
+                    statement.remark(LeftOut, &reason, report);
                 }
             }
-            keyword => {
+            _ => {
                 let table = &[
                     (Note, "not needed", "sync_group_tracking_weight global_tracking"),
                     (LeftOut, "not supported", "smtp_alert track_bfd notify_*"),
                 ];
-                report.unconverted(line, &quoted, keyword, table);
+                statement.report_unconverted(table, report);
             }
         }
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use chinthe_config::{accepts, is_interface};
 
+use super::super::report::FileReport;
 use super::super::report::Severity::{LeftOut, Note, Repaired};
-use super::super::report::{FileReport, Unconverted};
 use super::super::words::{quote, valid_name};
 use super::script;
-use super::syntax::Statement;
+use super::syntax::{Statement, Unconverted};
 use super::{Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
 use chinthe_config::options as key;
 
@@ -72,8 +72,7 @@ pub(super) fn read(
     }
     let Draft { mut instance, addresses, scripts } = draft;
     if instance.name.is_empty() || addresses.is_empty() {
-        let text = format!("{}: it has no name or no valid address", quote(&block.words));
-        report.left_out(block.line, text);
+        block.remark(LeftOut, "it has no name or no valid address", report);
         return (Vec::new(), Vec::new());
     }
     if instance.priority == 0 {
@@ -142,11 +141,11 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
     let instance = &mut draft.instance;
     match statement.keyword() {
         "interface" if is_interface(argument) => argument.clone_into(&mut instance.interface),
-        "interface" => report.left_out(line, format!("{quoted}: not a valid name of an interface")),
+        "interface" => statement.remark(LeftOut, "not a valid name of an interface", report),
         "state" => check_state(statement, report),
         "priority" => match argument.parse::<u8>().ok().filter(|priority| *priority > 0) {
             Some(priority) => instance.priority = priority,
-            None => report.left_out(line, format!("{quoted}: a priority is a number from 1 to 255")),
+            None => statement.remark(LeftOut, "a priority is a number from 1 to 255", report),
         },
         keyword @ ("preempt" | "nopreempt") => instance.preempt = keyword == "preempt",
         // The routes are read when the addresses are known.
@@ -155,24 +154,24 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             // chinthe's longest delay.
             Some(delay) => instance.preempt_delay = Some(delay.min(Duration::from_secs(3600))),
             // A delay of 0 has no effect.
-            None => report.note(line, format!("{quoted}: not needed")),
+            None => statement.remark(Note, "not needed", report),
         },
         "virtual_router_id" => match argument.parse::<u8>().ok().filter(|vrid| *vrid > 0) {
             Some(vrid) => {
                 instance.vrid = Some(vrid);
-                report.note(line, format!("{quoted}: only `chinthe adopt` needs it; kept as a comment"));
+                statement.remark(Note, "only `chinthe adopt` needs it; kept as a comment", report);
             }
-            None => report.left_out(line, format!("{quoted}: an id is a number from 1 to 255")),
+            None => statement.remark(LeftOut, "an id is a number from 1 to 255", report),
         },
         "advert_int" => {
             instance.advertisement_interval = parse_seconds(argument);
-            report.note(line, format!("{quoted}: chinthe nodes use 100ms; kept as a comment"));
+            statement.remark(Note, "chinthe nodes use 100ms; kept as a comment", report);
         }
         "version" => instance.version = read_version(statement, instance.version),
         "authentication" => read_authentication(instance, statement, report),
         "unicast_src_ip" | "mcast_src_ip" => match parse_host(argument) {
             Some(source) => instance.source = Some(source),
-            None => report.left_out(line, format!("{quoted}: not a valid address of a node")),
+            None => statement.remark(LeftOut, "not a valid address of a node", report),
         },
         "unicast_peer" => {
             for peer in statement.children() {
@@ -210,7 +209,7 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
         keyword if TRACK.contains(&keyword) => {
             instance.tracked_scripts.extend(read_track(statement, &mut draft.scripts, report));
         }
-        keyword => report.unconverted(line, &quoted, keyword, SETTINGS),
+        _ => statement.report_unconverted(SETTINGS, report),
     }
 }
 
@@ -257,7 +256,7 @@ fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut 
                 report.note(line, "`auth_pass`: chinthe nodes use `secret_file` instead; kept as a comment");
                 instance.password = Some(password.chars().take(MAX_PASSWORD).collect());
             }
-            keyword => report.unconverted(line, &quote(&statement.words), keyword, &[]),
+            _ => statement.report_unconverted(&[], report),
         }
     }
 }
@@ -343,10 +342,7 @@ pub(super) fn read_track(
         let is_read = entry.words.len() == 1
             || entry.argument() == "weight" && parse_weight(&entry.words[2..]).is_some();
         if !is_read || block.keyword() == "track_interface" && !is_interface(entry.keyword()) {
-            report.left_out(
-                entry.line,
-                format!("{}: an entry is a name, with or without a weight", quote(&entry.words)),
-            );
+            entry.remark(LeftOut, "an entry is a name, with or without a weight", report);
         }
     }
     let mut entries: Vec<TrackedScript> = block.children().iter().map(tracked_script).collect();

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use chinthe_config::is_interface;
 
+use super::report::FileReport;
 use super::report::Severity::{LeftOut, Note};
-use super::report::{FileReport, Unconverted};
 use super::services::Service;
-use super::words::{Word, quote};
-use syntax::Statement;
+use super::words::Word;
+use syntax::{Statement, Unconverted};
 
 pub(super) use instance::without_prefix;
 pub(super) use script::{checks_process, without_signal};
@@ -153,7 +153,7 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
             "virtual_server" => node.services.extend(virtual_server::read(statement, report)),
             // Read below, because the defaults may follow later.
             "vrrp_instance" | "vrrp_sync_group" => {}
-            keyword => report.unconverted(statement.line, &quote(&statement.words), keyword, BLOCKS),
+            _ => statement.report_unconverted(BLOCKS, report),
         }
     }
     for statement in statements.iter().filter(|statement| statement.keyword() == "vrrp_instance") {
@@ -172,8 +172,7 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
 fn report_variables(statements: &[Statement], report: &mut FileReport<'_>) {
     for statement in statements {
         if statement.words.iter().any(|word| word.text.contains("${_")) {
-            report
-                .left_out(statement.line, format!("{}: variables are not replaced", quote(&statement.words)));
+            statement.remark(LeftOut, "variables are not replaced", report);
         }
         report_variables(statement.children(), report);
     }
@@ -191,7 +190,7 @@ fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, r
             }
             // An empty list of recipients has no effect.
             "notification_email" if statement.children().is_empty() => {}
-            keyword => report.unconverted(statement.line, &quote(&statement.words), keyword, GLOBALS),
+            _ => statement.report_unconverted(GLOBALS, report),
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::super::report::Severity::Note;
+use super::super::report::Severity::{LeftOut, Note};
 use super::super::report::{FileReport, contains};
-use super::super::words::{Escapes, Format, Word, quote, split_words};
+use super::super::words::{Escapes, Format, Word, split_words};
 use super::syntax::Statement;
 use super::{Script, Weight, parse_seconds, parse_weight};
 
@@ -30,17 +30,16 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Scr
             "rise" => set(&mut script.rise, parse_count(argument)),
             "fall" => set(&mut script.fall, parse_count(argument)),
             _ => {
-                let keyword = statement.keyword();
                 let table = &[
                     (Note, "checks run as the daemon's user", "user"),
                     (Note, "not needed; a check without a result does not change the priority", "init_fail"),
                 ];
-                report.unconverted(statement.line, &quote(&statement.words), keyword, table);
+                statement.report_unconverted(table, report);
                 true
             }
         };
         if !is_valid {
-            report.left_out(statement.line, format!("{}: invalid value", quote(&statement.words)));
+            statement.remark(LeftOut, "invalid value", report);
         }
     }
     if let Some(line) = block.children().iter().find(|line| line.keyword() == "init_fail" && script.rise > 1)
@@ -48,7 +47,7 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Scr
         report.left_out(line.line, "`init_fail`: after a start, the first success is enough, without `rise`");
     }
     if script.name.is_empty() || script.command.is_empty() {
-        report.left_out(block.line, format!("{}: it has no name or no command", quote(&block.words)));
+        block.remark(LeftOut, "it has no name or no command", report);
         return None;
     }
     Some(script)
@@ -65,27 +64,26 @@ pub(super) fn read_notify(
 ) -> Option<(String, Vec<String>)> {
     // Further words are user and group.
     let (command, is_in_shell) = read_command(statement.words.get(1..2).unwrap_or_default());
-    let (line, quoted) = (statement.line, quote(&statement.words));
     if is_in_shell {
-        report.left_out(line, format!("{quoted}: {IN_SHELL}"));
+        statement.remark(LeftOut, IN_SHELL, report);
     }
     let needs_root = |word: &str| {
         matches!(file_name(word), "sudo" | "systemctl" | "service" | "ip" | "iptables" | "nft" | "conntrackd")
             || word.starts_with("/etc/init.d/")
     };
     if command.is_empty() {
-        report.left_out(line, format!("{quoted}: it has no command"));
+        statement.remark(LeftOut, "it has no command", report);
         return None;
     }
     if command.iter().flat_map(|word| word.split_whitespace()).any(needs_root) {
-        report.left_out(line, format!("{quoted}: it needs root, but commands run as the daemon's user"));
+        statement.remark(LeftOut, "it needs root, but commands run as the daemon's user", report);
         return None;
     }
     if statement.words.iter().skip(2).any(|word| word.text != "root") {
         let reason = "now always runs, as the daemon's user; keepalived reads the words after the command as user and group, and runs nothing if they don't exist";
-        report.left_out(line, format!("{quoted}: {reason}"));
+        statement.remark(LeftOut, reason, report);
     }
-    report.note(line, format!("{quoted}: runs as the daemon's user; make sure that it works without root"));
+    statement.remark(Note, "runs as the daemon's user; make sure that it works without root", report);
     Some((statement.keyword().to_owned(), command))
 }
 
@@ -117,11 +115,11 @@ pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>)
             "weight" if parse_weight(&statement.words[1..]).is_some() => {
                 script.weight = parse_weight(&statement.words[1..]).unwrap_or_default();
             }
-            _ => report.left_out(statement.line, format!("{}: not supported", quote(&statement.words))),
+            _ => statement.remark(LeftOut, "not supported", report),
         }
     }
     if script.name.is_empty() || script.watched.is_none() {
-        report.left_out(block.line, format!("{}: it has no name, or nothing to track", quote(&block.words)));
+        block.remark(LeftOut, "it has no name, or nothing to track", report);
         return None;
     }
     Some(script)
@@ -166,10 +164,10 @@ const IN_SHELL: &str = "now runs in a shell, which its special characters need; 
 pub(super) fn read_reported_command(statement: &Statement, report: &mut FileReport<'_>) -> Vec<String> {
     let (command, is_in_shell) = read_command(&statement.words[1..]);
     if is_in_shell {
-        report.left_out(statement.line, format!("{}: {IN_SHELL}", quote(&statement.words)));
+        statement.remark(LeftOut, IN_SHELL, report);
     } else if statement.words.len() > 2 {
         let reason = "the command now gets its arguments; keepalived ignores those outside its quotes";
-        report.left_out(statement.line, format!("{}: {reason}", quote(&statement.words)));
+        statement.remark(LeftOut, reason, report);
     }
     command
 }

@@ -1,12 +1,16 @@
 //! The syntax of keepalived.conf: statements made of words, with blocks in braces.
 
-use super::super::report::FileReport;
+use super::super::report::{FileReport, Severity, contains};
 use super::super::words::{Escapes, Format, Word, quote, split_words};
 
 const FORMAT: Format = Format { comments: &['#', '!'], escapes: Escapes::None };
 
 /// More than twice the depth of valid files.
 const MAX_DEPTH: usize = 16;
+
+/// Keywords that are not converted: severity, explanation, and the keywords, separated by spaces. A keyword that ends in
+/// `*` stands for all keywords that start so.
+pub(super) type Unconverted = [(Severity, &'static str, &'static str)];
 
 /// A keyword with its arguments and the block that follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +36,18 @@ impl Statement {
     /// The statements in the block.
     pub(super) fn children(&self) -> &[Statement] {
         self.block.as_deref().unwrap_or_default()
+    }
+
+    /// Reports the statement with its words and a reason.
+    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut FileReport<'_>) {
+        report.add(self.line, severity, format!("{}: {reason}", quote(&self.words)));
+    }
+
+    /// Explains why the statement is not converted. `table` has the explanation for its keyword.
+    pub(super) fn report_unconverted(&self, table: &Unconverted, report: &mut FileReport<'_>) {
+        let row = table.iter().find(|(_, _, keywords)| contains(keywords, self.keyword()));
+        let (severity, reason, _) = row.unwrap_or(&(Severity::LeftOut, "unknown keyword", ""));
+        self.remark(*severity, reason, report);
     }
 }
 

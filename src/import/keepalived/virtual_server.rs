@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
-use super::super::report::{FileReport, Unconverted, contains};
+use super::super::report::{FileReport, contains};
 use super::super::services::{Backend, Listener, Service};
 use super::super::words::{quote, unique_name, valid_name};
 use super::checker::{self, CHECKERS, INHERITED, OTHER_CHECK};
-use super::syntax::Statement;
+use super::syntax::{Statement, Unconverted};
 use chinthe_config::options as key;
 
 /// After this time without traffic, the kernel forgets a connection.
@@ -85,8 +85,8 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
                 read_server(statement, block, &mut service, report);
                 true
             }
-            keyword => {
-                remark(statement, keyword, SETTINGS, &mut service, report);
+            _ => {
+                remark(statement, SETTINGS, &mut service, report);
                 true
             }
         };
@@ -154,7 +154,7 @@ fn read_server(block: &Statement, parent: &Statement, service: &mut Service, rep
                 is_checked = true;
                 options.extend(checker::read([statement, block, parent], address, service, report));
             }
-            keyword => remark(statement, keyword, SERVER_SETTINGS, service, report),
+            _ => remark(statement, SERVER_SETTINGS, service, report),
         }
     }
     let is_checked = options.get(key::SERVICE_CHECK_TYPE).is_some();
@@ -170,12 +170,11 @@ fn setting<'s>(block: &'s Statement, keyword: &str) -> Option<&'s str> {
 
 pub(super) fn remark(
     statement: &Statement,
-    keyword: &str,
     table: &Unconverted,
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) {
-    let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, keyword));
+    let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, statement.keyword()));
     let (severity, reason) =
         row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| (*severity, *reason));
     service.remark(statement.line, severity, &quote(&statement.words), reason, report);
