@@ -59,39 +59,30 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     for statement in block.children() {
         let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
-        let is_valid = match statement.keyword() {
-            keyword if contains(INHERITED, keyword) => true,
-            "lb_algo" | "lvs_sched" => service.options.set_text(key::SERVICE_BALANCE, algorithm(argument)),
-            "protocol" if argument == "TCP" => true,
+        match statement.keyword() {
+            keyword if contains(INHERITED, keyword) => {}
+            "lb_algo" | "lvs_sched" => {
+                if !service.options.set_text(key::SERVICE_BALANCE, algorithm(argument)) {
+                    service.remark(line, LeftOut, &quoted, "not supported; the default applies", report);
+                }
+            }
+            "protocol" if argument == "TCP" => {}
             "protocol" if argument == "UDP" => {
                 service.name = valid_name(&format!("{}-udp", service.name));
                 service.set_timeouts(CONNECT_TIMEOUT, Some(UDP_TIMEOUT), Some(UDP_TIMEOUT));
-                service.options.set_text(key::SERVICE_PROTOCOL, "udp")
+                service.options.set_text(key::SERVICE_PROTOCOL, "udp");
             }
-            "persistence_timeout" => true,
-            "protocol" => {
-                service.remark(line, Decide, &quoted, "chinthe only relays TCP and UDP", report);
-                true
-            }
+            "persistence_timeout" => {}
+            "protocol" => service.remark(line, Decide, &quoted, "chinthe only relays TCP and UDP", report),
             "sorry_server" => {
                 let number = service.backends.len();
                 read_server(statement, block, &mut service, report);
                 if let Some(backend) = service.backends.get_mut(number) {
                     backend.options.set(key::SERVICE_BACKEND_BACKUP, true);
                 }
-                true
             }
-            "real_server" => {
-                read_server(statement, block, &mut service, report);
-                true
-            }
-            _ => {
-                remark(statement, SETTINGS, &mut service, report);
-                true
-            }
-        };
-        if !is_valid {
-            service.remark(line, LeftOut, &quoted, "not supported; the default applies", report);
+            "real_server" => read_server(statement, block, &mut service, report),
+            _ => remark(statement, SETTINGS, &mut service, report),
         }
     }
     if setting(block, "persistence_timeout").is_some_and(|seconds| seconds != "0") {
