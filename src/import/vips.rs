@@ -143,29 +143,20 @@ impl<'a> VipMerger<'a> {
         if *name != vip.first().name {
             report.note(line, format!("instance {name}: named `{}`, as on the first node", vip.name));
         }
-        if sorted(&instance.addresses) != sorted(&vip.addresses) {
-            let text = format!("instance {name}: the first node has other addresses, which are used");
-            report.left_out(line, text);
+        let first = vip.first();
+        for (differs, difference) in [
+            (sorted(&instance.addresses) != sorted(&vip.addresses), "has other addresses"),
+            (*track != vip.track[..], "tracks other scripts or weights"),
+            (instance.group.is_some() != first.group.is_some(), "has other groups"),
+            (instance.routes != first.routes, "has other routes"),
+            (instance.notify != first.notify, "has other commands of `notify`"),
+        ] {
+            if differs {
+                let text = format!("instance {name}: the first node {difference}, which are used");
+                report.left_out(line, text);
+            }
         }
-        if *track != vip.track[..] {
-            let text =
-                format!("instance {name}: the first node tracks other scripts or weights, which are used");
-            report.left_out(line, text);
-        }
-        if instance.group.is_some() != vip.first().group.is_some() {
-            report
-                .left_out(line, format!("instance {name}: the first node has other groups, which are used"));
-        }
-        if instance.routes != vip.first().routes {
-            report
-                .left_out(line, format!("instance {name}: the first node has other routes, which are used"));
-        }
-        if instance.notify != vip.first().notify {
-            let text =
-                format!("instance {name}: the first node has other commands of `notify`, which are used");
-            report.left_out(line, text);
-        }
-        if instance.vrid != vip.first().vrid || instance.password != vip.first().password {
+        if instance.vrid != first.vrid || instance.password != first.password {
             let text = format!(
                 "instance {name}: `virtual_router_id` and password are now the same on all nodes; with keepalived, two nodes held the address"
             );
