@@ -235,11 +235,8 @@ fn service(
             line.remark(Severity::Note, "has no effect below the last server", report);
         }
     }
-    let mode = |lines: &[&Line]| {
-        lines.iter().rfind(|line| line.word(0) == "mode").map_or("tcp", |line| line.word(1)) == "http"
-    };
     let context = Context {
-        is_http: mode(front_lines) || mode(&back_lines),
+        is_http: argument(front_lines, "mode") == "http" || argument(&back_lines, "mode") == "http",
         is_checked: servers.iter().any(|(_, own)| own.is_checked()),
         has_log_server,
         ..Context::default()
@@ -369,12 +366,15 @@ fn read_named_check<'s>(
     lines
 }
 
+/// The first argument of the last line with this keyword, or an empty text.
+fn argument<'s>(lines: &[&'s Line], keyword: &str) -> &'s str {
+    lines.iter().rfind(|line| line.word(0) == keyword).map_or("", |line| line.word(1))
+}
+
 /// Whether haproxy can't change the weights of a section's servers while it runs.
 fn has_static_weights(lines: &[&Line]) -> bool {
-    let argument =
-        |keyword| lines.iter().rfind(|line| line.word(0) == keyword).map_or("", |line| line.word(1));
     matches!(
-        (argument("balance"), argument("hash-type")),
+        (argument(lines, "balance"), argument(lines, "hash-type")),
         ("static-rr", _) | ("source" | "hash", "" | "map-based")
     )
 }

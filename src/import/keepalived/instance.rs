@@ -214,7 +214,7 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
 }
 
 /// Parses an address that a node can have.
-fn parse_host(text: &str) -> Option<IpAddr> {
+pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
     text.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_multicast())
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::super::report::FileReport;
 use super::super::words::quote;
 use super::Instance;
-use super::instance::without_prefix;
+use super::instance::{parse_host, without_prefix};
 use super::syntax::Statement;
 use chinthe_config::{IpNet, MAX_ROUTES};
 
@@ -40,10 +40,7 @@ pub(super) fn read(block: &Statement, vips: &mut [Instance], report: &mut FileRe
 fn parse(statement: &Statement) -> Result<Route<'_>, String> {
     let mut words = statement.words.iter().map(|word| word.text.as_str());
     let (mut route, mut has_destination) = (Route::default(), false);
-    let address = |word: Option<&str>| {
-        let address = word.and_then(|word| word.parse::<IpAddr>().ok());
-        address.filter(|ip| !ip.is_unspecified() && !ip.is_multicast()).ok_or("not a valid address")
-    };
+    let address = |word: Option<&str>| word.and_then(parse_host).ok_or("not a valid address");
     while let Some(word) = words.next() {
         match word {
             "to" | "unicast" | "inet" => {}
