@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use chinthe_core::Tracked;
+use chinthe_core::{Candidacy, Tracked, Weight};
 
 use super::file::Section;
 use super::options as key;
@@ -219,21 +219,13 @@ fn decides(holder: Candidate, challenger: Candidate, track: &[Track], index: usi
     })
 }
 
-/// The effective priority: base plus weights, limited to 1..=254. Bit `i` of `well` is the health of entry `i`.
-fn effective(node: Candidate, track: &[Track], healthy: u32) -> i32 {
-    if node.base == ADDRESS_OWNER {
-        return i32::from(ADDRESS_OWNER);
-    }
-    let contribution = |(index, track): (usize, &Track)| {
-        let weight = i32::from(track.weight);
-        let healthy = healthy & (1 << index) != 0;
-        match (weight > 0, healthy, track.reverse) {
-            (true, true, false) | (false, false, false) => weight,
-            (true, true, true) | (false, false, true) => -weight,
-            (true, false, _) | (false, true, _) => 0,
-        }
-    };
-    (i32::from(node.base) + track.iter().enumerate().map(contribution).sum::<i32>()).clamp(1, 254)
+/// The effective priority. Bit `i` of `healthy` is the health of entry `i`.
+fn effective(node: Candidate, track: &[Track], healthy: u32) -> u8 {
+    let contributions = track.iter().enumerate().map(|(index, track)| {
+        let weight = Weight { weight: track.weight, reverse: track.reverse };
+        weight.contribution(Some(healthy & (1 << index) != 0))
+    });
+    Candidacy::new(node.base, contributions).effective_priority
 }
 
 /// A hint which weight would have an effect.
