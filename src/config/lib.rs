@@ -183,6 +183,14 @@ pub struct Cluster {
     pub nodes: BTreeMap<String, IpAddr>,
 }
 
+impl Cluster {
+    /// Whether the file shows that `ip` is an address of a node.
+    fn has_node_at(&self, ip: IpAddr) -> bool {
+        let mut seeds = self.seeds.iter().filter_map(Endpoint::known);
+        ip.is_loopback() || self.nodes.values().any(|node| *node == ip) || seeds.any(|seed| seed.ip() == ip)
+    }
+}
+
 /// When a node may hold a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quorum {

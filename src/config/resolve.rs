@@ -39,8 +39,8 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     unique_names("vip", file.sections(key::VIP), key::VIP_NAME, findings);
     unique_names("service", file.sections(key::SERVICE), key::SERVICE_NAME, findings);
     unique_listeners(file, &admin, findings);
-    check_forwarding(file, findings);
     let cluster = cluster(file.section(key::CLUSTER), findings);
+    check_forwarding(file, &cluster, findings);
     share_ports(&mut services, enabled_services(file), &cluster, &vips, findings);
     Config {
         user: file.get(key::USER),

@@ -15,7 +15,7 @@ use super::report::{Findings, shown};
 use super::resolve::Unique;
 use super::vips::positioned_addresses;
 use super::words::{OpenConnections, Word};
-use super::{Admin, Backend, Endpoint, SharedPort};
+use super::{Admin, Backend, Cluster, Endpoint, SharedPort};
 
 /// `[[service]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -241,24 +241,20 @@ fn has_backend(service: &Section, listener: SocketAddr) -> bool {
 }
 
 /// Whether the file shows that a backend runs on a node of the cluster.
-fn is_on_node(backend: &Section, file: &Section) -> bool {
-    let Some(address) = backend.get_at(key::SERVICE_BACKEND_ADDRESS).and_then(|at| at.value.known()) else {
-        return false;
-    };
-    let (ip, cluster) = (address.ip(), file.section(key::CLUSTER));
-    ip.is_loopback()
-        || cluster.get(key::CLUSTER_NODES).nodes.values().any(|node| *node == ip)
-        || cluster.get(key::CLUSTER_SEEDS).iter().filter_map(Endpoint::known).any(|seed| seed.ip() == ip)
+fn is_on_node(backend: &Section, cluster: &Cluster) -> bool {
+    let address = backend.get_at(key::SERVICE_BACKEND_ADDRESS).and_then(|at| at.value.known());
+    address.is_some_and(|address| cluster.has_node_at(address.ip()))
 }
 
 /// Reports options that the kernel can't carry out, and addresses that it doesn't forward.
-pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
+pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut Findings<'_>) {
     let vips: Vec<IpAddr> = file
         .sections(key::VIP)
         .iter()
         .flat_map(positioned_addresses)
         .map(|address| address.value.ip)
         .collect();
+    let has_vip = |listen: SocketAddr| vips.iter().any(|vip| includes(listen.ip(), *vip));
     let is_kernel = |service: &&Section| service.get(key::SERVICE_FORWARD) == Forward::Kernel;
     for service in enabled_services(file) {
         if service.get(key::SERVICE_PROTOCOL) != Transport::Udp || is_kernel(&service) {
@@ -327,7 +323,7 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
             }
         }
         for backend in
-            service.sections(key::SERVICE_BACKEND).iter().filter(|backend| is_on_node(backend, file))
+            service.sections(key::SERVICE_BACKEND).iter().filter(|backend| is_on_node(backend, cluster))
         {
             let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
             let hint = "move it to another machine, or use `forward = \"proxy\"`";
@@ -341,7 +337,7 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
             let hint = "remove the address, or use `forward = \"proxy\"`";
             findings.problem(&listener.span, message, hint);
         }
-        for listener in listeners(service).filter(|listener| !has_vip(listener, &vips)) {
+        for listener in listeners(service).filter(|listener| !has_vip(listener.value)) {
             let ip = listener.value.ip();
             let missing = match ip {
                 IpAddr::V4(_) if ip.is_unspecified() => "an IPv4 address".to_owned(),
@@ -356,9 +352,9 @@ pub(super) fn check_forwarding(file: &Section, findings: &mut Findings<'_>) {
     }
 }
 
-fn has_vip(listener: &At<SocketAddr>, vips: &[IpAddr]) -> bool {
-    let ip = listener.value.ip();
-    vips.iter().any(|vip| ip == *vip || (ip.is_unspecified() && ip.is_ipv4() == vip.is_ipv4()))
+/// Whether a listener at `listen` gets the clients of the address `ip`.
+pub(super) fn includes(listen: IpAddr, ip: IpAddr) -> bool {
+    listen == ip || listen.is_unspecified() && listen.is_ipv4() == ip.is_ipv4()
 }
 
 /// Reports addresses that two services, or a service and the admin server, have.

@@ -11,6 +11,7 @@ use super::file::Section;
 use super::options as key;
 use super::report::Findings;
 use super::resolve::Unique;
+use super::services::includes;
 use super::{Cluster, Endpoint, Forward, Service, Transport, Vip};
 
 /// The largest accepted number of shared ports, each counted once for each address.
@@ -106,10 +107,9 @@ pub(super) fn share_ports<'s>(
 
 /// The VIPs' addresses that `listen` includes. That of a backend is left out, because connections would go in a circle.
 fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPort> {
-    let is_included =
-        |ip: &IpAddr| *ip == listen.ip() || listen.ip().is_unspecified() && ip.is_ipv4() == listen.is_ipv4();
-    let addresses = vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip).filter(is_included);
+    let addresses = vips.iter().flat_map(|vip| &vip.addresses).map(|address| address.ip);
     addresses
+        .filter(|ip| includes(listen.ip(), *ip))
         .map(|ip| SocketAddr::new(ip, listen.port()))
         .filter(|address| service.backends.iter().all(|backend| backend.address.known() != Some(*address)))
         .map(|address| SharedPort { transport: service.transport, address })
@@ -120,12 +120,9 @@ fn at_vips(service: &Service, listen: SocketAddr, vips: &[Vip]) -> Vec<SharedPor
 fn runs_beside(backend: &Endpoint, listen: SocketAddr, cluster: &Cluster, vips: &[Vip]) -> bool {
     match backend {
         Endpoint::Address(address) => {
-            let ip = address.ip();
-            let seeds = cluster.seeds.iter().filter_map(Endpoint::known).map(|seed| seed.ip());
-            let mut nodes = cluster.nodes.values().copied().chain(seeds);
             // `0.0.0.0` leaves the port of the other IP version free.
             let competes = !listen.ip().is_unspecified() || address.is_ipv4() == listen.is_ipv4();
-            address.port() == listen.port() && competes && (ip.is_loopback() || nodes.any(|node| node == ip))
+            address.port() == listen.port() && competes && cluster.has_node_at(address.ip())
         }
         Endpoint::Name(host, port) => {
             let mut names = cluster.nodes.keys().chain(vips.iter().flat_map(|vip| vip.priority.nodes.keys()));

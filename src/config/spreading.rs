@@ -1,14 +1,14 @@
 //! `vip.active` and `vip.announce`: the ports whose clients are spread over the nodes, and what can't work.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::file::Section;
 use super::options as key;
 use super::report::{Findings, shown};
-use super::{ADDRESS_OWNER, Active, Announce, Config, Forward, Service, Transport, Vip};
+use super::{Active, Announce, Config, Forward, Service, Transport, Vip};
 
 /// The interface that has the VIPs with `announce = "route"`. It is a tunnel between the nodes.
 pub const TUNNEL: &str = "chinthe0";
@@ -37,7 +37,8 @@ fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<SpreadPorts> {
     let spread: Vec<&Vip> =
         vips.iter().filter(|vip| (vip.active, vip.announce) == (Active::All, Announce::Arp)).collect();
     let all = services.iter().flat_map(|service| service.listen.iter().map(|at| (service.transport, *at)));
-    let sorted: BTreeSet<_> = all.filter(|(_, at)| spread.iter().any(|vip| includes(at.ip(), vip))).collect();
+    let sorted: BTreeSet<_> =
+        all.filter(|(_, at)| spread.iter().any(|vip| vip.is_served_at(at.ip()))).collect();
     let mut ranges: Vec<SpreadPorts> = Vec::new();
     for (transport, at) in sorted {
         let is_continued = |range: &&mut SpreadPorts| {
@@ -50,12 +51,6 @@ fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<SpreadPorts> {
         }
     }
     ranges
-}
-
-/// Whether a listener at this address gets clients of the VIP.
-fn includes(listen: IpAddr, vip: &Vip) -> bool {
-    let mut addresses = vip.addresses.iter().map(|address| address.ip);
-    addresses.any(|ip| ip == listen || listen.is_unspecified() && ip.is_ipv4() == listen.is_ipv4())
 }
 
 /// Decides which VIPs check their spreading, and records what excludes `active = "all"` and `announce = "route"`.
@@ -77,8 +72,7 @@ pub(super) fn resolve_spreading(
         let mut exclude = |what: &str, reason: &str, hint: &str| {
             findings.problem(&span, format!("{option} excludes {what}: {reason}"), hint);
         };
-        if vip.priority.nodes.values().chain(&vip.priority.default).any(|priority| *priority == ADDRESS_OWNER)
-        {
+        if vip.has_address_owner() {
             exclude(
                 "priority 255",
                 "the address would be one node's own",
@@ -93,7 +87,7 @@ pub(super) fn resolve_spreading(
         }
         let own: Vec<&Service> = services
             .iter()
-            .filter(|service| service.listen.iter().any(|at| includes(at.ip(), vip)))
+            .filter(|service| service.listen.iter().any(|at| vip.is_served_at(at.ip())))
             .collect();
         if let Some(service) = own.iter().find(|service| service.forward == Forward::Kernel) {
             exclude(

@@ -12,7 +12,7 @@ use super::options as key;
 use super::report::{Findings, did_you_mean, shown};
 use super::resolve::Unique;
 use super::routes::{Route, not_too_many_routes, routes};
-use super::services::enabled_services;
+use super::services::{enabled_services, includes};
 use super::vrrp::vrrp;
 use super::words::{Active, Announce, QuorumKind};
 use super::{ADDRESS_OWNER, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, TUNNEL, Vrrp};
@@ -66,6 +66,16 @@ impl Vip {
     /// The name of the VIP whose election decides where this one is: its own, or that of its group's leader.
     pub fn elected_as(&self) -> &str {
         self.leader.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Whether a listener at this address gets clients of the VIP.
+    pub(super) fn is_served_at(&self, listen: IpAddr) -> bool {
+        self.addresses.iter().any(|address| includes(listen, address.ip))
+    }
+
+    /// Whether any node has the priority of the address owner.
+    pub(super) fn has_address_owner(&self) -> bool {
+        self.priority.nodes.values().chain(&self.priority.default).any(|priority| *priority == ADDRESS_OWNER)
     }
 
     /// What the core of `node` needs.
@@ -359,7 +369,7 @@ fn join_groups(vips: &mut [Vip], sections: &[Section], findings: &mut Findings<'
 }
 
 fn check_member(vip: &Vip, leader: &Vip, section: &Section, findings: &mut Findings<'_>) {
-    if vip.priority.nodes.values().chain(&vip.priority.default).any(|priority| *priority == ADDRESS_OWNER) {
+    if vip.has_address_owner() {
         let message = "a node's own address (priority 255) can't move with a `group`";
         findings.problem(&section.span_of(key::VIP_PRIORITY), message, "use 1 to 254");
     }
