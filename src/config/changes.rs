@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use sha2::{Digest, Sha256};
 
-use super::file::{Section, Value, default_scalar};
+use super::file::{Entry, Section, Value, default_scalar};
 use super::options::{self as key, Change, Kind, SETTINGS, Setting};
 use super::{Config, Identity};
 
@@ -48,9 +48,7 @@ impl Values {
             .iter()
             .partition(|entry| is_check && entry.setting.table() != key::CHECK.setting.path);
         if !shared.is_empty() {
-            let lines =
-                shared.iter().map(|entry| format!("{} {:?}\n", entry.setting.key(), text(&entry.value)));
-            self.add(key::CHECK_COMMAND.setting, owner, "server", lines.collect());
+            self.add(key::CHECK_COMMAND.setting, owner, "server", shared.into_iter().map(line).collect());
         }
         for entry in own {
             let setting = entry.setting;
@@ -58,11 +56,7 @@ impl Values {
             match &entry.value {
                 Value::Section(inner) if matches!(setting.kind, Kind::Override(_)) => {
                     // These values replace others of the same file. So one that equals the default counts, too.
-                    let set = inner
-                        .entries
-                        .iter()
-                        .map(|entry| format!("{} {:?}\n", entry.setting.key(), text(&entry.value)));
-                    self.add(setting, owner, "", set.collect());
+                    self.add(setting, owner, "", inner.entries.iter().map(line).collect());
                 }
                 Value::Section(inner) => self.add_section(inner, owner),
                 Value::Sections(_) if setting.kind == Kind::Rows => {
@@ -137,6 +131,11 @@ impl Values {
             named.into_iter().filter(|(part, value)| *part == me.name || *value == address).collect();
         if own.is_empty() { all } else { own }
     }
+}
+
+/// An option with its key, as a part of a text with several options.
+fn line(entry: &Entry) -> String {
+    format!("{} {:?}\n", entry.setting.key(), text(&entry.value))
 }
 
 /// A value as text, with one line per item of a list.

@@ -80,7 +80,7 @@ pub(super) fn check(section: &Section, findings: &mut Findings<'_>) -> Check {
         CheckKind::Command(_) => allowed.push(key::SERVICE_CHECK_TYPE.setting),
         _ => {}
     }
-    for other in Setting::below(table).chain(shared_with(table)) {
+    for other in Setting::accepted_in(table) {
         if section.mentions(other) && !allowed.contains(&other) {
             let reason = format!(": the {key} is read ten times per second, and each change counts");
             let hint = format!("remove `{other}`{}", if is_watched { &reason } else { "" });

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use toml::Spanned;
 use toml::de::{DeArray, DeString, DeTable, DeValue};
 
-use super::options::{Absent, Key, Kind, Setting, Table, Tables, shared_with};
+use super::options::{Absent, Key, Kind, Setting, Table, Tables};
 use super::ports::Ports;
 use super::report::{self, Findings, did_you_mean, shown};
 use super::values::{self, Scalar};
@@ -255,10 +255,7 @@ impl Reader<'_, '_> {
     fn set_options(&mut self, path: &str, table: &DeTable<'_>, span: Range<usize>) -> Section {
         let mut section = Section::new(span);
         for (key, value) in table {
-            match Setting::below(path)
-                .chain(shared_with(path))
-                .find(|setting| setting.key() == key.get_ref().as_ref())
-            {
+            match Setting::accepted_in(path).find(|setting| setting.key() == key.get_ref().as_ref()) {
                 Some(setting) => {
                     section.mentioned.push(setting.path);
                     if let Some(found) = self.value(setting, value) {
@@ -401,7 +398,7 @@ impl Reader<'_, '_> {
     }
 
     fn unknown_key(&mut self, path: &str, key: &Spanned<DeString<'_>>) {
-        let known = || Setting::below(path).chain(shared_with(path)).map(Setting::key);
+        let known = || Setting::accepted_in(path).map(Setting::key);
         let hint = match did_you_mean(key.get_ref(), known()) {
             Some(meant) => format!("did you mean `{meant}`?"),
             None => {

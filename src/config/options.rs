@@ -181,6 +181,11 @@ impl Setting {
     pub fn below(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
         SETTINGS.iter().copied().filter(move |setting| setting.table() == path)
     }
+
+    /// The options that the table `path` accepts: its own, and those that it shares with another table.
+    pub(super) fn accepted_in(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
+        Self::below(path).chain(shared_with(path))
+    }
 }
 
 /// The options of `service.check` that a `[[check]]` has, too. It has rows of its own for the command and the times.

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::options::{Absent, Kind, NEVER, Setting, shared_with};
+use super::options::{Absent, Kind, NEVER, Setting};
 
 /// The schema of the whole file, in draft 7: the latest one that the usual editors read.
 pub fn schema() -> Value {
@@ -15,7 +15,7 @@ pub fn schema() -> Value {
 }
 
 fn table(path: &str) -> Value {
-    let settings = || Setting::below(path).chain(shared_with(path));
+    let settings = || Setting::accepted_in(path);
     let properties: Map<String, Value> =
         settings().map(|setting| (setting.key().into(), option(setting))).collect();
     let required = settings().filter(|setting| matches!(setting.absent, Absent::Required(_)));

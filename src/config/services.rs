@@ -278,12 +278,10 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
             findings.problem(&service.span_of(key), message, REMOVE_ONE);
         }
         let timeout = service.section(key::SERVICE_TIMEOUT);
-        for (name, key) in
-            [("connect", key::SERVICE_TIMEOUT_CONNECT.setting), ("queue", key::SERVICE_TIMEOUT_QUEUE.setting)]
-        {
+        for key in [key::SERVICE_TIMEOUT_CONNECT.setting, key::SERVICE_TIMEOUT_QUEUE.setting] {
             if timeout.mentions(key) {
                 let message = format!(
-                    "`service.timeout.{name}` excludes `forward = \"kernel\"`: the client decides how long it tries to connect"
+                    "`service.timeout.{key}` excludes `forward = \"kernel\"`: the client decides how long it tries to connect"
                 );
                 findings.problem(&timeout.span_of(key), message, REMOVE_ONE);
             }
@@ -311,20 +309,17 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
                 "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
         }
+        let backends = service.sections(key::SERVICE_BACKEND);
         for (key, reason) in [
             (key::SERVICE_BACKEND_MAX_CONNECTIONS.setting, NOT_COUNTED),
             (key::SERVICE_BACKEND_SEND_PROXY.setting, "the kernel adds nothing to the data"),
         ] {
-            for backend in
-                service.sections(key::SERVICE_BACKEND).iter().filter(|backend| backend.mentions(key))
-            {
+            for backend in backends.iter().filter(|backend| backend.mentions(key)) {
                 let message = format!("`backend.{key}` excludes `forward = \"kernel\"`: {reason}");
                 findings.problem(&backend.span_of(key), message, REMOVE_ONE);
             }
         }
-        for backend in
-            service.sections(key::SERVICE_BACKEND).iter().filter(|backend| is_on_node(backend, cluster))
-        {
+        for backend in backends.iter().filter(|backend| is_on_node(backend, cluster)) {
             let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
             let hint = "move it to another machine, or use `forward = \"proxy\"`";
             findings.problem(&backend.span_of(key::SERVICE_BACKEND_ADDRESS), message, hint);
