@@ -167,27 +167,17 @@ fn fail(report: &ErrorReport) -> ExitCode {
     ExitCode::FAILURE
 }
 
-#[derive(Debug, thiserror::Error)]
-enum SandboxError {
-    #[error(transparent)]
-    Lab(#[from] LabError),
-    #[error(transparent)]
-    Runner(#[from] RunnerError),
-    #[error("start the port forward: {0}")]
-    Forward(io::Error),
-}
-
-fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result<(), SandboxError> {
+fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result<(), RunnerError> {
     let Prepared { config, target, script, listener, page } = prepared;
     let began = Instant::now();
     let url = listener
         .as_ref()
         .and_then(|listener| listener.local_addr().ok())
         .map(|address| format!("http://{address}"));
+    let not_forwarded = |source| LabError::System { doing: "start the port forward".into(), source };
     // An interrupted script has failed. Nothing needs cleaning up, because the sandbox ends with this process.
     let status = i32::from(options.script.is_some());
-    port_forward::start(listener, target, move || std::process::exit(status))
-        .map_err(SandboxError::Forward)?;
+    port_forward::start(listener, target, move || std::process::exit(status)).map_err(not_forwarded)?;
 
     let is_demo = config == ConfigSource::Demo;
     let (least_nodes, least_backends) = match config {
@@ -198,7 +188,7 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
     let (nodes, backends) = (options.nodes.max(least_nodes), options.backends.max(least_backends));
     let lab = Lab::builder(sandbox).nodes(nodes).backends(backends).config(config).start()?;
     if is_demo {
-        return Ok(demo::run(&lab, backends)?);
+        return demo::run(&lab, backends);
     }
     let mut runner = Runner::new(lab, target, began)?;
     if let Some(script) = script {
@@ -206,7 +196,7 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         println!("{}: {summary}", options.script.as_deref().unwrap_or("script"));
         Ok(())
     } else {
-        let page = serve_page(&runner, page).map_err(SandboxError::Forward)?;
+        let page = serve_page(&runner, page).map_err(not_forwarded)?;
         print_overview(&runner.lab, target, url.as_deref(), page);
         Ok(run_commands(&mut runner)?)
     }
