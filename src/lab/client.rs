@@ -1,7 +1,6 @@
 //! A client that opens a new connection every few milliseconds and records the results.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,33 +45,24 @@ impl ClientPlan {
 }
 
 /// Why an exchange failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum ExchangeFailure {
     /// No program listened on the port.
     Refused,
     /// There was no route to the host.
     Unreachable,
     /// The exchange took too long.
+    #[strum(to_string = "timed out")]
     TimedOut,
     /// The connection was reset.
     Reset,
     /// The connection was closed without an answer.
+    #[strum(to_string = "closed without an answer")]
     Empty,
     /// Any other reason.
+    #[strum(to_string = "failed otherwise")]
     Other,
-}
-
-impl fmt::Display for ExchangeFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Refused => "refused",
-            Self::Unreachable => "unreachable",
-            Self::TimedOut => "timed out",
-            Self::Reset => "reset",
-            Self::Empty => "closed without an answer",
-            Self::Other => "failed otherwise",
-        })
-    }
 }
 
 /// A request with its answer.

@@ -1,30 +1,22 @@
 //! Explains why a host doesn't allow a lab, from the kernel's error and settings.
 
-use std::fmt;
 use std::fs;
 use std::io;
 
 use super::sandbox::EnterError;
 
 /// A step of [`enter`](super::enter).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub enum SandboxStep {
     /// Create new namespaces.
+    #[strum(to_string = "unshare")]
     Unshare,
     /// Disable `setgroups(2)`, which the kernel requires before the group map.
+    #[strum(to_string = "write /proc/self/setgroups")]
     DenySetgroups,
     /// Map the user to root in the new namespace.
+    #[strum(to_string = "write /proc/self/uid_map")]
     MapUser,
-}
-
-impl fmt::Display for SandboxStep {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Unshare => "unshare",
-            Self::DenySetgroups => "write /proc/self/setgroups",
-            Self::MapUser => "write /proc/self/uid_map",
-        })
-    }
 }
 
 /// Finds the cause of an error, with a hint.
