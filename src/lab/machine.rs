@@ -16,13 +16,16 @@ use tokio::runtime::Runtime;
 
 use super::LabError;
 use super::namespace::Namespace;
-use super::net::{Cable, Links, Mac};
+use super::net::{Links, Mac};
 
 /// The name of every machine's network interface.
 pub const INTERFACE: &str = "eth1";
 
 /// The prefix length of the machines' network, 192.168.56.0/24.
 pub(super) const PREFIX: u8 = 24;
+
+/// A link-layer address that no machine uses. Packets to it are lost.
+const UNUSED: Mac = [0x02, 0xde, 0xad, 0, 0, 0];
 
 /// The address with this last byte.
 pub(super) const fn address(host: u8) -> Ipv4Addr {
@@ -184,7 +187,7 @@ impl Machine {
 
     /// Silently drops unicast packets to `peer`. Broadcast and multicast still arrive.
     pub fn drop_packets_to(&self, peer: &Machine) -> Result<(), LabError> {
-        self.inside.borrow().links.add_wrong_neighbour(INTERFACE, peer.address)
+        self.inside.borrow().links.add_neighbours(INTERFACE, [(peer.address, UNUSED)])
     }
 
     /// Undoes [`drop_packets_to`](Self::drop_packets_to).
@@ -237,10 +240,9 @@ impl Machine {
     /// Adds another interface on the same switch, without an address.
     pub fn add_interface(&self, name: &str) -> Result<(), LabError> {
         let [a, b, c, d] = self.address.octets();
-        let port = self.port_of(name);
-        let cable = Cable { port: &port, interface: name, mac: [0x06, 0, a, b, c, d] };
+        let (port, mac) = (self.port_of(name), [0x06, 0, a, b, c, d]);
         let inside = self.inside.borrow();
-        self.switch.links.add_cable(&cable, Switch::NAME, &inside.space)?;
+        self.switch.links.add_cable(Switch::NAME, &port, name, mac, &inside.space)?;
         inside.links.up(name)
     }
 
@@ -309,8 +311,7 @@ fn connect(
     space: &Namespace,
     links: &Links,
 ) -> Result<(), LabError> {
-    let cable = Cable { port: name, interface: INTERFACE, mac: mac(address) };
-    switch.links.add_cable(&cable, Switch::NAME, space)?;
+    switch.links.add_cable(Switch::NAME, name, INTERFACE, mac(address), space)?;
     links.add_address(INTERFACE, address.into(), PREFIX)?;
     links.add_address(INTERFACE, ipv6(address).into(), PREFIX_IPV6)?;
     links.up(INTERFACE)?;

@@ -53,26 +53,28 @@ impl Links {
         self.wait(format!("add the bridge {name}"), self.handle.link().add(bridge).execute())
     }
 
-    /// Connects a new port of the switch `bridge` with a new interface in another namespace.
+    /// Connects a new `port` of the switch `bridge` with a new `interface` in another namespace.
     pub(super) fn add_cable(
         &self,
-        cable: &Cable<'_>,
         bridge: &str,
+        port: &str,
+        interface: &str,
+        mac: Mac,
         space: &Namespace,
     ) -> Result<(), LabError> {
         let bridge = self.index(bridge)?;
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()
-            .name(cable.interface)
-            .address(cable.mac.to_vec())
+            .name(interface)
+            .address(mac.to_vec())
             .setns_by_fd(space.network.as_raw_fd())
             .build();
         let veth = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
-            .name(cable.port)
+            .name(port)
             .controller(bridge)
             .up()
             .set_info_data(InfoData::Veth(InfoVeth::Peer(far_end)))
             .build();
-        self.wait(format!("lay the cable {}", cable.port), self.handle.link().add(veth).execute())
+        self.wait(format!("lay the cable {port}"), self.handle.link().add(veth).execute())
     }
 
     /// Removes an interface and the other end of its cable.
@@ -166,11 +168,6 @@ impl Links {
         self.wait(format!("accept {address}"), self.handle.route().del(unreachable(address)).execute())
     }
 
-    /// Sends packets to `address` to an unused link-layer address, so that they are lost.
-    pub(super) fn add_wrong_neighbour(&self, name: &str, address: Ipv4Addr) -> Result<(), LabError> {
-        self.add_neighbours(name, [(address, UNUSED)])
-    }
-
     /// Adds permanent entries to the neighbour table.
     pub(super) fn add_neighbours(
         &self,
@@ -221,20 +218,6 @@ impl Links {
         })
     }
 }
-
-/// A cable between the switch and a machine.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Cable<'a> {
-    /// The end at the switch.
-    pub(super) port: &'a str,
-    /// The end at the machine.
-    pub(super) interface: &'a str,
-    /// The link-layer address of the machine's end.
-    pub(super) mac: Mac,
-}
-
-/// A link-layer address that no machine uses.
-const UNUSED: Mac = [0x02, 0xde, 0xad, 0, 0, 0];
 
 fn unreachable(address: Ipv4Addr) -> RouteMessage {
     RouteMessageBuilder::<Ipv4Addr>::new()

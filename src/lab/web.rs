@@ -54,9 +54,9 @@ impl Web {
     pub(super) fn start_in(space: &Namespace, name: &str) -> Result<Self, LabError> {
         let counts = Arc::new(Counts::default());
         let (orders, received) = mpsc::channel(1);
-        let server = Server { name: name.into(), counts: Arc::clone(&counts), orders: received };
+        let server = serve(name.into(), Arc::clone(&counts), received);
         let thread = space
-            .within(|| background::spawn(name, server.serve()))
+            .within(|| background::spawn(name, server))
             .map_err(|source| LabError::System { doing: format!("start a thread for {name}"), source })?;
         let web = Self { name: name.into(), counts, orders: Some(orders), thread: Some(thread) };
         web.start()?;
@@ -110,52 +110,43 @@ impl Drop for Web {
 }
 
 /// The server's thread.
-struct Server {
-    name: String,
-    counts: Arc<Counts>,
-    orders: mpsc::Receiver<Order>,
-}
-
-impl Server {
-    async fn serve(mut self) {
-        let length = self.name.len() + 1;
-        let answer = format!(
-            "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{}\n",
-            self.name
-        );
-        let answer: Arc<str> = answer.into();
-        tokio::spawn(async {
-            if let Err(error) = sessions::serve().await {
-                tracing::error!(%error, "no server for long connections");
-            }
-        });
-        let mut listener: Option<TcpListener> = None;
-        let mut connections = JoinSet::new();
-        loop {
-            tokio::select! {
-                order = self.orders.recv() => match order {
-                    Some(Order::Start(done)) => {
-                        let outcome = if listener.is_some() { Ok(()) } else { listen().map(|l| listener = Some(l)) };
-                        let _ = done.send(outcome);
-                    }
-                    Some(Order::Stop(done)) => {
-                        listener = None;
-                        connections.shutdown().await;
-                        let _ = done.send(Ok(()));
-                    }
-                    None => return,
-                },
-                Some(stream) = accept(listener.as_ref()), if connections.len() < MOST_CONNECTIONS => {
-                    self.counts.accepted.fetch_add(1, Ordering::Relaxed);
-                    let (answer, counts) = (Arc::clone(&answer), Arc::clone(&self.counts));
-                    connections.spawn(async move {
-                        if let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(stream, &answer)).await {
-                            counts.answered.fetch_add(1, Ordering::Relaxed);
-                        }
-                    });
+async fn serve(name: String, counts: Arc<Counts>, mut orders: mpsc::Receiver<Order>) {
+    let length = name.len() + 1;
+    let answer = format!(
+        "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{name}\n"
+    );
+    let answer: Arc<str> = answer.into();
+    tokio::spawn(async {
+        if let Err(error) = sessions::serve().await {
+            tracing::error!(%error, "no server for long connections");
+        }
+    });
+    let mut listener: Option<TcpListener> = None;
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            order = orders.recv() => match order {
+                Some(Order::Start(done)) => {
+                    let outcome = if listener.is_some() { Ok(()) } else { listen().map(|l| listener = Some(l)) };
+                    let _ = done.send(outcome);
                 }
-                Some(_) = connections.join_next() => {}
+                Some(Order::Stop(done)) => {
+                    listener = None;
+                    connections.shutdown().await;
+                    let _ = done.send(Ok(()));
+                }
+                None => return,
+            },
+            Some(stream) = accept(listener.as_ref()), if connections.len() < MOST_CONNECTIONS => {
+                counts.accepted.fetch_add(1, Ordering::Relaxed);
+                let (answer, counts) = (Arc::clone(&answer), Arc::clone(&counts));
+                connections.spawn(async move {
+                    if let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(stream, &answer)).await {
+                        counts.answered.fetch_add(1, Ordering::Relaxed);
+                    }
+                });
             }
+            Some(_) = connections.join_next() => {}
         }
     }
 }
