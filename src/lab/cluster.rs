@@ -139,7 +139,7 @@ impl Builder {
         let folder = self.sandbox.folder();
         let failed = |source| LabError::System { doing: "prepare the lab's folder".into(), source };
         let machines = folder.join("machines");
-        for path in [&machines, &folder.join("config"), &logs_folder(folder), Path::new(RUN)] {
+        for path in [&machines, &folder.join("config"), &logs_folder(), Path::new(RUN)] {
             fs::create_dir(path).map_err(failed)?;
         }
         let secret_text = config::new_secret().map_err(failed)?;
@@ -150,10 +150,10 @@ impl Builder {
             permanent.extend(machines.map(|(_, address)| address));
         }
         let switch = Rc::new(Switch::create(address(HUB), permanent)?);
-        let machine = |name: &str, host: u8| Machine::create(name, address(host), &machines, &switch);
+        let machine = |name: &str, address| Machine::create(name, address, &machines, &switch);
         let mut webs = Vec::new();
         for (name, address) in backends(self.backends) {
-            let machine = machine(&name, address.octets()[3])?;
+            let machine = machine(&name, address)?;
             let web = Web::start_in(&machine.namespace(), &name)?;
             webs.push((machine, web));
         }
@@ -170,14 +170,14 @@ impl Builder {
                 environment: self.environment.clone(),
                 prepare_host: self.sandbox.prepare_host,
             };
-            let log = Log::new(&logs_folder(folder), &name);
-            nodes.push(Node::new(machine(&name, address.octets()[3])?, launch, log));
+            let log = Log::new(&logs_folder(), &name);
+            nodes.push(Node::new(machine(&name, address)?, launch, log));
         }
         let lab = Lab {
             nodes,
             webs,
-            client: machine("client", CLIENT)?,
-            arp_monitor: machine("monitor", MONITOR)?,
+            client: machine("client", address(CLIENT))?,
+            arp_monitor: machine("monitor", address(MONITOR))?,
             sandbox: self.sandbox,
         };
         // All hosts first, so that the daemons start together.
@@ -300,7 +300,7 @@ impl Lab {
 
     /// The folder of the daemons' logs.
     pub fn logs(&self) -> PathBuf {
-        logs_folder(self.sandbox.folder())
+        logs_folder()
     }
 
     /// For each machine its name and the command that enters it from the host. Empty if the host's process id is unknown.
@@ -313,11 +313,11 @@ impl Lab {
 
 /// Prints the end of every daemon's log.
 pub fn show_logs(to: &mut impl Write) -> io::Result<()> {
-    logs::show(&logs_folder(Path::new(super::sandbox::FOLDER)), to)
+    logs::show(&logs_folder(), to)
 }
 
-fn logs_folder(folder: &Path) -> PathBuf {
-    folder.join("logs")
+fn logs_folder() -> PathBuf {
+    Path::new(super::sandbox::FOLDER).join("logs")
 }
 
 fn node_names(nodes: usize) -> Vec<(String, Ipv4Addr)> {

@@ -50,19 +50,19 @@ impl Signals {
                     return status;
                 }
             }
-            if self.wait() == Some(Signal::TERM) {
+            if self.next_is_end() {
                 // An error means that it has already ended.
                 let _ = rustix::process::kill_process(child, Signal::TERM);
             }
         }
     }
 
-    /// Waits for the next signal: `TERM` if the lab should end, `None` if a child process changed its state.
+    /// Waits for the next signal. Returns true if the lab should end, false if a child process changed its state.
     #[allow(unsafe_code)]
-    fn wait(&self) -> Option<Signal> {
+    fn next_is_end(&self) -> bool {
         let mut signal = 0;
         // SAFETY: both pointers are to live values of the right type.
         let failed = unsafe { libc::sigwait(&raw const self.awaited, &raw mut signal) } != 0;
-        (!failed && END.contains(&signal)).then_some(Signal::TERM)
+        !failed && END.contains(&signal)
     }
 }
