@@ -26,18 +26,19 @@ fn connect(backend: &Backend) -> Result<(), String> {
             addresses.flatten().collect()
         }
     };
+    let connect_to = |address: SocketAddr| {
+        let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+        connected.map(drop).map_err(|error| format!("{address}: {error}"))
+    };
     let mut outcome = Err("its name has no address".to_owned());
     for address in addresses {
         let check = &backend.check;
         let checked =
             SocketAddr::new(check.address.unwrap_or(address.ip()), check.port.unwrap_or(address.port()));
-        outcome = [Some(address), (checked != address).then_some(checked)]
-            .into_iter()
-            .flatten()
-            .try_for_each(|address| {
-                let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-                connected.map(drop).map_err(|error| format!("{address}: {error}"))
-            });
+        outcome = connect_to(address);
+        if outcome.is_ok() && checked != address {
+            outcome = connect_to(checked);
+        }
         if outcome.is_ok() {
             break;
         }

@@ -35,6 +35,7 @@ mod vips;
 mod vrrp;
 
 use std::fmt::{self, Display};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::thread;
 
@@ -122,6 +123,11 @@ impl Case {
     /// The VIPs that clients find by ARP or neighbour discovery on an interface of this host.
     fn vips_on_networks(&self) -> impl Iterator<Item = &config::Vip> {
         self.config.vips.iter().filter(|vip| vip.announce == config::Announce::Arp)
+    }
+
+    /// The addresses of all VIPs, each with its VIP.
+    fn vip_addresses(&self) -> impl Iterator<Item = (&config::Vip, IpAddr)> {
+        self.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |address| (vip, address.ip)))
     }
 }
 

@@ -17,9 +17,7 @@ const DISCARD: u16 = 9;
 const PATIENCE: Duration = Duration::from_millis(1200);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    let addresses =
-        case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (vip, one.ip)));
-    let mut findings = in_parallel(addresses, |(vip, ip)| check_address(case, vip, ip));
+    let mut findings = in_parallel(case.vip_addresses(), |(vip, ip)| check_address(case, vip, ip));
     let routed = case.config.vips.iter().find(|vip| vip.announce == Announce::Route);
     findings.extend(routed.filter(|_| !["bird", "bgpd"].into_iter().any(is_running)).map(|vip| {
         Finding::warning(
@@ -72,6 +70,7 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
     let answers = send_and_connect(ip);
     let mac = neighbour(ip);
     let member = mac.and_then(|mac| member_with(case, vip, mac));
+    let hint = "choose an address that is free, or stop the program that has it there, such as keepalived";
     match (mac, member, holder) {
         (_, Some(member), _) => Finding::ok(format!("`{name}`: {ip} is held by node `{member}`")),
         // With a running daemon the addresses of the other nodes are unknown here, but the status shows conflicts.
@@ -79,8 +78,7 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
             Finding::ok(format!("`{name}`: {ip} is held by node `{holder}`"))
         }
         (Some(mac), None, _) if answers || known_before.is_none() => {
-            let peers = case.peers.iter();
-            let at_peer = peers.into_iter().find(|peer| neighbour(peer.address.ip()) == Some(mac));
+            let at_peer = case.peers.iter().find(|peer| neighbour(peer.address.ip()) == Some(mac));
             if let Some(peer) = at_peer {
                 return Finding::warning(
                     format!(
@@ -91,15 +89,11 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                 );
             }
             let mac = mac.0.map(|byte| format!("{byte:02x}")).join(":");
-            Finding::error(
-                format!("`{name}`: {ip} is used by another machine, {mac}"),
-                "choose an address that is free, or stop the program that has it there, such as keepalived",
-            )
+            Finding::error(format!("`{name}`: {ip} is used by another machine, {mac}"), hint)
         }
-        (None, None, _) if answers => Finding::error(
-            format!("`{name}`: {ip} is used by another machine"),
-            "choose an address that is free, or stop the program that has it there, such as keepalived",
-        ),
+        (None, None, _) if answers => {
+            Finding::error(format!("`{name}`: {ip} is used by another machine"), hint)
+        }
         _ => Finding::ok(format!("`{name}`: {ip} is free")),
     }
 }

@@ -40,10 +40,9 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 }
 
 fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding> {
-    let vips = || case.config.vips.iter().flat_map(|vip| vip.addresses.iter().map(move |one| (vip, one.ip)));
     let mut findings = Vec::new();
     for (from, Advertisement { vrid: router, addresses, .. }) in routers {
-        for (vip, ip) in vips().filter(|(_, ip)| addresses.contains(ip)) {
+        for (vip, ip) in case.vip_addresses().filter(|(_, ip)| addresses.contains(ip)) {
             let name = &vip.name;
             if vip.vrrp.as_ref().is_some_and(|vrrp| vrrp.vrid == *router) {
                 findings
