@@ -71,16 +71,13 @@ impl HealthCheck {
         let (rules, unused): (Vec<&Line>, Vec<&Line>) =
             lines.iter().copied().filter(is_rule).partition(|line| line.word(0) == rules);
         for line in unused {
-            report.note(line.number, format!("{}: {UNUSED}", line.quote()));
+            line.remark(Severity::Note, UNUSED, report);
         }
         let changes_headers = |line: &&&Line| {
             line.word(0) == "http-send-name-header" || line.word(1) == "h1-case-adjust-bogus-server"
         };
         for line in lines.iter().filter(changes_headers).filter(|_| name == "httpchk") {
-            report.left_out(
-                line.number,
-                format!("{}: change the headers in `request` of the check", line.quote()),
-            );
+            line.remark(Severity::LeftOut, "change the headers in `request` of the check", report);
         }
         let Some(option) = option else { return check };
         let arguments: Vec<&str> = option.after(2).collect();
@@ -273,9 +270,7 @@ impl HealthCheck {
         let parameters = &server.parameters;
         let connections = self.connections(parameters)?;
         let (first, encrypted) = (&connections[0], connections.iter().find(|connect| connect.tls));
-        let other_address = |connect: &Connect| {
-            connect.address.filter(|address| server.host.trim_matches(['[', ']']).parse() != Ok(*address))
-        };
+        let other_address = |connect: &Connect| connect.address.filter(|address| server.ip != Some(*address));
         let is_alike = |other: &Connect| {
             let has_same_names =
                 |tls: &Connect| (&tls.server_name, &tls.alpn) == (&other.server_name, &other.alpn);
@@ -373,8 +368,7 @@ fn add_tls(
     check: &mut Options,
 ) -> Result<(), Refusal> {
     // chinthe would send the backend's name, and haproxy sends none.
-    let has_name = server.host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err();
-    let name = connect.server_name.as_deref().or(has_name.then_some("off"));
+    let name = connect.server_name.as_deref().or(server.ip.is_none().then_some("off"));
     if !name.is_none_or(|name| check.set_text(key::SERVICE_CHECK_SERVER_NAME, name)) {
         return Err(("check-sni", OTHER_CHECK));
     }

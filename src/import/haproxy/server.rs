@@ -1,5 +1,7 @@
 //! `server` lines: backends with their health check.
 
+use std::net::IpAddr;
+
 use chinthe_config::{Endpoint, parse_endpoint};
 
 use super::super::options::Options;
@@ -8,9 +10,7 @@ use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
 use super::health_check::HealthCheck;
-use super::keywords::{
-    Context, Keyword, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE, UNKNOWN,
-};
+use super::keywords::{self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
 use super::syntax::Line;
 use chinthe_config::options as key;
 
@@ -19,8 +19,8 @@ pub(super) struct Server<'s> {
     pub(super) name: &'s str,
     /// Its `id`, or its position in the section from 1 on.
     pub(super) id: usize,
-    /// An IPv6 address has brackets.
-    pub(super) host: String,
+    /// `None` if it has a host name.
+    pub(super) ip: Option<IpAddr>,
     pub(super) port: u16,
     /// Whether SRV records have the real port.
     pub(super) is_record: bool,
@@ -66,7 +66,7 @@ impl<'s> Parameters<'s> {
         self.0.iter().any(|parameter| parameter.words[0] == name)
     }
 
-    fn is_checked(&self) -> bool {
+    pub(super) fn is_checked(&self) -> bool {
         self.has("check") || self.has("agent-check")
     }
 
@@ -86,9 +86,7 @@ impl<'s> Parameters<'s> {
         for Parameter { line, is_default, words } in &self.0 {
             let owner = if *is_default { "`default-server`" } else { owner };
             let quoted = format!("`{}` of {owner}", words.join(" "));
-            let keyword = Keyword::find(tables, words);
-            let remark = keyword.map_or(Some(UNKNOWN), |keyword| keyword.convert(context, options));
-            if let Some((severity, reason)) = remark {
+            if let Some((severity, reason)) = keywords::convert(tables, words, context, options) {
                 service.remark(*line, severity, &quoted, reason, report);
             }
         }
@@ -106,11 +104,7 @@ pub(super) fn has_no_port(line: &Line) -> bool {
     split_port(address(line)).1.is_none() && !address(line).starts_with('_')
 }
 
-/// Whether a line has a health check, also by `default-server`.
-pub(super) fn is_checked(line: &Line, defaults: &Parameters<'_>) -> bool {
-    parameters(line, defaults).is_checked()
-}
-
+/// The parameters of a server, with those of the `default-server` lines above it.
 pub(super) fn parameters<'s>(line: &'s Line, defaults: &Parameters<'s>) -> Parameters<'s> {
     let start = match line.word(0) {
         "server" => 3,
@@ -135,14 +129,13 @@ fn address(line: &Line) -> &str {
 /// `port` that of the listener.
 pub(super) fn read(
     line: &Line,
-    defaults: &Parameters<'_>,
+    mut parameters: Parameters<'_>,
     (position, port): (usize, u16),
     (check, surroundings): (&HealthCheck, Surroundings<'_>),
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) {
     let name = if line.word(0) == "dispatch" { "dispatch" } else { line.word(1) };
-    let mut parameters = parameters(line, defaults);
     let owner = format!("server {name}");
     if parameters.has("disabled") {
         report.note(
@@ -167,7 +160,8 @@ pub(super) fn read(
     let (is_checked, is_encrypted) = (parameters.is_checked(), check.is_encrypted(&parameters));
     let context = Context { is_http: true, is_checked, is_encrypted, ..Context::default() };
     parameters.apply((&[SERVER, SERVER_CHECK], context), &owner, service, &mut options, report);
-    let is_name = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err();
+    let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
+    let is_name = ip.is_none();
     if is_name
         && let Some(name) = parameters.value("resolvers").filter(|name| surroundings.has_name_servers(name))
     {
@@ -186,7 +180,7 @@ pub(super) fn read(
         .lines("global")
         .filter(|(_, line)| is_encrypted && line.word(0).starts_with("ssl-default-server-"))
     {
-        report.left_out(line.number, format!("{}: {OWN_ALGORITHMS}", line.quote()));
+        line.remark(Severity::LeftOut, OWN_ALGORITHMS, report);
     }
     if line.word(0) == "server-template" {
         let (severity, text) = if is_name {
@@ -194,7 +188,7 @@ pub(super) fn read(
         } else {
             (Severity::LeftOut, "one backend instead of several with the same address")
         };
-        report.add(line.number, severity, format!("{}: {text}", line.quote()));
+        line.remark(severity, text, report);
     } else if is_name {
         report.note(
             line.number,
@@ -202,7 +196,7 @@ pub(super) fn read(
         );
     }
     let id = parameters.value("id").and_then(|id| id.parse().ok()).unwrap_or(position);
-    let server = Server { name, id, host, port, is_record, parameters };
+    let server = Server { name, id, ip, port, is_record, parameters };
     if is_checked && let Err((parameter, reason)) = check.add_to(&server, surroundings, &mut options) {
         service.remark(line.number, Severity::Decide, &format!("`{parameter}` of {owner}"), reason, report);
     }

@@ -9,7 +9,7 @@ use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
 use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
-    ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, Keyword, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
+    self, ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, NO_ROUTING, Row, SERVER_WITH_VALUE, UNKNOWN,
 };
 use super::logs::is_log_server;
 use super::proxy::{CHECKS, Proxy};
@@ -143,7 +143,7 @@ fn routes<'p, 's>(
     let mut unknown = Vec::new();
     for line in lines.iter().filter(|line| matches!(line.word(0), "use_backend" | "default_backend")) {
         let Some(&back) = backends.get(line.word(1)) else {
-            report.left_out(line.number, format!("{}: there is no backend with this name", line.quote()));
+            line.remark(Severity::LeftOut, "there is no backend with this name", report);
             unknown.push(*line);
             continue;
         };
@@ -166,7 +166,7 @@ fn routes<'p, 's>(
         && std::ptr::eq(only.back, other)
     {
         for line in &only.conditions {
-            report.note(line.number, format!("{}: all other clients get this backend, too", line.quote()));
+            line.remark(Severity::Note, "all other clients get this backend, too", report);
         }
         conditional.clear();
     }
@@ -212,7 +212,9 @@ fn service(
     for line in &back_lines {
         match line.word(0) {
             "default-server" => defaults.add(line, 1, SERVER_WITH_VALUE),
-            "server" | "server-template" | "dispatch" => servers.push((*line, defaults.clone())),
+            "server" | "server-template" | "dispatch" => {
+                servers.push((*line, server::parameters(line, &defaults)));
+            }
             _ => {}
         }
     }
@@ -223,22 +225,19 @@ fn service(
         servers.retain(|(line, _)| {
             let is_used = (line.word(0) == "dispatch") != is_balanced;
             if !is_used {
-                report.note(line.number, format!("{}: gets no clients {reason}", line.quote()));
+                line.remark(Severity::Note, &format!("gets no clients {reason}"), report);
             }
             is_used
         });
     }
     for line in back_lines.iter().filter(|line| line.word(0) == "default-server") {
         if servers.last().is_some_and(|(last, _)| last.number < line.number) {
-            report.note(line.number, format!("{}: has no effect below the last server", line.quote()));
+            line.remark(Severity::Note, "has no effect below the last server", report);
         }
     }
-    let mode = |lines: &[&Line]| {
-        lines.iter().rfind(|line| line.word(0) == "mode").map_or("tcp", |line| line.word(1)) == "http"
-    };
     let context = Context {
-        is_http: mode(front_lines) || mode(&back_lines),
-        is_checked: servers.iter().any(|(line, defaults)| server::is_checked(line, defaults)),
+        is_http: argument(front_lines, "mode") == "http" || argument(&back_lines, "mode") == "http",
+        is_checked: servers.iter().any(|(_, own)| own.is_checked()),
         has_log_server,
         ..Context::default()
     };
@@ -264,8 +263,7 @@ fn service(
             format!("{}: the log server gets each connection in chinthe's format", service.origin),
         );
     }
-    let parameters = || servers.iter().map(|(line, defaults)| (*line, server::parameters(line, defaults)));
-    let read_check = |(line, own): (&Line, Parameters<'_>)| {
+    let read_check = |(line, own): &(&Line, Parameters<'_>)| {
         if !own.has("check") {
             return HealthCheck::plain(check_timeouts);
         }
@@ -276,25 +274,25 @@ fn service(
         }
         HealthCheck::read(line, (back, &lines), check_timeouts, surroundings, &mut service, report)
     };
-    let checks: Vec<HealthCheck> = parameters().map(read_check).collect();
-    if parameters().any(|(_, parameters)| parameters.has("on-marked-up")) {
-        let backups = parameters().filter(|(_, own)| own.has("backup")).count();
+    let checks: Vec<HealthCheck> = servers.iter().map(read_check).collect();
+    if servers.iter().any(|(_, own)| own.has("on-marked-up")) {
+        let backups = servers.iter().filter(|(_, own)| own.has("backup")).count();
         // In haproxy the parameter has no effect on a backup. The last backup replaces no other one.
-        let mut others = parameters().filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
-        let first_backup = || parameters().find(|(_, own)| backups > 1 && own.has("backup"));
+        let mut others = servers.iter().filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
+        let first_backup = || servers.iter().find(|(_, own)| backups > 1 && own.has("backup"));
         if let Some((line, _)) = others.next().filter(|_| backups > 0).or_else(first_backup) {
             let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
-    if parameters().any(|(_, parameters)| parameters.has("on-marked-down")) {
-        for (line, _) in parameters().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
+    if servers.iter().any(|(_, own)| own.has("on-marked-down")) {
+        for (line, _) in servers.iter().filter(|(_, own)| own.has("check") && !own.has("on-marked-down")) {
             let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
     }
     let is_first = service.options.get(key::SERVICE_BALANCE) == Some("\"first\"");
-    if let Some((line, _)) = parameters().find(|(_, own)| is_first && own.has("id")) {
+    if let Some((line, _)) = servers.iter().find(|(_, own)| is_first && own.has("id")) {
         let reason = "`balance first` follows the order in the file; sort the backends by their `id`";
         report.left_out(line.number, format!("`id` of server {}: {reason}", line.word(1)));
     }
@@ -302,7 +300,8 @@ fn service(
     let has_share = |own: &Parameters<'_>| {
         own.has("agent-check") && own.value("weight").is_some_and(|weight| weight != "1")
     };
-    if let Some((line, _)) = parameters().find(|(_, own)| has_static_weights(&back_lines) && has_share(own)) {
+    if let Some((line, _)) = servers.iter().find(|(_, own)| has_static_weights(&back_lines) && has_share(own))
+    {
         let reason = "a share such as `75%` now applies; haproxy ignores it with this `balance`";
         report.left_out(line.number, format!("`agent-check` of server {}: {reason}", line.word(1)));
     }
@@ -325,12 +324,12 @@ fn service(
             service.name = format!("{}-{port}", service.name);
             service.listen.retain(|listener| listener.address.port() == port);
         }
-        for (((line, defaults), check), position) in servers.iter().zip(&checks).zip(1..) {
-            server::read(line, defaults, (position, port), (check, surroundings), &mut service, report);
+        for (((line, own), check), position) in servers.iter().zip(&checks).zip(1..) {
+            server::read(line, own.clone(), (position, port), (check, surroundings), &mut service, report);
         }
         service.share_checks();
         // An agent can set a limit, too.
-        let is_limited = has_queue(&service) || parameters().any(|(_, own)| own.has("agent-check"));
+        let is_limited = has_queue(&service) || servers.iter().any(|(_, own)| own.has("agent-check"));
         if is_limited && service.options.get(key::SERVICE_TIMEOUT_QUEUE).is_none() {
             // haproxy's default is the connect timeout.
             service
@@ -367,12 +366,15 @@ fn read_named_check<'s>(
     lines
 }
 
+/// The first argument of the last line with this keyword, or an empty text.
+fn argument<'s>(lines: &[&'s Line], keyword: &str) -> &'s str {
+    lines.iter().rfind(|line| line.word(0) == keyword).map_or("", |line| line.word(1))
+}
+
 /// Whether haproxy can't change the weights of a section's servers while it runs.
 fn has_static_weights(lines: &[&Line]) -> bool {
-    let argument =
-        |keyword| lines.iter().rfind(|line| line.word(0) == keyword).map_or("", |line| line.word(1));
     matches!(
-        (argument("balance"), argument("hash-type")),
+        (argument(lines, "balance"), argument(lines, "hash-type")),
         ("static-rr", _) | ("source" | "hash", "" | "map-based")
     )
 }
@@ -387,14 +389,13 @@ fn read_lines(
 ) {
     for line in access::read(lines, service, report) {
         let words: Vec<&str> = line.after(0).collect();
-        let keyword = Keyword::find(tables, &words);
-        if keyword.is_none() && Keyword::find(&[FRONT, BACK, BACK_CHECK], &words).is_some() {
+        let remark = keywords::convert(tables, &words, context, &mut service.options);
+        if remark == Some(UNKNOWN) && keywords::find(&[FRONT, BACK, BACK_CHECK], &words).is_some() {
             if proxy.contains(line) {
                 report.note(line.number, format!("{}: has no effect in a `{}`", line.quote(), proxy.kind()));
             }
             continue;
         }
-        let remark = keyword.map_or(Some(UNKNOWN), |keyword| keyword.convert(context, &mut service.options));
         if let Some((severity, reason)) = remark {
             service.remark(line.number, severity, &line.quote(), reason, report);
         } else if let Some(name) = &line.unknown_variable {
@@ -420,7 +421,7 @@ fn set_timeouts(
         let line = lines.iter().find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
         let timeout = parse_duration(line.word(2)).filter(|_| line.words.len() == 3);
         if timeout.is_none() {
-            report.left_out(line.number, format!("{}: not a duration", line.quote()));
+            line.remark(Severity::LeftOut, "not a duration", report);
         }
         timeout.filter(|timeout| !timeout.is_zero())
     };

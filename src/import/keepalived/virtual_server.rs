@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
-use super::super::report::{FileReport, Unconverted, contains};
+use super::super::report::{FileReport, contains};
 use super::super::services::{Backend, Listener, Service};
 use super::super::words::{quote, unique_name, valid_name};
 use super::checker::{self, CHECKERS, INHERITED, OTHER_CHECK};
-use super::syntax::Statement;
+use super::syntax::{Statement, Unconverted};
 use chinthe_config::options as key;
 
 /// After this time without traffic, the kernel forgets a connection.
@@ -59,39 +59,30 @@ pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Ser
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     for statement in block.children() {
         let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
-        let is_valid = match statement.keyword() {
-            keyword if contains(INHERITED, keyword) => true,
-            "lb_algo" | "lvs_sched" => service.options.set_text(key::SERVICE_BALANCE, algorithm(argument)),
-            "protocol" if argument == "TCP" => true,
+        match statement.keyword() {
+            keyword if contains(INHERITED, keyword) => {}
+            "lb_algo" | "lvs_sched" => {
+                if !service.options.set_text(key::SERVICE_BALANCE, algorithm(argument)) {
+                    service.remark(line, LeftOut, &quoted, "not supported; the default applies", report);
+                }
+            }
+            "protocol" if argument == "TCP" => {}
             "protocol" if argument == "UDP" => {
                 service.name = valid_name(&format!("{}-udp", service.name));
                 service.set_timeouts(CONNECT_TIMEOUT, Some(UDP_TIMEOUT), Some(UDP_TIMEOUT));
-                service.options.set_text(key::SERVICE_PROTOCOL, "udp")
+                service.options.set_text(key::SERVICE_PROTOCOL, "udp");
             }
-            "persistence_timeout" => true,
-            "protocol" => {
-                service.remark(line, Decide, &quoted, "chinthe only relays TCP and UDP", report);
-                true
-            }
+            "persistence_timeout" => {}
+            "protocol" => service.remark(line, Decide, &quoted, "chinthe only relays TCP and UDP", report),
             "sorry_server" => {
                 let number = service.backends.len();
                 read_server(statement, block, &mut service, report);
                 if let Some(backend) = service.backends.get_mut(number) {
                     backend.options.set(key::SERVICE_BACKEND_BACKUP, true);
                 }
-                true
             }
-            "real_server" => {
-                read_server(statement, block, &mut service, report);
-                true
-            }
-            keyword => {
-                remark(statement, keyword, SETTINGS, &mut service, report);
-                true
-            }
-        };
-        if !is_valid {
-            service.remark(line, LeftOut, &quoted, "not supported; the default applies", report);
+            "real_server" => read_server(statement, block, &mut service, report),
+            _ => remark(statement, SETTINGS, &mut service, report),
         }
     }
     if setting(block, "persistence_timeout").is_some_and(|seconds| seconds != "0") {
@@ -154,7 +145,7 @@ fn read_server(block: &Statement, parent: &Statement, service: &mut Service, rep
                 is_checked = true;
                 options.extend(checker::read([statement, block, parent], address, service, report));
             }
-            keyword => remark(statement, keyword, SERVER_SETTINGS, service, report),
+            _ => remark(statement, SERVER_SETTINGS, service, report),
         }
     }
     let is_checked = options.get(key::SERVICE_CHECK_TYPE).is_some();
@@ -170,12 +161,11 @@ fn setting<'s>(block: &'s Statement, keyword: &str) -> Option<&'s str> {
 
 pub(super) fn remark(
     statement: &Statement,
-    keyword: &str,
     table: &Unconverted,
     service: &mut Service,
     report: &mut FileReport<'_>,
 ) {
-    let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, keyword));
+    let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, statement.keyword()));
     let (severity, reason) =
         row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| (*severity, *reason));
     service.remark(statement.line, severity, &quote(&statement.words), reason, report);
