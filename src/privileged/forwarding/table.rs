@@ -29,7 +29,9 @@ use crate::netlink::nf_tables::{
     Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_PORT, TableName,
     element, pair,
 };
-use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, Meta, Rule, Tracked, Translate, Verdict};
+use crate::netlink::rule::{
+    FIRST_SOURCE_PORT, Header, Meta, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Translate, Verdict,
+};
 use crate::netlink::{Attributes, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
@@ -71,7 +73,6 @@ const INVALID: u32 = 1;
 const ASSURED: u32 = 1 << 2;
 const TARGET_TRANSLATED: u32 = 1 << 5;
 
-const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 /// The kernel's numbers for the timeouts of a UDP session without and with answers.
 const UDP_TIMEOUTS: [u16; 2] = [1, 2];
 
@@ -167,7 +168,7 @@ impl Version {
 
     /// A packet of this version and protocol.
     fn packet(self, protocol: u8) -> Rule {
-        Rule::new().meta_is(Meta::Family, &[self.family]).meta_is(Meta::IpProtocol, &[protocol])
+        Rule::new().meta_is(Meta::Family, &[self.family]).protocol_is(protocol)
     }
 }
 
@@ -338,7 +339,7 @@ fn to_frontend(frontend: &Frontend) -> (Version, Rule) {
     let to = version
         .packet(frontend.transport.number())
         .bytes_are(Header::Network, version.target_offset, &octets(frontend.address.ip()))
-        .bytes_are(Header::Transport, 2, &frontend.address.port().to_be_bytes());
+        .target_port_is(frontend.address.port());
     (version, to)
 }
 
@@ -394,7 +395,7 @@ fn tcp_flags(rule: Rule) -> Rule {
 
 /// The rules that need no addresses.
 fn tracking_rules() -> Vec<(&'static str, Rule)> {
-    let tcp = || Rule::new().meta_is(Meta::IpProtocol, &[Transport::Tcp.number()]);
+    let tcp = || Rule::new().protocol_is(Transport::Tcp.number());
     let with = |flags: u8| tcp_flags(tcp()).has_any(&[flags]);
     let from = |side: &[u8], rule: Rule| rule.tracked_is(Tracked::Direction, side);
     let early_reset = || with(RST).load_tracked(Tracked::Status, 0).has_none(&ASSURED.to_ne_bytes());

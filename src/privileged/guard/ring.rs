@@ -68,6 +68,8 @@ const AFTER_TRANSLATION: i32 = -90;
 /// The families of the tables.
 pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
+/// Where the IPv4 header has its checksum.
+const IPV4_CHECKSUM: u32 = 10;
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
 const ARP_SENDER: u32 = 14;
@@ -146,7 +148,7 @@ impl Version {
     pub(super) fn set_ttl(self, rule: Rule, ttl: u8) -> Rule {
         let rule = rule.load_bytes(&[ttl]);
         if self.is_ipv4() {
-            rule.store_with_checksum(self.ttl_offset, 1)
+            rule.store_with_checksum(Header::Network, self.ttl_offset, 1, IPV4_CHECKSUM)
         } else {
             rule.store(Header::Network, self.ttl_offset, 1)
         }
@@ -492,7 +494,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     );
     let too_big = (0..)
         .zip(version.too_big.1)
-        .fold(to("passed_on").meta_is(Meta::IpProtocol, &[version.too_big.0]), |rule, (offset, byte)| {
+        .fold(to("passed_on").protocol_is(version.too_big.0), |rule, (offset, byte)| {
             rule.bytes_are(Header::Transport, offset, &[*byte])
         });
 
@@ -558,8 +560,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let copy = version.ttl(to("passed_on")).within(&TTL_RANGE.0, &TTL_RANGE.1);
     batch.add_rule("departure", &version.target(copy).renew_in("sent", lifetime));
     if !version.is_ipv4() {
-        let from_hidden =
-            version.source(Rule::new()).in_set("hidden").meta_is(Meta::IpProtocol, &[version.too_big.0]);
+        let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.too_big.0);
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
         batch.add_rule("departure", &advertisement.verdict(drop));
     }

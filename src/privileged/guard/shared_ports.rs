@@ -26,20 +26,14 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         let with_vip_at = |offset| {
             let rule = Rule::new().meta_is(Meta::Family, &[version.number]);
             let rule = rule.bytes_are(Header::Network, offset, &octets(vip.ip()));
-            rule.meta_is(Meta::IpProtocol, &[port.transport.number()])
+            rule.protocol_is(port.transport.number())
         };
         // A node without the VIP may be a router on the way to its holder.
-        let to_vip = with_vip_at(version.target_offset)
-            .bytes_are(Header::Transport, 2, &vip.port().to_be_bytes())
-            .only_to_this_host();
+        let to_vip = with_vip_at(version.target_offset).target_port_is(vip.port()).only_to_this_host();
         batch.add_rule("arrival", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {
-            let answer = with_vip_at(version.source_offset).bytes_are(
-                Header::Transport,
-                0,
-                &listener.port().to_be_bytes(),
-            );
+            let answer = with_vip_at(version.source_offset).source_port_is(listener.port());
             batch.add_rule("answers", &answer.set_udp_source_port(vip.port()));
         }
     }

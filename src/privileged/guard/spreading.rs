@@ -187,11 +187,7 @@ fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vi
     };
     let with_foreign_at = |offset| {
         let rule = packet(version).bytes_are(Header::Network, offset, &foreign);
-        of_transport(rule, version, Transport::Udp).bytes_are(
-            Header::Transport,
-            2,
-            &spread_check::PORT.to_be_bytes(),
-        )
+        of_transport(rule, version, Transport::Udp).target_port_is(spread_check::PORT)
     };
     let (vips, length) = (version.named("vips"), version.address.1);
 

@@ -122,7 +122,7 @@ const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
-const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
+pub(crate) const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
@@ -131,8 +131,6 @@ const RTN_LOCAL: u32 = 2;
 const NFT_SOCKET_TRANSPARENT: u32 = 0;
 const NFT_SOCKET_MARK: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
-/// Where the IPv4 header has its checksum.
-const IPV4_CHECKSUM: u32 = 10;
 /// Where the UDP header has its checksum.
 const UDP_CHECKSUM: u32 = 6;
 /// Where the ICMP header has its checksum.
@@ -161,6 +159,19 @@ impl Rule {
     /// Compares a property of the packet.
     pub(crate) fn meta_is(self, key: Meta, value: &[u8]) -> Self {
         self.load_meta(key, 0).compare(value)
+    }
+
+    /// Compares the number of the protocol above IP.
+    pub(crate) fn protocol_is(self, protocol: u8) -> Self {
+        self.meta_is(Meta::IpProtocol, &[protocol])
+    }
+
+    pub(crate) fn source_port_is(self, port: u16) -> Self {
+        self.bytes_are(Header::Transport, 0, &port.to_be_bytes())
+    }
+
+    pub(crate) fn target_port_is(self, port: u16) -> Self {
+        self.bytes_are(Header::Transport, 2, &port.to_be_bytes())
     }
 
     /// Copies a property of the packet into the register with this number.
@@ -210,23 +221,21 @@ impl Rule {
         self.expression("payload", &store.number(5, NFT_REG32_00))
     }
 
-    /// Replaces bytes of the IPv4 header by the loaded ones, and corrects the checksum. `offset` has to be even.
-    pub(crate) fn store_with_checksum(self, offset: u32, length: u32) -> Self {
-        let store = Attributes::new().number(2, Header::Network as u32).number(3, offset).number(4, length);
-        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, IPV4_CHECKSUM);
+    /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at `checksum`. `offset` has to be even.
+    pub(crate) fn store_with_checksum(self, header: Header, offset: u32, length: u32, checksum: u32) -> Self {
+        let store = Attributes::new().number(2, header as u32).number(3, offset).number(4, length);
+        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, checksum);
         self.expression("payload", &store)
     }
 
     /// Continues if the packet is for a connection or a listener of any program.
     pub(crate) fn only_to_socket(self) -> Self {
-        let load = Attributes::new().number(1, NFT_SOCKET_TRANSPARENT).number(2, NFT_REG32_00);
-        self.expression("socket", &load).at_least(&[0])
+        self.load_socket(NFT_SOCKET_TRANSPARENT).at_least(&[0])
     }
 
     /// Continues if the packet is for a connection or a listener with the option `IP_TRANSPARENT`.
     pub(crate) fn only_to_transparent_socket(self) -> Self {
-        let load = Attributes::new().number(1, NFT_SOCKET_TRANSPARENT).number(2, NFT_REG32_00);
-        self.expression("socket", &load).compare(&[1])
+        self.load_socket(NFT_SOCKET_TRANSPARENT).compare(&[1])
     }
 
     /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended one. The expression `tproxy` looks for
@@ -239,44 +248,38 @@ impl Rule {
     /// Gives the packet to its connection, or else to the listener at `address`, if that socket has `IP_TRANSPARENT`. The packet stays as it is.
     pub(crate) fn deliver_to(self, address: SocketAddr) -> Self {
         // The register behind the longest address.
-        let port = NFT_REG32_00 + 4;
-        let value = Attributes::new().bytes(1, &address.port().to_be_bytes());
+        let port = 4;
         let family = if address.is_ipv4() { 2 } else { 10 };
+        let listener =
+            Attributes::new().number(1, family).number(2, NFT_REG32_00).number(3, NFT_REG32_00 + port);
         self.load_bytes(&octets(address.ip()))
-            .expression("immediate", &Attributes::new().number(1, port).nested(2, &value))
-            .expression(
-                "tproxy",
-                &Attributes::new().number(1, family).number(2, NFT_REG32_00).number(3, port),
-            )
+            .load_bytes_at(&address.port().to_be_bytes(), port)
+            .expression("tproxy", &listener)
     }
 
     /// Replaces the source port of a UDP packet, and corrects the checksum.
     pub(crate) fn set_udp_source_port(self, port: u16) -> Self {
-        self.set_first_bytes(port.to_be_bytes(), UDP_CHECKSUM)
+        self.load_bytes(&port.to_be_bytes()).store_with_checksum(Header::Transport, 0, 2, UDP_CHECKSUM)
     }
 
     /// Replaces the type and the code of an ICMP message, and corrects the checksum.
     pub(crate) fn set_icmp_kind(self, kind: u8, code: u8) -> Self {
-        self.set_first_bytes([kind, code], ICMP_CHECKSUM)
-    }
-
-    /// Replaces the first bytes of the transport header, which has its checksum at `checksum`.
-    fn set_first_bytes(self, bytes: [u8; 2], checksum: u32) -> Self {
-        let store = Attributes::new().number(2, Header::Transport as u32).number(3, 0).number(4, 2);
-        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, checksum);
-        self.load_bytes(&bytes).expression("payload", &store)
+        self.load_bytes(&[kind, code]).store_with_checksum(Header::Transport, 0, 2, ICMP_CHECKSUM)
     }
 
     /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.
     pub(crate) fn only_to_full_socket(self) -> Self {
-        let load = Attributes::new().number(1, NFT_SOCKET_MARK).number(2, NFT_REG32_00);
         // Each mark passes. Without a comparison, nft(8) would not show the expression.
-        self.expression("socket", &load).compare_with(NFT_CMP_GTE, &[0; 4])
+        self.load_socket(NFT_SOCKET_MARK).at_least(&[0; 4])
+    }
+
+    fn load_socket(self, key: u32) -> Self {
+        self.expression("socket", &Attributes::new().number(1, key).number(2, NFT_REG32_00))
     }
 
     /// Continues if the socket that an earlier expression has found belongs to a program, or is half-open.
     pub(crate) fn only_to_socket_of_program(self) -> Self {
-        self.load_meta(Meta::SocketUser, 0).compare_with(NFT_CMP_NEQ, &[0xff; 4])
+        self.load_meta(Meta::SocketUser, 0).differs_from(&[0xff; 4])
     }
 
     /// Continues if the packet is TCP with the flag SYN.
@@ -294,7 +297,7 @@ impl Rule {
     }
 
     fn only_tcp(self) -> Self {
-        self.meta_is(Meta::IpProtocol, &[libc::IPPROTO_TCP as u8])
+        self.protocol_is(libc::IPPROTO_TCP as u8)
     }
 
     /// Lowers the maximum segment size that a TCP packet announces.

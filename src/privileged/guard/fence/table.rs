@@ -54,8 +54,8 @@ const NFT_SET_MAP: u32 = 0x8;
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
-const UDP: [u8; 1] = [17];
-const ICMPV6: [u8; 1] = [58];
+const UDP: u8 = 17;
+const ICMPV6: u8 = 58;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 /// The kind and the length (in units of eight bytes) of the option with the target's link-layer address.
 const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
@@ -264,7 +264,7 @@ fn outgoing_rules() -> Vec<Rule> {
     let ports = [beacon::PORT.to_be_bytes(), beacon::PORT.to_be_bytes()].concat();
     let beacon = Rule::new()
         .meta_is(Meta::EtherType, &ETHERTYPE_IPV4)
-        .meta_is(Meta::IpProtocol, &UDP)
+        .protocol_is(UDP)
         .bytes_are(Header::Network, 16, &beacon::GROUP.octets())
         .bytes_are(Header::Transport, 0, &ports)
         .verdict(Verdict::Jump("beacons"));
@@ -276,7 +276,7 @@ fn arp() -> Rule {
 }
 
 fn advertisement() -> Rule {
-    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).meta_is(Meta::IpProtocol, &ICMPV6).bytes_are(
+    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).protocol_is(ICMPV6).bytes_are(
         Header::Transport,
         0,
         &NEIGHBOUR_ADVERTISEMENT,

@@ -16,7 +16,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::Version;
 use crate::netlink::nf_tables::{self, Family, Operation, TableName, element};
 use crate::netlink::octets;
-use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use crate::netlink::rule::{Meta, Rule, Verdict, interface_name};
 use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Time;
 use chinthe_core::guard::{Part, Report};
@@ -151,13 +151,7 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
     let mut batch = nf_tables::Batch::rewrite(Family::Inet, name);
     batch.add_base_chain("input", "filter", &batch.hook(INPUT, PRIORITY));
     batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
-    let to_port = |rule: Rule, port: u16| {
-        rule.meta_is(Meta::IpProtocol, &[Transport::Udp.number()]).bytes_are(
-            Header::Transport,
-            2,
-            &port.to_be_bytes(),
-        )
-    };
+    let to_port = |rule: Rule, port: u16| rule.protocol_is(Transport::Udp.number()).target_port_is(port);
     for version in Version::ALL {
         let (peer_set, vip_set) = (version.named("peers"), version.named("vips"));
         for (set, addresses) in [(&peer_set, peers), (&vip_set, vips)] {
