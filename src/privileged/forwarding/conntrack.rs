@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::netlink::{
-    Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, attributes, message,
+    Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes, message,
 };
 use chinthe_config::Transport;
 use chinthe_wire::to_ipv6;
@@ -242,8 +242,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };
-        // `AF_INET` or `AF_INET6`.
-        let family = if frontend.is_ipv4() { 2 } else { 10 };
+        let family = Version::of(frontend.ip()).family;
         bytes.extend(message(NFNL_SUBSYS_CTNETLINK | kind, flags, index, [family, 0, 0, 0], &attributes));
     }
     bytes

@@ -26,13 +26,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_PORT, TableName,
-    element, pair,
+    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_PORT, TableName, element, pair,
 };
 use crate::netlink::rule::{
-    FIRST_SOURCE_PORT, Header, Meta, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Translate, Verdict,
+    FIRST_SOURCE_PORT, Header, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Translate, Verdict,
 };
-use crate::netlink::{Attributes, octets};
+use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
 
@@ -88,7 +87,6 @@ const AFTER_TRACKING: i32 = -150;
 /// After the host's firewall, whose drops have to count.
 const AFTER_FIREWALL: i32 = 1000;
 
-const ICMP: u8 = 1;
 /// ICMP's type "destination unreachable", one of its codes, and the place of that code's MTU: RFC 792 and RFC 1191, section 4.
 const UNREACHABLE: u8 = 3;
 const FRAGMENTATION_NEEDED: u8 = 4;
@@ -113,47 +111,6 @@ const FORWARD: u32 = 2;
 const OUTPUT: u32 = 3;
 const DEPARTURE: u32 = 4;
 
-/// IPv4 or IPv6, as the rules need it.
-#[derive(Clone, Copy)]
-struct Version {
-    /// The suffix of the sets' names.
-    name: &'static str,
-    family: u8,
-    address_type: u32,
-    address_length: u32,
-    source_offset: u32,
-    target_offset: u32,
-    hop_limit_offset: u32,
-    target: Tracked,
-    /// The ICMP protocol, and its message with which a router tells a machine another way.
-    redirect: [u8; 2],
-}
-
-const VERSIONS: [Version; 2] = [
-    Version {
-        name: "4",
-        family: 2,
-        address_type: TYPE_IPV4,
-        address_length: 4,
-        source_offset: 12,
-        target_offset: 16,
-        hop_limit_offset: 8,
-        target: Tracked::Target4,
-        redirect: [ICMP, 5],
-    },
-    Version {
-        name: "6",
-        family: 10,
-        address_type: TYPE_IPV6,
-        address_length: 16,
-        source_offset: 8,
-        target_offset: 24,
-        hop_limit_offset: 7,
-        target: Tracked::Target6,
-        redirect: [58, 137],
-    },
-];
-
 /// Packets of one IP version and one transport.
 #[derive(Clone, Copy)]
 struct Traffic {
@@ -161,39 +118,24 @@ struct Traffic {
     transport: Transport,
 }
 
-impl Version {
-    fn has(self, address: &SocketAddr) -> bool {
-        address.is_ipv4() == (self.family == 2)
-    }
-
-    /// A packet of this version and protocol.
-    fn packet(self, protocol: u8) -> Rule {
-        Rule::new().meta_is(Meta::Family, &[self.family]).protocol_is(protocol)
-    }
-}
-
 impl Traffic {
     fn packet(self) -> Rule {
-        self.version.packet(self.transport.number())
+        self.version.packet().protocol_is(self.transport.number())
     }
 
     /// Loads the target's address and port after the comparisons of `rule`, which are cheaper than the search in a set.
     fn to(self, rule: Rule) -> Rule {
-        let Version { target_offset, address_length, .. } = self.version;
-        let address = rule.load(Header::Network, target_offset, address_length, 0);
-        address.load(Header::Transport, 2, 2, address_length / 4)
+        self.version.target(rule).load(Header::Transport, 2, 2, self.version.next_register())
     }
 
     /// Loads the sender's address and port after the comparisons of `rule`.
     fn from(self, rule: Rule) -> Rule {
-        let Version { source_offset, address_length, .. } = self.version;
-        let address = rule.load(Header::Network, source_offset, address_length, 0);
-        address.load(Header::Transport, 0, 2, address_length / 4)
+        self.version.source(rule).load(Header::Transport, 0, 2, self.version.next_register())
     }
 
     /// Continues `rule` for a path check. A client's TCP packet can pass for one, which does it no harm.
     fn path_check(self, rule: Rule) -> Rule {
-        let hop_limit = |rule: Rule| rule.load(Header::Network, self.version.hop_limit_offset, 1, 0);
+        let hop_limit = |rule: Rule| self.version.ttl(rule);
         match self.transport {
             Transport::Tcp => hop_limit(hop_limit(rule).at_least(&[path_check::HOP_LIMIT - MAX_HOPS]))
                 .has_none(&[HIGHER_HOP_LIMITS]),
@@ -203,7 +145,7 @@ impl Traffic {
     }
 
     fn name(self, what: &str) -> String {
-        format!("{}_{what}{}", self.transport.as_str(), self.version.name)
+        self.version.named(&format!("{}_{what}", self.transport.as_str()))
     }
 
     fn frontends(self) -> String {
@@ -258,13 +200,12 @@ impl Table {
         }
         batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
         let mut rules = tracking_rules();
-        for version in VERSIONS {
+        for version in Version::ALL {
             for transport in [Transport::Tcp, Transport::Udp] {
                 rules.extend(add_traffic(&mut batch, Traffic { version, transport }, frontends));
             }
             // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
-            let [icmp, redirect] = version.redirect;
-            let redirect = version.packet(icmp).bytes_are(Header::Transport, 0, &[redirect]);
+            let redirect = icmp_message(version, version.redirect);
             rules.push(("own_icmp", redirect.verdict(Verdict::Drop)));
         }
         for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
@@ -286,7 +227,7 @@ impl Table {
         let mut batch = Batch::new(FAMILY, &self.0);
         batch.add_flowtable(FLOWTABLE, interfaces);
         batch.add_base_chain("offload", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
-        for version in VERSIONS {
+        for version in Version::ALL {
             let traffic = Traffic { version, transport: Transport::Tcp };
             let connection = translated(traffic, traffic.packet());
             let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
@@ -316,28 +257,22 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> V
     let listening: BTreeSet<SocketAddr> = frontends().map(|frontend| frontend.address).collect();
     let backends: BTreeSet<SocketAddr> =
         frontends().flat_map(|frontend| &frontend.all_backends).copied().collect();
-    // nft(8) numbers a concatenation of types with six bits for each part.
-    let key = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     for (name, addresses) in [(traffic.frontends(), &listening), (traffic.backends(), &backends)] {
-        batch.add_set(&name, 0, key, None);
-        let elements = addresses.iter().filter(|address| version.has(address));
-        let elements: Vec<Attributes> = elements.map(|address| element(&bytes(*address))).collect();
-        batch.change_elements(Operation::AddElements, &name, &elements);
+        let addresses = addresses.iter().filter(|address| version.has(address.ip()));
+        batch.add_fixed_set(&name, with_port(version), addresses.map(|address| element(&bytes(*address))));
     }
-    let vips: BTreeSet<_> =
-        listening.iter().filter(|address| version.has(address)).map(SocketAddr::ip).collect();
-    batch.add_set(&traffic.vips(), 0, (version.address_type, version.address_length), None);
-    let elements: Vec<Attributes> = vips.iter().map(|vip| element(&octets(*vip))).collect();
-    batch.change_elements(Operation::AddElements, &traffic.vips(), &elements);
+    let vips: BTreeSet<_> = listening.iter().map(SocketAddr::ip).filter(|vip| version.has(*vip)).collect();
+    batch.add_fixed_set(&traffic.vips(), version.address, version.elements(vips.iter().copied()));
     // Each rule costs time for all packets, also for those that it does not match.
     if vips.is_empty() { Vec::new() } else { rules(traffic) }
 }
 
 /// The version of a frontend, and a packet to it.
 fn to_frontend(frontend: &Frontend) -> (Version, Rule) {
-    let version = VERSIONS[usize::from(frontend.address.is_ipv6())];
+    let version = Version::of(frontend.address.ip());
     let to = version
-        .packet(frontend.transport.number())
+        .packet()
+        .protocol_is(frontend.transport.number())
         .bytes_are(Header::Network, version.target_offset, &octets(frontend.address.ip()))
         .target_port_is(frontend.address.port());
     (version, to)
@@ -347,10 +282,9 @@ fn to_frontend(frontend: &Frontend) -> (Version, Rule) {
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let (version, to) = to_frontend(frontend);
     let turns: Vec<Attributes> = (0u32..)
-        .zip(frontend.backends.iter().filter(|backend| version.has(backend)))
+        .zip(frontend.backends.iter().filter(|backend| version.has(backend.ip())))
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
-    let value = (version.address_type << 6 | TYPE_PORT, version.address_length + 4);
     let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
     let rules = [
         // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
@@ -361,7 +295,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {
-            let backends = batch.add_anonymous_map(Key::Number, value, &turns);
+            let backends = batch.add_anonymous_map(Key::Number, with_port(version), &turns);
             let rule = rule.report_only(start | EVENT_REMOVED);
             let target = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
             batch.add_rule(chain, &target.translate(Translate::Target { family: version.family.into() }));
@@ -381,7 +315,7 @@ fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
         .bytes(2, &[frontend.transport.number()])
         .nested(3, &UDP_TIMEOUTS.iter().fold(Attributes::new(), |all, state| all.number(*state, seconds)));
     // The kernel does not change an object that exists.
-    let name = format!("udp{}_{seconds}s", version.name);
+    let name = format!("{}_{seconds}s", version.named("udp"));
     let object = Attributes::new().name(2, &name).number(3, NFT_OBJECT_CT_TIMEOUT);
     batch.add(Operation::AddObject, &object.nested(4, &timeouts));
     batch.add_base_chain("timeouts", "filter", &batch.hook(ARRIVAL, AFTER_TRACKING));
@@ -421,16 +355,17 @@ fn tracking_rules() -> Vec<(&'static str, Rule)> {
 
 /// The rules for the services of one IP version and one transport.
 fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
-    let Version { family, target, target_offset, address_length, .. } = traffic.version;
+    let version = traffic.version;
     // Not a connection that another program has sent elsewhere.
     let from_vip = |rule: Rule, is_random| {
         // In the other order, nft(8) could not read its own listing.
         let to_backend = translated(traffic, traffic.to(rule).in_set(&traffic.backends()));
-        to_backend.load_tracked(target, 0).translate(Translate::Source { family: family.into(), is_random })
+        let vip = to_backend.load_tracked(version.original_target, 0);
+        vip.translate(Translate::Source { family: version.family.into(), is_random })
     };
     // The proxy and the health checks have the same backends, but they use the node's own address.
     let stray = traffic.from(unknown(traffic.packet())).in_set(&traffic.backends());
-    let stray = stray.load(Header::Network, target_offset, address_length, 0).in_set(&traffic.vips());
+    let stray = version.target(stray).in_set(&traffic.vips());
     let stray = stray.load(Header::Transport, 2, 2, 0).at_least(&FIRST_SOURCE_PORT.to_be_bytes());
     // The datagram has come as far as a client's does on this host. The backend must not get it.
     let check = translated(traffic, traffic.path_check(traffic.packet()));
@@ -446,10 +381,10 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
             ("ending", translated(traffic, traffic.packet()).verdict(Verdict::Jump("own_ending"))),
             ("from_vip", from_vip(was_reset, true)),
         ]);
-    } else if family == 2 {
+    } else if version.is_ipv4() {
         // Linux limits the rate of all codes except "fragmentation needed". So the answer is made with that code, and gets its own
         // when it leaves. Its MTU is 0, unlike that of a real report.
-        let answer = traffic.version.packet(ICMP).bytes_are(Header::Transport, 0, &[UNREACHABLE]);
+        let answer = icmp_message(version, UNREACHABLE);
         let answer = answer.bytes_are(Header::Transport, 1, &[FRAGMENTATION_NEEDED]);
         let answer = answer.bytes_are(Header::Transport, ICMP_MTU, &[0, 0]);
         rules.extend([
@@ -471,8 +406,8 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
 
 /// Continues `rule` for a packet of a connection to a frontend that has got another target.
 fn translated(traffic: Traffic, rule: Rule) -> Rule {
-    let original = rule.load_tracked(traffic.version.target, 0);
-    let original = original.load_tracked(Tracked::TargetPort, traffic.version.address_length / 4);
+    let original = rule.load_tracked(traffic.version.original_target, 0);
+    let original = original.load_tracked(Tracked::TargetPort, traffic.version.next_register());
     original
         .in_set(&traffic.frontends())
         .load_tracked(Tracked::Status, 0)
@@ -482,6 +417,15 @@ fn translated(traffic: Traffic, rule: Rule) -> Rule {
 /// Continues `rule` for a packet that fits no connection that the kernel knows.
 fn unknown(rule: Rule) -> Rule {
     rule.load_tracked(Tracked::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
+}
+
+fn icmp_message(version: Version, kind: u8) -> Rule {
+    version.packet().protocol_is(version.icmp).bytes_are(Header::Transport, 0, &[kind])
+}
+
+/// The type and the length of an address with a port. nft(8) numbers a concatenation of types with six bits for each part.
+fn with_port(version: Version) -> (u32, u32) {
+    (version.address.0 << 6 | TYPE_PORT, version.address.1 + 4)
 }
 
 /// Address and port as in a packet, each padded to four bytes.

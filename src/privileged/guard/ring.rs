@@ -44,11 +44,11 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingAnswer, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_INTEGER, TYPE_INTERFACE_NAME, TYPE_IPV4,
-    TYPE_IPV6, TableName, element, encode_together, keys, list_elements, pair,
+    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_INTERFACE_NAME, TYPE_IPV4, TableName, element,
+    encode_together, keys, list_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
-use crate::netlink::{Answer, adopt_socket, octets};
+use crate::netlink::{Answer, Version, adopt_socket, octets};
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -68,8 +68,6 @@ const AFTER_TRANSLATION: i32 = -90;
 /// The families of the tables.
 pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
-/// Where the IPv4 header has its checksum.
-const IPV4_CHECKSUM: u32 = 10;
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
 const ARP_SENDER: u32 = 14;
@@ -86,73 +84,6 @@ const UNUSED_PORT: u16 = 7780;
 /// The time to live of a packet on the first node of a ring.
 pub(super) const fn first_ttl(steps: u8) -> u8 {
     LAST_TTL + steps
-}
-
-/// What differs between the packets of IPv4 and IPv6.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Version {
-    /// The value of [`Meta::Family`].
-    pub(super) number: u8,
-    pub(super) ether_type: [u8; 2],
-    /// The type and the length of an address.
-    pub(super) address: (u32, u32),
-    pub(super) source_offset: u32,
-    pub(super) target_offset: u32,
-    pub(super) protocol_offset: u32,
-    ttl_offset: u32,
-    /// The number of ICMP, and the first bytes of its message "packet too big".
-    too_big: (u8, &'static [u8]),
-}
-
-impl Version {
-    #[rustfmt::skip]
-    pub(super) const ALL: [Self; 2] = [
-        Self { number: 2, ether_type: [0x08, 0x00], address: (TYPE_IPV4, 4), source_offset: 12, target_offset: 16,
-            protocol_offset: 9, ttl_offset: 8, too_big: (1, &[3, 4]) },
-        Self { number: 10, ether_type: [0x86, 0xdd], address: (TYPE_IPV6, 16), source_offset: 8, target_offset: 24,
-            protocol_offset: 6, ttl_offset: 7, too_big: (58, &[2]) },
-    ];
-
-    pub(super) fn is_ipv4(self) -> bool {
-        self.address.0 == TYPE_IPV4
-    }
-
-    fn any_address(self) -> IpAddr {
-        if self.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
-    }
-
-    pub(super) fn has(self, address: IpAddr) -> bool {
-        address.is_ipv4() == self.is_ipv4()
-    }
-
-    /// The name of a set or a chain in a table for both versions.
-    pub(super) fn named(self, name: &str) -> String {
-        format!("{name}{}", if self.is_ipv4() { 4 } else { 6 })
-    }
-
-    /// Loads the sender's address.
-    pub(super) fn source(self, rule: Rule) -> Rule {
-        rule.load(Header::Network, self.source_offset, self.address.1, 0)
-    }
-
-    /// Loads the recipient's address.
-    pub(super) fn target(self, rule: Rule) -> Rule {
-        rule.load(Header::Network, self.target_offset, self.address.1, 0)
-    }
-
-    /// Loads the time to live.
-    pub(super) fn ttl(self, rule: Rule) -> Rule {
-        rule.load(Header::Network, self.ttl_offset, 1, 0)
-    }
-
-    pub(super) fn set_ttl(self, rule: Rule, ttl: u8) -> Rule {
-        let rule = rule.load_bytes(&[ttl]);
-        if self.is_ipv4() {
-            rule.store_with_checksum(Header::Network, self.ttl_offset, 1, IPV4_CHECKSUM)
-        } else {
-            rule.store(Header::Network, self.ttl_offset, 1)
-        }
-    }
 }
 
 /// The content of the rules.
@@ -454,7 +385,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let to = |set| version.target(Rule::new()).in_set(set);
     let has_steps_left = |rule| version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1);
     let is_back = |rule| version.ttl(rule).within(&TTL_RANGE.0, &[LAST_TTL]);
-    let has_connection = || Rule::new().only_to_transparent_connection(version.number.into(), UNUSED_PORT);
+    let has_connection = || Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
     let mut chain = |name: &str, hook: Option<(u32, i32)>, rules: Vec<(Rule, Verdict<'_>)>| {
         match hook {
             Some((hook, priority)) => batch.add_base_chain(name, "filter", &batch.hook(hook, priority)),
@@ -492,9 +423,8 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             (version.set_ttl(Rule::new(), LAST_TTL), accept),
         ],
     );
-    let too_big = (0..)
-        .zip(version.too_big.1)
-        .fold(to("passed_on").protocol_is(version.too_big.0), |rule, (offset, byte)| {
+    let too_big =
+        (0..).zip(version.too_big).fold(to("passed_on").protocol_is(version.icmp), |rule, (offset, byte)| {
             rule.bytes_are(Header::Transport, offset, &[*byte])
         });
 
@@ -543,7 +473,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     chain("closed", None, vec![(Rule::new().only_to_socket(), accept), (Rule::new(), jump("pass_on"))]);
     let from_client = version.ttl(to("passed_on")).outside(&TTL_RANGE.0, &TTL_RANGE.1);
     // Packets from other networks pass: this node may be their router.
-    let interface = version.address.1 / 4;
+    let interface = version.next_register();
     let from_its_network =
         version.target(Rule::new()).load_meta(Meta::InputInterface, interface).in_set("places");
     chain(
@@ -560,7 +490,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let copy = version.ttl(to("passed_on")).within(&TTL_RANGE.0, &TTL_RANGE.1);
     batch.add_rule("departure", &version.target(copy).renew_in("sent", lifetime));
     if !version.is_ipv4() {
-        let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.too_big.0);
+        let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.icmp);
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
         batch.add_rule("departure", &advertisement.verdict(drop));
     }
@@ -574,7 +504,7 @@ fn add_sets(
     lifetime: Duration,
 ) {
     let mut add = |name, has: fn(&MovedAddress) -> bool| {
-        let vips = addresses.iter().filter(|moved| has(moved)).map(|moved| element(&octets(moved.vip)));
+        let vips = version.elements(addresses.iter().filter(|moved| has(moved)).map(|moved| moved.vip));
         batch.add_expiring_set(name, version.address, None, vips, lifetime);
     };
     add("moved", |_| true);
@@ -589,7 +519,7 @@ fn add_sets(
         batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
     }
     for (number, addresses) in rings.values().enumerate() {
-        let vips = addresses.iter().map(|(vip, _)| element(&octets(*vip)));
+        let vips = version.elements(addresses.iter().map(|(vip, _)| *vip));
         batch.add_expiring_set(&format!("ring{number}"), version.address, None, vips, lifetime);
     }
 }
@@ -603,16 +533,11 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
         let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
         batch.add_rule("copy", &version.set_ttl(from_client, first_ttl(steps)));
 
-        // With a constant, nft(8) would show the interface's name, which it can't read before the interface exists.
-        let interfaces: Vec<_> =
-            addresses.iter().map(|(vip, interface)| pair(&octets(*vip), &interface.to_ne_bytes())).collect();
-        let (kind, length) = version.address;
-        let interfaces = batch.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &interfaces);
-        // The register behind an address.
-        let interface = length / 4;
+        let interfaces = batch.add_interface_map(version, addresses.iter().copied());
+        let interface = version.next_register();
         let counted = version.target(to_vip()).renew_in("copied", lifetime);
         let hop = counted.load_bytes(&octets(next_hop(addresses[0].0, next)));
-        let hop = hop.load(Header::Network, version.target_offset, length, interface);
+        let hop = hop.load(Header::Network, version.target_offset, version.address.1, interface);
         batch.add_rule("copy", &hop.look_up_in(interfaces, interface).copy_to_neighbour(interface));
     }
 }

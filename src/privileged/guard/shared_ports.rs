@@ -3,10 +3,9 @@
 //! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
 //! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
 
-use super::ring::Version;
 use crate::netlink::nf_tables::{Batch, Family, TableName};
-use crate::netlink::octets;
-use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::rule::{Header, Verdict};
+use crate::netlink::{Version, octets};
 use chinthe_config::{SharedPort, Transport};
 
 /// The kernel's hooks: before the search for a route, and packets from this machine.
@@ -22,10 +21,9 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     batch.add_base_chain("answers", "filter", &batch.hook(OUTPUT, PRIORITY));
     for port in ports {
         let (vip, listener) = (port.address, port.listener());
-        let version = Version::ALL[usize::from(vip.is_ipv6())];
+        let version = Version::of(vip.ip());
         let with_vip_at = |offset| {
-            let rule = Rule::new().meta_is(Meta::Family, &[version.number]);
-            let rule = rule.bytes_are(Header::Network, offset, &octets(vip.ip()));
+            let rule = version.packet().bytes_are(Header::Network, offset, &octets(vip.ip()));
             rule.protocol_is(port.transport.number())
         };
         // A node without the VIP may be a router on the way to its holder.

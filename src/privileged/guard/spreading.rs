@@ -11,13 +11,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::ring::{TTL_RANGE, Version, first_ttl};
+use super::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_INTEGER, TYPE_MAC, TableName, element,
-    list_elements, pair,
+    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, list_elements, pair,
 };
-use crate::netlink::octets;
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::{Version, octets};
 use chinthe_config::{SpreadPorts, Transport};
 use chinthe_core::Mac;
 use chinthe_core::guard::Shares;
@@ -97,14 +96,9 @@ pub(super) fn list_reached(name: &TableName) -> [Vec<u8>; 2] {
 
 fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
     for version in Version::ALL {
-        let addresses = vips.iter().flat_map(|vip| &vip.addresses).filter(|address| version.has(**address));
-        let elements = addresses.map(|address| element(&octets(*address)));
+        let elements = version.elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
         batch.add_expiring_set(&version.named("vips"), version.address, None, elements, lifetime);
     }
-}
-
-fn packet(version: Version) -> Rule {
-    Rule::new().meta_is(Meta::EtherType, &version.ether_type)
 }
 
 /// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes link-layer addresses.
@@ -135,16 +129,14 @@ fn add_spreading(
     batch.add_chain(&by_hash);
     for (number, (shares, addresses)) in groups.iter().enumerate().filter(|(_, (_, all))| !all.is_empty()) {
         let set = format!("{by_hash}_{number}");
-        batch.add_set(&set, 0, version.address, None);
-        let elements: Vec<_> = addresses.iter().map(|address| element(&octets(*address))).collect();
-        batch.change_elements(Operation::AddElements, &set, &elements);
+        batch.add_fixed_set(&set, version.address, version.elements(addresses.iter().copied()));
 
         let buckets = shares.buckets();
         // A packet of an own bucket finds no element, and stays here.
         let others = (0_u32..).zip(&buckets).filter(|(_, mac)| **mac != link.mac);
         let others: Vec<_> = others.map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0)).collect();
         let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
-        let port = version.address.1 / 4;
+        let port = version.next_register();
         let client =
             version.source(version.target(frame(version)).in_set(&set)).load(Header::Transport, 0, 2, port);
         let node = client.hash(version.address.1 + 4, buckets.len() as u32, SEED).look_up_in(nodes, 0);
@@ -155,7 +147,7 @@ fn add_spreading(
 
     batch.add_chain(&by_port);
     for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
-        let mut rule = packet(version);
+        let mut rule = version.netdev_packet();
         if !ports.first.ip().is_unspecified() {
             rule = rule.bytes_are(Header::Network, version.target_offset, &octets(ports.first.ip()));
         }
@@ -164,7 +156,7 @@ fn add_spreading(
         batch.add_rule(&by_port, &rule.verdict(Verdict::Jump(&by_hash)));
     }
 
-    let to_vip = version.target(packet(version)).in_set(&version.named("vips"));
+    let to_vip = version.target(version.netdev_packet()).in_set(&version.named("vips"));
     let mut from_client =
         version.ttl(to_vip.meta_is(Meta::PacketType, &PACKET_HOST)).outside(&TTL_RANGE.0, &TTL_RANGE.1);
     if version.is_ipv4() {
@@ -186,7 +178,7 @@ fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vi
         return;
     };
     let with_foreign_at = |offset| {
-        let rule = packet(version).bytes_are(Header::Network, offset, &foreign);
+        let rule = version.netdev_packet().bytes_are(Header::Network, offset, &foreign);
         of_transport(rule, version, Transport::Udp).target_port_is(spread_check::PORT)
     };
     let (vips, length) = (version.named("vips"), version.address.1);
@@ -207,13 +199,7 @@ fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vi
 
 /// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's link-layer address.
 fn send(batch: &mut Batch, rule: Rule, version: Version, link: &Link, addresses: &[IpAddr]) -> Rule {
-    // With a constant, nft(8) would show the interface's name, which it can't read before the interface exists.
-    let interfaces: Vec<_> =
-        addresses.iter().map(|vip| pair(&octets(*vip), &link.index.to_ne_bytes())).collect();
-    let (kind, length) = version.address;
-    let interfaces = batch.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &interfaces);
-    version
-        .target(rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6))
-        .look_up_in(interfaces, 0)
-        .send_out()
+    let interfaces = batch.add_interface_map(version, addresses.iter().map(|vip| (*vip, link.index)));
+    let from_here = rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6);
+    version.target(from_here).look_up_in(interfaces, 0).send_out()
 }

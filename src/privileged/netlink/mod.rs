@@ -8,6 +8,7 @@ mod attributes;
 pub(crate) mod drops;
 pub(crate) mod nf_tables;
 pub(crate) mod rule;
+mod version;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,6 +26,7 @@ use rustix::net::{
 };
 
 pub(crate) use self::attributes::{Attributes, attributes, message};
+pub(crate) use self::version::Version;
 pub(crate) use chinthe_wire::octets;
 
 /// The size of a socket's buffer for the kernel's answers and reports.

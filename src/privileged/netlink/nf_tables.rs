@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
 use super::rule::{Rule, Verdict};
-use super::{MAX_PACKET, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, messages, open_socket};
+use super::{
+    MAX_PACKET, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket,
+};
 
 /// The upper byte of the type of each `nf_tables` message.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -44,7 +47,7 @@ pub(crate) const NFT_SET_EVAL: u32 = 0x20;
 pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 
 /// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
-pub(crate) const TYPE_INTEGER: u32 = 4;
+const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_IPV4: u32 = 7;
 pub(crate) const TYPE_IPV6: u32 = 8;
 pub(crate) const TYPE_MAC: u32 = 9;
@@ -262,6 +265,17 @@ impl Batch {
         self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
     }
 
+    /// Adds a set whose elements stay. It replaces those of an existing one.
+    pub(crate) fn add_fixed_set(
+        &mut self,
+        name: &str,
+        key: (u32, u32),
+        elements: impl Iterator<Item = Attributes>,
+    ) {
+        self.add_set(name, 0, key, None);
+        self.change_elements(Operation::AddElements, name, &elements.collect::<Vec<_>>());
+    }
+
     /// Adds a set or a map whose elements expire. It replaces those of an existing one.
     pub(crate) fn add_expiring_set(
         &mut self,
@@ -306,6 +320,19 @@ impl Batch {
         self.add(Operation::AddSet, &set.nested(9, &size).number(10, number).bytes(13, &note));
         self.change_elements_of(Operation::AddElements, &name.number(4, number), elements);
         AnonymousMap(number)
+    }
+
+    /// Adds a map from addresses to the numbers of interfaces, for the next rule. With a constant instead, nft(8) would show the
+    /// interface's name, which it can't read before the interface exists.
+    pub(crate) fn add_interface_map(
+        &mut self,
+        version: Version,
+        interfaces: impl Iterator<Item = (IpAddr, u32)>,
+    ) -> AnonymousMap {
+        let elements: Vec<_> =
+            interfaces.map(|(address, index)| pair(&octets(address), &index.to_ne_bytes())).collect();
+        let (kind, length) = version.address;
+        self.add_anonymous_map(Key::Address(kind, length), (TYPE_INTEGER, 4), &elements)
     }
 
     /// Adds elements to a set, or removes them.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
-use super::{Attributes, octets};
+use super::{Attributes, Version, octets};
 
 /// The header that an offset counts from, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -222,7 +222,7 @@ impl Rule {
     }
 
     /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at `checksum`. `offset` has to be even.
-    pub(crate) fn store_with_checksum(self, header: Header, offset: u32, length: u32, checksum: u32) -> Self {
+    pub(super) fn store_with_checksum(self, header: Header, offset: u32, length: u32, checksum: u32) -> Self {
         let store = Attributes::new().number(2, header as u32).number(3, offset).number(4, length);
         let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, checksum);
         self.expression("payload", &store)
@@ -249,7 +249,7 @@ impl Rule {
     pub(crate) fn deliver_to(self, address: SocketAddr) -> Self {
         // The register behind the longest address.
         let port = 4;
-        let family = if address.is_ipv4() { 2 } else { 10 };
+        let family = Version::of(address.ip()).family.into();
         let listener =
             Attributes::new().number(1, family).number(2, NFT_REG32_00).number(3, NFT_REG32_00 + port);
         self.load_bytes(&octets(address.ip()))

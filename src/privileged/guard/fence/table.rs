@@ -31,7 +31,7 @@ use crate::netlink::nf_tables::{
     TableName, VERDICTS, element, verdict_for,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
-use crate::netlink::{Attributes, octets};
+use crate::netlink::{Attributes, Version, octets};
 use chinthe_core::Mac;
 use chinthe_core::timing::Timing;
 use chinthe_wire::beacon;
@@ -51,11 +51,8 @@ const NF_NETDEV_INGRESS: u32 = 0;
 const NF_NETDEV_EGRESS: u32 = 1;
 const NFT_SET_MAP: u32 = 0x8;
 
-const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
-const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 const UDP: u8 = 17;
-const ICMPV6: u8 = 58;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 /// The kind and the length (in units of eight bytes) of the option with the target's link-layer address.
 const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
@@ -98,8 +95,10 @@ impl Table {
         }
         batch.change_elements(Operation::AddElements, "vips4", &jumps(vips, IpAddr::is_ipv4, "vip"));
         batch.change_elements(Operation::AddElements, "vips6", &jumps(vips, IpAddr::is_ipv6, "vip"));
-        for rule in outgoing_rules() {
-            batch.add_rule("outgoing", &rule);
+        batch.add_rule("outgoing", &beacon().verdict(Verdict::Jump("beacons")));
+        for version in Version::ALL {
+            let source = version.source(version.netdev_packet());
+            batch.add_rule("outgoing", &source.verdict_of(&version.named("vips")));
         }
         // The offsets are those of the sender's and of the target's address: RFC 826, RFC 4861 section 4.4.
         let claims = [
@@ -110,8 +109,10 @@ impl Table {
             let map = batch.add_anonymous_map(Key::Bytes(length), VERDICTS, &jumps);
             batch.add_rule("outgoing", &address.verdict_in(map));
         }
-        for rule in incoming_rules() {
-            batch.add_rule("incoming", &rule);
+        // ARP packets may arrive: the guard has to see which other machines claim a VIP.
+        for version in Version::ALL {
+            let target = version.target(version.netdev_packet());
+            batch.add_rule("incoming", &target.verdict_of(&version.named("vips")));
         }
         for (number, interfaces) in interfaces.chunks(MAX_INTERFACES).enumerate() {
             add_hook(&mut batch, &format!("egress{number}"), NF_NETDEV_EGRESS, interfaces, "outgoing");
@@ -260,15 +261,13 @@ pub(super) fn open_vips(answer: &[Vec<u8>]) -> impl Iterator<Item = u32> {
     keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
-fn outgoing_rules() -> Vec<Rule> {
+fn beacon() -> Rule {
     let ports = [beacon::PORT.to_be_bytes(), beacon::PORT.to_be_bytes()].concat();
-    let beacon = Rule::new()
-        .meta_is(Meta::EtherType, &ETHERTYPE_IPV4)
+    Version::IPV4
+        .netdev_packet()
         .protocol_is(UDP)
-        .bytes_are(Header::Network, 16, &beacon::GROUP.octets())
+        .bytes_are(Header::Network, Version::IPV4.target_offset, &beacon::GROUP.octets())
         .bytes_are(Header::Transport, 0, &ports)
-        .verdict(Verdict::Jump("beacons"));
-    vec![beacon, load_ipv4(12).verdict_of("vips4"), load_ipv6(8).verdict_of("vips6")]
 }
 
 fn arp() -> Rule {
@@ -276,26 +275,8 @@ fn arp() -> Rule {
 }
 
 fn advertisement() -> Rule {
-    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).protocol_is(ICMPV6).bytes_are(
-        Header::Transport,
-        0,
-        &NEIGHBOUR_ADVERTISEMENT,
-    )
-}
-
-/// ARP packets may arrive: the guard has to see which other machines claim a VIP.
-fn incoming_rules() -> Vec<Rule> {
-    vec![load_ipv4(16).verdict_of("vips4"), load_ipv6(24).verdict_of("vips6")]
-}
-
-/// Loads the address at this offset of an IPv4 header.
-fn load_ipv4(offset: u32) -> Rule {
-    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV4).load(Header::Network, offset, 4, 0)
-}
-
-/// Loads the address at this offset of an IPv6 header.
-fn load_ipv6(offset: u32) -> Rule {
-    Rule::new().meta_is(Meta::EtherType, &ETHERTYPE_IPV6).load(Header::Network, offset, 16, 0)
+    let icmp = Version::IPV6.netdev_packet().protocol_is(Version::IPV6.icmp);
+    icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
 
 /// Lets a beacon that leaves through this interface keep the VIP open, if the set has the element `open`. A closed VIP stays closed.

@@ -13,9 +13,8 @@ use crate::guard::address::tunnel::{self, tunnel_mac};
 use crate::guard::address::{Batch, Kernel};
 use crate::guard::clock::now;
 use crate::guard::protocol::GuardConfig;
-use crate::guard::ring::Version;
-use crate::netlink::nf_tables::{self, Family, Operation, TableName, element};
-use crate::netlink::octets;
+use crate::netlink::Version;
+use crate::netlink::nf_tables::{self, Family, TableName};
 use crate::netlink::rule::{Meta, Rule, Verdict, interface_name};
 use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Time;
@@ -154,21 +153,15 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
     let to_port = |rule: Rule, port: u16| rule.protocol_is(Transport::Udp.number()).target_port_is(port);
     for version in Version::ALL {
         let (peer_set, vip_set) = (version.named("peers"), version.named("vips"));
-        for (set, addresses) in [(&peer_set, peers), (&vip_set, vips)] {
-            let addresses = addresses.iter().filter(|address| version.has(**address));
-            let elements: Vec<_> = addresses.map(|address| element(&octets(*address))).collect();
-            batch.add_set(set, 0, version.address, None);
-            batch.change_elements(Operation::AddElements, set, &elements);
-        }
-        let packet = || Rule::new().meta_is(Meta::Family, &[version.number]);
-        let stranger = version.source(to_port(packet(), chinthe_wire::tunnel::PORT)).not_in_set(&peer_set);
+        batch.add_fixed_set(&peer_set, version.address, version.elements(peers.iter().copied()));
+        batch.add_fixed_set(&vip_set, version.address, version.elements(vips.iter().copied()));
+        let stranger =
+            version.source(to_port(version.packet(), chinthe_wire::tunnel::PORT)).not_in_set(&peer_set);
         batch.add_rule("input", &stranger.verdict(Verdict::Drop));
 
         let size = SEGMENT_SIZE - 20 * (u16::from(!version.is_ipv4()) + u16::from(node.is_ipv6()));
-        batch.add_rule(
-            "output",
-            &version.source(packet()).in_set(&vip_set).only_syn().limit_segment_size(size),
-        );
+        let from_vip = version.source(version.packet()).in_set(&vip_set);
+        batch.add_rule("output", &from_vip.only_syn().limit_segment_size(size));
     }
     // The fence needs beacons on the tunnel, but their sender's address is not that of a node.
     let beacon = to_port(Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL)), beacon::PORT);

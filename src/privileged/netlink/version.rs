@@ -1,0 +1,116 @@
+//! The differences between IPv4 and IPv6 in firewall rules.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, element};
+use super::rule::{Header, Meta, Rule, Tracked};
+use super::{Attributes, octets};
+
+/// Where the IPv4 header has its checksum.
+const IPV4_CHECKSUM: u32 = 10;
+
+/// What differs between the packets of IPv4 and IPv6.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Version {
+    /// The value of [`Meta::Family`].
+    pub(crate) family: u8,
+    pub(crate) ether_type: [u8; 2],
+    /// The type and the length of an address.
+    pub(crate) address: (u32, u32),
+    pub(crate) source_offset: u32,
+    pub(crate) target_offset: u32,
+    pub(crate) protocol_offset: u32,
+    ttl_offset: u32,
+    /// The address that the client connected to.
+    pub(crate) original_target: Tracked,
+    /// The protocol number of ICMP.
+    pub(crate) icmp: u8,
+    /// The first bytes of the ICMP message "packet too big".
+    pub(crate) too_big: &'static [u8],
+    /// The type of the ICMP message with which a router names a better way.
+    pub(crate) redirect: u8,
+}
+
+impl Version {
+    #[rustfmt::skip]
+    pub(crate) const IPV4: Self = Self {
+        family: 2, ether_type: [0x08, 0x00], address: (TYPE_IPV4, 4),
+        source_offset: 12, target_offset: 16, protocol_offset: 9, ttl_offset: 8,
+        original_target: Tracked::Target4, icmp: 1, too_big: &[3, 4], redirect: 5,
+    };
+    #[rustfmt::skip]
+    pub(crate) const IPV6: Self = Self {
+        family: 10, ether_type: [0x86, 0xdd], address: (TYPE_IPV6, 16),
+        source_offset: 8, target_offset: 24, protocol_offset: 6, ttl_offset: 7,
+        original_target: Tracked::Target6, icmp: 58, too_big: &[2], redirect: 137,
+    };
+    pub(crate) const ALL: [Self; 2] = [Self::IPV4, Self::IPV6];
+
+    pub(crate) fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::IPV4 } else { Self::IPV6 }
+    }
+
+    pub(crate) fn is_ipv4(self) -> bool {
+        self.address.0 == TYPE_IPV4
+    }
+
+    pub(crate) fn any_address(self) -> IpAddr {
+        if self.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+    }
+
+    pub(crate) fn has(self, address: IpAddr) -> bool {
+        address.is_ipv4() == self.is_ipv4()
+    }
+
+    /// The name of a set or a chain in a table for both versions.
+    pub(crate) fn named(self, name: &str) -> String {
+        format!("{name}{}", if self.is_ipv4() { 4 } else { 6 })
+    }
+
+    /// The addresses of this version as elements of a set.
+    pub(crate) fn elements(
+        self,
+        addresses: impl Iterator<Item = IpAddr>,
+    ) -> impl Iterator<Item = Attributes> {
+        addresses.filter(move |address| self.has(*address)).map(|address| element(&octets(address)))
+    }
+
+    /// The register behind a loaded address.
+    pub(crate) fn next_register(self) -> u32 {
+        self.address.1 / 4
+    }
+
+    /// A packet of this version, in a table of the family `inet`.
+    pub(crate) fn packet(self) -> Rule {
+        Rule::new().meta_is(Meta::Family, &[self.family])
+    }
+
+    /// A packet of this version, in a table of the family `netdev`.
+    pub(crate) fn netdev_packet(self) -> Rule {
+        Rule::new().meta_is(Meta::EtherType, &self.ether_type)
+    }
+
+    /// Loads the sender's address.
+    pub(crate) fn source(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.source_offset, self.address.1, 0)
+    }
+
+    /// Loads the recipient's address.
+    pub(crate) fn target(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.target_offset, self.address.1, 0)
+    }
+
+    /// Loads the time to live.
+    pub(crate) fn ttl(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.ttl_offset, 1, 0)
+    }
+
+    pub(crate) fn set_ttl(self, rule: Rule, ttl: u8) -> Rule {
+        let rule = rule.load_bytes(&[ttl]);
+        if self.is_ipv4() {
+            rule.store_with_checksum(Header::Network, self.ttl_offset, 1, IPV4_CHECKSUM)
+        } else {
+            rule.store(Header::Network, self.ttl_offset, 1)
+        }
+    }
+}
