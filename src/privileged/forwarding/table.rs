@@ -26,7 +26,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_PORT, TableName, element, pair,
+    ARRIVAL, Batch, DEPARTURE, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation,
+    TYPE_PORT, TableName, element, pair,
 };
 use crate::netlink::rule::{
     FIRST_SOURCE_PORT, Header, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Translate, Verdict,
@@ -101,15 +102,6 @@ const HIGHER_HOP_LIMITS: u8 = 0x20;
 const FLOWTABLE: &str = "busy";
 /// One packet of so many adds its connection to the flowtable. For a short connection that would cost more than it saves.
 const PACKETS_PER_OFFLOAD: u32 = 101;
-
-/// The kernel's hooks in the way of a packet. This one is before the search for a route.
-const ARRIVAL: u32 = 0;
-/// Packets to this machine.
-const INPUT: u32 = 1;
-const FORWARD: u32 = 2;
-/// Packets from this machine.
-const OUTPUT: u32 = 3;
-const DEPARTURE: u32 = 4;
 
 /// Packets of one IP version and one transport.
 #[derive(Clone, Copy)]

@@ -44,8 +44,8 @@ use rustix::net::netlink::NETFILTER;
 use super::address::LOOPBACK;
 use super::requests::{PendingAnswer, Requests};
 use crate::netlink::nf_tables::{
-    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_INTERFACE_NAME, TYPE_IPV4, TableName, element,
-    encode_together, keys, list_elements, pair,
+    ARRIVAL, Batch, DEPARTURE, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_INTERFACE_NAME, TYPE_IPV4,
+    TableName, element, encode_together, keys, list_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Version, adopt_socket, octets};
@@ -53,11 +53,10 @@ use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
 
-/// The kernel's hooks: before the search for a route, and ARP from this machine.
-const ARRIVAL: u32 = 0;
+/// The kernel's hook for ARP from this machine.
 const ARP_OUTPUT: u32 = 1;
-/// The last hook of an IP packet, and a priority after those of firewalls.
-const DEPARTURE: (u32, i32) = (4, 1000);
+/// After the chains of firewalls.
+const AFTER_FIREWALL: i32 = 1000;
 /// Before connection tracking, which would follow connections that are not this node's.
 const BEFORE_TRACKING: i32 = -310;
 /// After the forwarder's rules have marked unknown packets, and before they choose a backend.
@@ -486,7 +485,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         ],
     );
 
-    batch.add_base_chain("departure", "filter", &batch.hook(DEPARTURE.0, DEPARTURE.1));
+    batch.add_base_chain("departure", "filter", &batch.hook(DEPARTURE, AFTER_FIREWALL));
     let copy = version.ttl(to("passed_on")).within(&TTL_RANGE.0, &TTL_RANGE.1);
     batch.add_rule("departure", &version.target(copy).renew_in("sent", lifetime));
     if !version.is_ipv4() {

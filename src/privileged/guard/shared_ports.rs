@@ -3,14 +3,11 @@
 //! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
 //! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
 
-use crate::netlink::nf_tables::{Batch, Family, TableName};
+use crate::netlink::nf_tables::{ARRIVAL, Batch, Family, OUTPUT, TableName};
 use crate::netlink::rule::{Header, Verdict};
 use crate::netlink::{Version, octets};
 use chinthe_config::{SharedPort, Transport};
 
-/// The kernel's hooks: before the search for a route, and packets from this machine.
-const ARRIVAL: u32 = 0;
-const OUTPUT: u32 = 3;
 /// Before the rules of the ring, which look for the proxy's listener, and before connection tracking.
 const PRIORITY: i32 = -320;
 

@@ -4,13 +4,10 @@ use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::nf_tables::{list_chains, list_rules};
+use super::nf_tables::{ARRIVAL, FORWARD, OUTPUT, list_chains, list_rules};
+use super::rule::NF_DROP;
 use super::{attributes, open_socket, request_first};
 
-/// The numbers of the hooks, from the arrival of a packet to its output.
-const HOOKS: std::ops::RangeInclusive<u32> = 0..=3;
-const NF_INET_FORWARD: u32 = 2;
-const NF_DROP: u32 = 0;
 /// The families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
 /// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for long.
@@ -30,8 +27,7 @@ struct Chain {
 
 /// The chains that drop all forwarded packets that no rule accepts, as table and chain. Docker has such a chain.
 pub fn dropping_forwarded() -> io::Result<Vec<String>> {
-    let chains =
-        chains()?.into_iter().filter(|chain| chain.hook == NF_INET_FORWARD && chain.drops_by_default);
+    let chains = chains()?.into_iter().filter(|chain| chain.hook == FORWARD && chain.drops_by_default);
     Ok(chains.map(|chain| chain.text()).collect())
 }
 
@@ -52,7 +48,8 @@ impl Chain {
     fn read(message: &[u8]) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
         let hook = number(attributes(chain, 4).next()?, 1)?;
-        let is_filter = FAMILIES.contains(&family) && HOOKS.contains(&hook) && text(chain, 7)? == "filter";
+        let is_filter =
+            FAMILIES.contains(&family) && (ARRIVAL..=OUTPUT).contains(&hook) && text(chain, 7)? == "filter";
         let drops_by_default = number(chain, 5)? == NF_DROP;
         Some(Self { family, table: text(chain, 1)?, name: text(chain, 3)?, hook, drops_by_default })
             .filter(|_| is_filter)

@@ -38,7 +38,7 @@ const NFT_TABLE_F_OWNER: u32 = 0x2;
 /// The set is a part of one rule, and never changes.
 const NFT_SET_ANONYMOUS_CONSTANT: u32 = 0x3;
 /// The elements of the set have a value.
-const NFT_SET_MAP: u32 = 0x8;
+pub(crate) const NFT_SET_MAP: u32 = 0x8;
 /// The elements of the set expire.
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
 /// Rules add elements to the set.
@@ -59,6 +59,16 @@ const HOST_ORDER: u32 = 1;
 const NETWORK_ORDER: u32 = 2;
 /// The type and the length of a map's values that are verdicts.
 pub(crate) const VERDICTS: (u32, u32) = (0xffff_ff00, 16);
+
+/// The kernel's hooks in the way of an IP packet. This one is before the search for a route.
+pub(crate) const ARRIVAL: u32 = 0;
+/// Packets to this machine.
+pub(crate) const INPUT: u32 = 1;
+pub(crate) const FORWARD: u32 = 2;
+/// Packets from this machine.
+pub(crate) const OUTPUT: u32 = 3;
+/// The last hook.
+pub(crate) const DEPARTURE: u32 = 4;
 
 /// The number of elements per change. The attribute with all of them can have 64 KiB.
 const MAX_ELEMENTS: usize = 500;

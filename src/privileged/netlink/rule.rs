@@ -115,7 +115,7 @@ impl Verdict<'_> {
 /// The first register. Each holds four bytes; longer values use the following ones as well.
 const NFT_REG32_00: u32 = 8;
 const NFT_REG_VERDICT: u32 = 0;
-const NF_DROP: u32 = 0;
+pub(super) const NF_DROP: u32 = 0;
 const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: i32 = -3;
 const NFT_CMP_EQ: u32 = 0;

@@ -27,8 +27,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_IPV4, TYPE_IPV6, TYPE_MARK,
-    TableName, VERDICTS, element, verdict_for,
+    self, Batch, Family, Key, NFT_SET_EVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, Operation, TYPE_IPV4, TYPE_IPV6,
+    TYPE_MARK, TableName, VERDICTS, element, verdict_for,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
 use crate::netlink::{Attributes, Version, octets};
@@ -49,7 +49,6 @@ const EXTENSION: u32 = 1 << 31;
 
 const NF_NETDEV_INGRESS: u32 = 0;
 const NF_NETDEV_EGRESS: u32 = 1;
-const NFT_SET_MAP: u32 = 0x8;
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const UDP: u8 = 17;

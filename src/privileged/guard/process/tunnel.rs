@@ -14,7 +14,7 @@ use crate::guard::address::{Batch, Kernel};
 use crate::guard::clock::now;
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::Version;
-use crate::netlink::nf_tables::{self, Family, TableName};
+use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, TableName};
 use crate::netlink::rule::{Meta, Rule, Verdict, interface_name};
 use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Time;
@@ -23,9 +23,7 @@ use chinthe_wire::beacon;
 
 /// The pause after the kernel has refused a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The kernel's hooks: packets for this machine, and from it. The priority is before those of firewalls.
-const INPUT: u32 = 1;
-const OUTPUT: u32 = 3;
+/// The priority of the chains: before those of firewalls.
 const PRIORITY: i32 = -320;
 /// What a packet of 1500 bytes has left for TCP's data in the tunnel, if both IP headers are IPv4. Each IPv6 header takes 20 more.
 const SEGMENT_SIZE: u16 = 1410;
