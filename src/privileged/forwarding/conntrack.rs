@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::netlink::{
     Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes, message,
+    number,
 };
 use chinthe_config::Transport;
 use chinthe_wire::to_ipv6;
@@ -125,11 +126,7 @@ impl KernelEntry {
         let entry = body.get(4..)?;
         let (transport, client, frontend) = read_tuple(entry, CTA_TUPLE_ORIG)?;
         let (_, target, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
-        let number = |kind| {
-            let value = attributes(entry, kind).next()?.first_chunk()?;
-            Some(u32::from_be_bytes(*value))
-        };
-        let (status, mark) = (number(CTA_STATUS).unwrap_or(0), number(CTA_MARK).unwrap_or(0));
+        let (status, mark) = (number(entry, CTA_STATUS).unwrap_or(0), number(entry, CTA_MARK).unwrap_or(0));
         let state = if transport == Transport::Udp {
             EntryState::Open
         } else if mark & ENDED == ENDED {
@@ -147,7 +144,7 @@ impl KernelEntry {
             is_answered: status & IPS_SEEN_REPLY != 0,
             is_guessed: mark & GUESSED != 0,
             is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
-            time_left: number(CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),
+            time_left: number(entry, CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),
         })
     }
 

@@ -73,6 +73,11 @@ pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]>
     all.filter_map(move |(found, payload)| (found == kind).then_some(payload))
 }
 
+/// The first attribute of one kind, as a number.
+pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
+    Some(u32::from_be_bytes(*attributes(bytes, kind).next()?.first_chunk()?))
+}
+
 /// One request of the firewall with its two headers. The kernel fills in the port.
 pub(crate) fn message(
     kind: u16,

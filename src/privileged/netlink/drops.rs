@@ -6,7 +6,7 @@ use rustix::net::netlink::NETFILTER;
 
 use super::nf_tables::{ARRIVAL, FORWARD, OUTPUT, list_chains, list_rules};
 use super::rule::NF_DROP;
-use super::{attributes, open_socket, request_first};
+use super::{attributes, number, open_socket, request_first};
 
 /// The families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
@@ -77,10 +77,6 @@ fn drops(expression: &[u8]) -> Option<bool> {
         "immediate" => number(attributes(attributes(data, 2).next()?, 2).next()?, 1)? == NF_DROP,
         _ => false,
     })
-}
-
-fn number(bytes: &[u8], kind: u16) -> Option<u32> {
-    Some(u32::from_be_bytes(*attributes(bytes, kind).next()?.first_chunk()?))
 }
 
 fn text(bytes: &[u8], kind: u16) -> Option<String> {

@@ -25,7 +25,7 @@ use rustix::net::{
     socket_with,
 };
 
-pub(crate) use self::attributes::{Attributes, attributes, message};
+pub(crate) use self::attributes::{Attributes, attributes, message, number};
 pub(crate) use self::version::Version;
 pub(crate) use chinthe_wire::octets;
 
@@ -132,15 +132,10 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     // The other process may lack the privilege for this.
     let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
     // A killed process may have left an answer unread.
-    discard_packets(&socket)?;
-    Ok(socket)
-}
-
-pub(crate) fn discard_packets(socket: &OwnedFd) -> io::Result<()> {
     loop {
-        match recv(socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC) {
+        match recv(&socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC) {
             Ok(_) | Err(Errno::INTR | Errno::NOBUFS) => {}
-            Err(Errno::AGAIN) => return Ok(()),
+            Err(Errno::AGAIN) => return Ok(socket),
             Err(error) => return Err(error.into()),
         }
     }
