@@ -77,10 +77,10 @@ impl PendingAnswer {
         self.0.await.unwrap_or_else(|_| Err(not_sent()))
     }
 
-    /// The answer, if the kernel has finished.
-    pub(super) fn take(&mut self) -> Option<io::Result<Answer>> {
+    /// The messages that the request asked for, or the first error. `None` until the kernel has finished.
+    pub(super) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
         match self.0.try_recv() {
-            Ok(answer) => Some(answer),
+            Ok(answer) => Some(answer.and_then(Answer::accepted)),
             Err(oneshot::error::TryRecvError::Empty) => None,
             Err(oneshot::error::TryRecvError::Closed) => Some(Err(not_sent())),
         }

@@ -287,9 +287,8 @@ impl MoveRules {
     /// Whether the kernel has refused a renewal since the last call.
     pub(super) fn has_refused_renewal(&mut self) -> bool {
         let mut is_refused = false;
-        self.renewals.retain_mut(|renewal| {
-            renewal.take().map(|answer| is_refused |= answer.and_then(Answer::accepted).is_err()).is_none()
-        });
+        self.renewals
+            .retain_mut(|renewal| renewal.take().map(|answer| is_refused |= answer.is_err()).is_none());
         is_refused
     }
 
@@ -297,8 +296,8 @@ impl MoveRules {
     /// so before, but they leave again, or no VIP has a next node any more. `None`: nothing new.
     pub(super) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
-        let has_elements = |answer: io::Result<Answer>| {
-            Some(answer.and_then(Answer::accepted).ok()?.iter().any(|part| keys(part).next().is_some()))
+        let has_elements = |answer: io::Result<Vec<Vec<u8>>>| {
+            Some(answer.ok()?.iter().any(|part| keys(part).next().is_some()))
         };
         self.listings.retain_mut(|(family, [copied, sent])| {
             let misses = &mut self.misses[usize::from(*family == Family::Ipv6)];

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::Answer;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
 use chinthe_core::guard::count_recent;
@@ -169,7 +168,7 @@ impl Fence {
         let Some(answer) = answer.take() else { return Vec::new() };
         let vips = std::mem::take(vips);
         self.check = None;
-        match answer.and_then(Answer::accepted) {
+        match answer {
             Ok(open) => {
                 let open: BTreeSet<u32> = table::open_vips(&open).collect();
                 vips.into_iter().map(|vip| (vip, open.contains(&(vip as u32)))).collect()
@@ -202,7 +201,7 @@ impl Fence {
     pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
         if let Some(answer) = self.restoration.as_mut().and_then(PendingAnswer::take) {
             self.restoration = None;
-            if answer.and_then(Answer::accepted).is_err() {
+            if answer.is_err() {
                 self.install_at = Some(now);
             }
         }

@@ -10,7 +10,7 @@ use crate::guard::clock::now;
 use crate::guard::requests::PendingAnswer;
 use crate::guard::spreading::{self, Link, SpreadVip};
 use crate::netlink::nf_tables::keys;
-use crate::netlink::{Answer, octets};
+use crate::netlink::octets;
 use chinthe_config::SpreadPorts;
 use chinthe_core::guard::{Part, Report, Shares, VipReport};
 use chinthe_core::timing::LEASE_RENEWAL;
@@ -135,8 +135,7 @@ impl Spreading {
                 };
                 let answers =
                     [listings[0].as_mut().and_then(PendingAnswer::take), last].into_iter().flatten();
-                let parts: Vec<_> =
-                    answers.flat_map(|answer| answer.and_then(Answer::accepted)).flatten().collect();
+                let parts: Vec<_> = answers.filter_map(Result::ok).flatten().collect();
                 let reached: BTreeSet<&[u8]> = parts.iter().flat_map(|part| keys(part)).collect();
                 for (vip, address) in checked {
                     let check = checks.get_mut(&vip.config.id);

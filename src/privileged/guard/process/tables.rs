@@ -7,7 +7,6 @@ use rustix::net::netlink::NETFILTER;
 
 use super::reporter::Reporter;
 use crate::guard::requests::{PendingAnswer, Requests};
-use crate::netlink::Answer;
 use crate::netlink::nf_tables::{Batch, Changes, Family, TableName};
 use chinthe_core::guard::{Part, Report};
 
@@ -68,7 +67,7 @@ impl Tables {
             let Some(table) = self.by_part.get_mut(part) else { continue };
             if let Some(answer) = table.installation.as_mut().and_then(PendingAnswer::take) {
                 table.installation = None;
-                self.report(*part, answer.and_then(Answer::accepted).err().as_ref());
+                self.report(*part, answer.err().as_ref());
             }
         }
         let Some((requests, changes)) = self.kernel.as_ref().ok().filter(|_| rules_changed) else { return };
