@@ -118,18 +118,8 @@ impl Batch {
 
     /// Makes the machine `mac` reachable as `hop`, or renews that. The kernel removes the route with the address `vip`.
     pub(in crate::guard) fn add_next_hop(&mut self, interface: u32, vip: IpAddr, hop: IpAddr, mac: Mac) {
-        let mut message = NeighbourMessage::default();
-        message.header.family = family(hop);
-        message.header.ifindex = interface;
+        let mut message = neighbour_message(interface, hop, mac);
         message.header.state = NeighbourState::Reachable;
-        let destination = match hop {
-            IpAddr::V4(hop) => NeighbourAddress::Inet(hop),
-            IpAddr::V6(hop) => NeighbourAddress::Inet6(hop),
-        };
-        message.attributes = vec![
-            NeighbourAttribute::Destination(destination),
-            NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
-        ];
         // An interface that is gone, down or without IPv6 needs no next hop.
         let harmless = &[libc::EEXIST, libc::EINVAL, libc::ENODEV, libc::ENETDOWN, libc::EAFNOSUPPORT];
         self.push(hop, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE | NLM_F_REPLACE, harmless);
@@ -302,6 +292,21 @@ pub(super) fn address_message(interface: u32, address: IpAddr, prefix: u8) -> Ad
     message.header.prefix_len = prefix;
     message.header.index = interface;
     message.attributes = vec![AddressAttribute::Local(address), AddressAttribute::Address(address)];
+    message
+}
+
+pub(super) fn neighbour_message(interface: u32, address: IpAddr, mac: Mac) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = family(address);
+    message.header.ifindex = interface;
+    let destination = match address {
+        IpAddr::V4(address) => NeighbourAddress::Inet(address),
+        IpAddr::V6(address) => NeighbourAddress::Inet6(address),
+    };
+    message.attributes = vec![
+        NeighbourAttribute::Destination(destination),
+        NeighbourAttribute::LinkLayerAddress(mac.0.into()),
+    ];
     message
 }
 

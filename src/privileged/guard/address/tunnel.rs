@@ -11,13 +11,11 @@ use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
     LinkMessage,
 };
-use rtnetlink::packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
-};
+use rtnetlink::packet_route::neighbour::{NeighbourFlags, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::batch::{address_message, host_prefix, route_message};
+use super::batch::{address_message, host_prefix, neighbour_message, route_message};
 use super::{ANY_ROUTE, Batch};
 use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
@@ -98,17 +96,9 @@ pub(in crate::guard) fn remove_peer(batch: &mut Batch, interface: u32, peer: IpA
 }
 
 fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
-    let mut message = NeighbourMessage::default();
-    (message.header.family, message.header.ifindex) = (AddressFamily::Bridge, interface);
+    let mut message = neighbour_message(interface, peer, mac);
+    message.header.family = AddressFamily::Bridge;
     (message.header.state, message.header.flags) = (NeighbourState::Permanent, NeighbourFlags::Own);
-    let destination = match peer {
-        IpAddr::V4(peer) => NeighbourAddress::Inet(peer),
-        IpAddr::V6(peer) => NeighbourAddress::Inet6(peer),
-    };
-    message.attributes = vec![
-        NeighbourAttribute::Destination(destination),
-        NeighbourAttribute::LinkLayerAddress(mac.0.into()),
-    ];
     message
 }
 
