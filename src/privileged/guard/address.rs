@@ -159,17 +159,16 @@ impl Kernel {
 
     /// The interface with this name.
     pub(super) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
-        match self.handle.link().get().match_name(name).execute().try_next().await {
-            Ok(message) => Ok(message.map(|message| link(&message))),
-            Err(error) if has_code(&error, &[libc::ENODEV]) => Ok(None),
-            Err(error) => Err(io_error(&error)),
+        match self.handle.link().get().match_name(name).execute().try_next().await.map_err(io_error) {
+            Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
+            found => Ok(found?.as_ref().map(link)),
         }
     }
 
     /// All interfaces.
     pub(super) async fn links(&self) -> io::Result<Vec<Link>> {
         let messages = self.handle.link().get().execute().map_ok(|message| link(&message));
-        messages.try_collect().await.map_err(|error| io_error(&error))
+        messages.try_collect().await.map_err(io_error)
     }
 
     /// All addresses of an interface that can be used: not those that are still checked for duplicates, or are one.
@@ -240,20 +239,17 @@ impl Kernel {
     ///
     /// Otherwise the kernel would ask for such a neighbour only once a second, and keep all packets for it until then.
     pub(super) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
-        let mut neighbours = Box::pin(self.handle.neighbours().get().execute());
-        let mut unresolved = Vec::new();
-        while let Some(neighbour) = neighbours.try_next().await.map_err(|error| io_error(&error))? {
-            let is_unresolved =
-                matches!(neighbour.header.state, NeighbourState::Incomplete | NeighbourState::Failed);
-            if neighbour.header.ifindex == interface && is_unresolved {
-                unresolved.push(neighbour);
-            }
-        }
-        for neighbour in unresolved {
-            match self.handle.neighbours().del(neighbour).execute().await {
+        let all: Vec<NeighbourMessage> =
+            self.handle.neighbours().get().execute().try_collect().await.map_err(io_error)?;
+        let is_unresolved = |neighbour: &NeighbourMessage| {
+            neighbour.header.ifindex == interface
+                && matches!(neighbour.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
+        };
+        for neighbour in all.into_iter().filter(is_unresolved) {
+            match self.handle.neighbours().del(neighbour).execute().await.map_err(io_error) {
                 // The kernel has removed it meanwhile.
-                Err(error) if has_code(&error, &[libc::ENOENT]) => {}
-                result => result.map_err(|error| io_error(&error))?,
+                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
+                result => result?,
             }
         }
         Ok(())
@@ -263,7 +259,7 @@ impl Kernel {
 async fn addresses(request: rtnetlink::AddressGetRequest) -> io::Result<Vec<InterfaceAddress>> {
     let messages =
         request.execute().try_filter_map(|message| std::future::ready(Ok(InterfaceAddress::new(message))));
-    messages.try_collect().await.map_err(|error| io_error(&error))
+    messages.try_collect().await.map_err(io_error)
 }
 
 /// Runs the thread that sends requests.
@@ -388,11 +384,7 @@ fn is_port(message: &LinkMessage) -> bool {
     has_controller && !is_in_vrf
 }
 
-fn has_code(error: &rtnetlink::Error, codes: &[i32]) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(message) if codes.contains(&-message.raw_code()))
-}
-
-fn io_error(error: &rtnetlink::Error) -> io::Error {
+fn io_error(error: rtnetlink::Error) -> io::Error {
     match error {
         rtnetlink::Error::NetlinkError(message) => io::Error::from_raw_os_error(-message.raw_code()),
         other => io::Error::other(other.to_string()),
