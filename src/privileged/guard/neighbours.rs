@@ -81,7 +81,7 @@ impl Neighbours {
     /// Announces to all machines that this interface has an address.
     pub(super) fn announce(&self, address: IpAddr) -> io::Result<()> {
         match address {
-            IpAddr::V4(address) => self.arp.get_ref().send(&arp::announcement(address, self.mac), BROADCAST),
+            IpAddr::V4(address) => self.send_arp(&arp::announcement(address, self.mac), None),
             IpAddr::V6(address) => self.send_ndp(&ndp::announcement(address, self.mac), ndp::ALL_NODES_MAC),
         }
     }
@@ -89,10 +89,7 @@ impl Neighbours {
     /// Asks the machine with this address, or only `mac`, for a sign of life.
     pub(super) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
-            IpAddr::V4(address) => {
-                let packet = arp::request(address, self.own_ipv4, self.mac);
-                self.arp.get_ref().send(&packet, mac.unwrap_or(BROADCAST))
-            }
+            IpAddr::V4(address) => self.send_arp(&arp::request(address, self.own_ipv4, self.mac), mac),
             IpAddr::V6(address) => {
                 let packet = ndp::solicitation(address, self.own_ipv6, self.mac);
                 self.send_ndp(&packet, mac.unwrap_or(ndp::solicited_node_mac(address)))
@@ -104,7 +101,7 @@ impl Neighbours {
     pub(super) fn ask_from(&self, vip: IpAddr, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match (vip, address, mac) {
             (IpAddr::V4(vip), IpAddr::V4(address), _) => {
-                self.arp.get_ref().send(&arp::request(address, vip, self.mac), mac.unwrap_or(BROADCAST))
+                self.send_arp(&arp::request(address, vip, self.mac), mac)
             }
             (IpAddr::V6(vip), IpAddr::V6(address), Some(mac)) => {
                 self.send_ndp(&ndp::unicast_solicitation(address, vip, self.mac), mac)
@@ -119,9 +116,7 @@ impl Neighbours {
     /// Checks whether a machine has an address that this one is about to use: any machine, or only `mac`.
     pub(super) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
-            IpAddr::V4(address) => {
-                self.arp.get_ref().send(&arp::probe(address, self.mac), mac.unwrap_or(BROADCAST))
-            }
+            IpAddr::V4(address) => self.send_arp(&arp::probe(address, self.mac), mac),
             IpAddr::V6(address) => {
                 self.send_ndp(&ndp::probe(address), mac.unwrap_or(ndp::solicited_node_mac(address)))
             }
@@ -131,18 +126,14 @@ impl Neighbours {
     /// Sends the datagram of the [`spread_check`] to the holder of a VIP.
     pub(super) fn send_spread_check(&self, vip: IpAddr, holder: Mac) -> io::Result<()> {
         let ethertype = if vip.is_ipv4() { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };
-        self.arp.get_ref().send_as(ethertype, &spread_check::packet(vip), holder)
+        self.arp.get_ref().send(ethertype, &spread_check::packet(vip), holder)
     }
 
     /// Reads which machines have or probe which addresses, and whether more packets may wait.
     pub(super) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
         let (mut packets, mut more) = (BTreeSet::new(), false);
         for socket in std::iter::once(&self.arp).chain(&self.ndp) {
-            let mut reads = 0;
-            while reads < MAX_READS && socket.get_ref().read_packet(&mut packets) {
-                reads += 1;
-            }
-            more |= reads == MAX_READS;
+            more |= socket.get_ref().read_packets(&mut packets);
         }
         packets.retain(|(_, mac)| *mac != self.mac);
         (packets, more)
@@ -151,10 +142,7 @@ impl Neighbours {
     /// Reads from which machines ARP packets have arrived, with the addresses that they claim.
     pub(super) fn read_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
         let mut packets = BTreeSet::new();
-        let mut reads = 0;
-        while reads < MAX_READS && self.all_arp.read_packet(&mut packets) {
-            reads += 1;
-        }
+        self.all_arp.read_packets(&mut packets);
         let others = packets.into_iter().filter(|(_, mac)| *mac != self.mac);
         let claims = others.filter_map(|(shown, mac)| match shown {
             AddressUse::Claimed(address) => Some((address, mac)),
@@ -176,9 +164,14 @@ impl Neighbours {
         Poll::Pending
     }
 
+    /// Without `to`, the packet is a broadcast.
+    fn send_arp(&self, packet: &[u8], to: Option<Mac>) -> io::Result<()> {
+        self.arp.get_ref().send(ETHERTYPE_ARP, packet, to.unwrap_or(BROADCAST))
+    }
+
     fn send_ndp(&self, packet: &[u8], to: Mac) -> io::Result<()> {
         match &self.ndp {
-            Some(socket) => socket.get_ref().send(packet, to),
+            Some(socket) => socket.get_ref().send(ETHERTYPE_IPV6, packet, to),
             None => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -204,11 +197,7 @@ impl PacketSocket {
         Ok(Self { socket, interface, ethertype })
     }
 
-    fn send(&self, packet: &[u8], to: Mac) -> io::Result<()> {
-        self.send_as(self.ethertype, packet, to)
-    }
-
-    fn send_as(&self, ethertype: u16, packet: &[u8], to: Mac) -> io::Result<()> {
+    fn send(&self, ethertype: u16, packet: &[u8], to: Mac) -> io::Result<()> {
         let to = link_address(self.interface, ethertype, to)?;
         let sent = match self.socket.send_to(packet, &to) {
             // The first call after the link was down only reports that.
@@ -216,6 +205,11 @@ impl PacketSocket {
             other => other,
         };
         sent.map(drop)
+    }
+
+    /// Reads up to [`MAX_READS`] packets, and adds what they show. True if more may wait.
+    fn read_packets(&self, packets: &mut BTreeSet<(AddressUse, Mac)>) -> bool {
+        (0..MAX_READS).all(|_| self.read_packet(packets))
     }
 
     /// Reads one packet, and adds what it shows. False if there is no packet.
