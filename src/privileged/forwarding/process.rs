@@ -13,7 +13,7 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_s
 use rustix::net::{RecvFlags, recv};
 use rustix::thread::CapabilitySet;
 
-use crate::launcher::channel::{Channel, Received, decode, encode};
+use crate::launcher::channel::{Channel, Received, decode, encode, poll_for};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
@@ -77,14 +77,6 @@ fn replacements(connections: &[Connection], keys: &[fn(&Connection) -> Key]) -> 
         changes.push(KernelChange::Add(*connection));
     }
     changes
-}
-
-/// Waits until a socket is readable, for less than a second.
-fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
-    match poll(sockets, Some(&Timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() })) {
-        Ok(_) | Err(Errno::INTR) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// What the kernel has shown since the last comparison.

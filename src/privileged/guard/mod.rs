@@ -41,9 +41,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 
-use crate::launcher::channel::{Channel, Received};
+use crate::launcher::channel::{Channel, Received, poll_for};
 use crate::launcher::{Launcher, Role, run_as};
 use chinthe_core::guard::Report;
 
@@ -157,12 +157,7 @@ impl Guard {
             if left.is_zero() {
                 return Err(io::Error::from(io::ErrorKind::TimedOut).into());
             }
-            let timeout = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: left.subsec_nanos().into() };
-            let mut ready = [PollFd::new(&self.channel, PollFlags::IN)];
-            match poll(&mut ready, Some(&timeout)) {
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
-                Err(error) => return Err(io::Error::from(error).into()),
-            }
+            poll_for(&mut [PollFd::new(&self.channel, PollFlags::IN)], left)?;
         }
     }
 

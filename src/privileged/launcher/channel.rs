@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -176,6 +177,14 @@ pub(crate) fn decode<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<Vec<T>
         messages.push(message);
     }
     Ok(messages)
+}
+
+/// Waits until a socket is ready, a signal arrives, or the time is over.
+pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
+    match poll(sockets, Timespec::try_from(time).ok().as_ref()) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Registers a socket with the tokio runtime of this thread, so that a task can wait until it is readable.

@@ -29,11 +29,11 @@ use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
-use self::channel::{Channel, Received, encode, send_packet};
+use self::channel::{Channel, Received, encode, poll_for, send_packet};
 use self::files::{Files, FilesDigest, from_memory_file};
 use self::privileges::User;
 
@@ -134,10 +134,7 @@ impl Answers {
             }
             let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
             // After a signal the loop continues.
-            let _ = poll(
-                &mut [PollFd::new(&self.channel, PollFlags::IN)],
-                Timespec::try_from(left).ok().as_ref(),
-            );
+            let _ = poll_for(&mut [PollFd::new(&self.channel, PollFlags::IN)], left);
         }
     }
 }
@@ -300,7 +297,7 @@ mod tests {
     use super::*;
 
     fn next_request(process: &mut Channel) -> Request {
-        poll(&mut [PollFd::new(process, PollFlags::IN)], None).unwrap();
+        rustix::event::poll(&mut [PollFd::new(process, PollFlags::IN)], None).unwrap();
         let Ok(Received::Messages(mut requests, _)) = process.receive() else { panic!("no request") };
         requests.remove(0)
     }
