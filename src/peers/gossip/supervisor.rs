@@ -50,8 +50,6 @@ pub(super) struct Context {
 
 #[derive(Default)]
 struct Memory {
-    /// The highest generation of this node so far.
-    generation: u64,
     directory: Directory,
     /// Members that were live once and have not left, the latest last. They are tried again when the directory has
     /// forgotten them: otherwise two parts of a cluster could lose each other for good.
@@ -74,9 +72,12 @@ impl Supervisor {
         });
         let mut pause = FIRST_PAUSE;
         let mut restarts = 0;
+        // The highest generation of this node so far.
+        let mut generation = 0;
         loop {
             let started_at = Instant::now();
-            let generation = context.next_generation((self.clock)());
+            // The time of day if possible, and always higher than all generations before.
+            generation = (self.clock)().min(MAX_GENERATION).max(generation + 1);
             // In a task of its own, so that a panic ends only this instance.
             let address = self.address.clone();
             let instance = instance::run(Arc::clone(&context), generation, address, self.leave.clone());
@@ -84,8 +85,8 @@ impl Supervisor {
                 Ok(Ok(End::Left)) => return,
                 Ok(Ok(End::Moved)) => continue,
                 Ok(Err(failure)) => {
-                    if let Failure::Outranked(generation) = failure {
-                        context.skip_generations(generation);
+                    if let Failure::Outranked(other) = failure {
+                        generation = generation.max(other);
                     }
                     failure.to_string()
                 }
@@ -108,18 +109,6 @@ impl Supervisor {
 }
 
 impl Context {
-    /// The time of day if possible, and always higher than all generations before.
-    fn next_generation(&self, clock: u64) -> u64 {
-        let mut memory = lock(&self.memory);
-        memory.generation = clock.min(MAX_GENERATION).max(memory.generation + 1);
-        memory.generation
-    }
-
-    fn skip_generations(&self, up_to: u64) {
-        let mut memory = lock(&self.memory);
-        memory.generation = memory.generation.max(up_to);
-    }
-
     /// The directory of the last report.
     pub(super) fn directory(&self) -> Directory {
         lock(&self.memory).directory.clone()
