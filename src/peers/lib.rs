@@ -130,10 +130,10 @@ impl Peers {
             Envelope::new(keyring.clone(), channel, identity.id, identity.incarnation, identity.cookies)
         };
         let own_address = SocketAddr::new(identity.address, PORT);
-        let (unicast, gossip_socket) = open_unicast(own_address, inherited)?;
+        let unicast = UnicastSocket::open(own_address, inherited)?;
         Ok(Self {
+            gossip_socket: Arc::new(Mutex::new(unicast.try_clone()?)),
             unicast,
-            gossip_socket: Arc::new(Mutex::new(gossip_socket)),
             beacons: BeaconSockets::open(interfaces)?,
             envelope: envelope(Channel::Advertisement),
             beacon_envelope: envelope(Channel::Beacon),
@@ -180,7 +180,8 @@ impl Peers {
     /// Sends and receives with another own address from now on.
     pub fn set_address(&mut self, address: IpAddr) -> Result<(), Failure> {
         let own_address = SocketAddr::new(address, PORT);
-        let (unicast, gossip_socket) = open_unicast(own_address, None)?;
+        let unicast = UnicastSocket::open(own_address, None)?;
+        let gossip_socket = unicast.try_clone()?;
         // The gossip thread holds the lock only while it sends one datagram, which doesn't block.
         *self.gossip_socket.lock().unwrap_or_else(PoisonError::into_inner) = gossip_socket;
         (self.unicast, self.own_address) = (unicast, own_address);
@@ -432,16 +433,6 @@ impl Peers {
         };
         Ok(Input::Received { from: sender, address, incarnation, message, age: Duration::ZERO })
     }
-}
-
-fn open_unicast(
-    address: SocketAddr,
-    inherited: Option<UdpSocket>,
-) -> Result<(UnicastSocket, UdpSocket), Failure> {
-    let unicast = UnicastSocket::open(address, inherited)?;
-    let copy = unicast.try_clone();
-    let copy = copy.map_err(|error| sockets::failure("can't copy a socket", &error))?;
-    Ok((unicast, copy))
 }
 
 #[cfg(test)]

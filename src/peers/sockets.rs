@@ -66,8 +66,8 @@ impl UnicastSocket {
         Some((&self.buffer[..length], from, age_of_last(&self.socket, self.empty_at)))
     }
 
-    pub(super) fn try_clone(&self) -> io::Result<UdpSocket> {
-        self.socket.try_clone()
+    pub(super) fn try_clone(&self) -> Result<UdpSocket, Failure> {
+        self.socket.try_clone().map_err(|error| failure("can't copy a socket", &error))
     }
 
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
@@ -202,6 +202,6 @@ fn in_use(address: SocketAddr) -> Failure {
 }
 
 /// A system call has failed in `step`.
-pub(super) fn failure(step: &str, error: &io::Error) -> Failure {
+fn failure(step: &str, error: &io::Error) -> Failure {
     Failure::new(format!("{step}: {error}"), "`ip addr` shows the addresses of this machine")
 }
