@@ -29,9 +29,7 @@ use crate::netlink::nf_tables::{
     ARRIVAL, Batch, DEPARTURE, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation,
     TYPE_PORT, TableName, element, pair,
 };
-use crate::netlink::rule::{
-    FIRST_SOURCE_PORT, Header, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Translate, Verdict,
-};
+use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Verdict};
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
@@ -290,7 +288,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
             let backends = batch.add_anonymous_map(Key::Number, with_port(version), &turns);
             let rule = rule.report_only(start | EVENT_REMOVED);
             let target = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
-            batch.add_rule(chain, &target.translate(Translate::Target { family: version.family.into() }));
+            batch.add_rule(chain, &target.translate_target(version));
         } else if frontend.has_unchecked {
             batch.add_rule(chain, &rule.verdict(Verdict::Drop));
         }
@@ -352,8 +350,7 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
     let from_vip = |rule: Rule, is_random| {
         // In the other order, nft(8) could not read its own listing.
         let to_backend = translated(traffic, traffic.to(rule).in_set(&traffic.backends()));
-        let vip = to_backend.load_tracked(version.original_target, 0);
-        vip.translate(Translate::Source { family: version.family.into(), is_random })
+        to_backend.load_tracked(version.original_target, 0).translate_source(version, is_random)
     };
     // The proxy and the health checks have the same backends, but they use the node's own address.
     let stray = traffic.from(unknown(traffic.packet())).in_set(&traffic.backends());

@@ -77,15 +77,6 @@ impl Tracked {
     }
 }
 
-/// The address that the kernel replaces in a connection. The number of the IP family is that of [`Meta::Family`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Translate {
-    /// The loaded address replaces the sender's. The port stays if it is free and at least [`FIRST_SOURCE_PORT`], unless `is_random`.
-    Source { family: u32, is_random: bool },
-    /// The loaded address and the port behind it replace the recipient's.
-    Target { family: u32 },
-}
-
 /// Translated connections have this or a higher source port. Without a range, the kernel would give a client with a lower port one of
 /// a few hundred.
 pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
@@ -440,26 +431,23 @@ impl Rule {
         self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
     }
 
-    /// Replaces an address, in this packet and in all others of the connection.
-    pub(crate) fn translate(self, what: Translate) -> Self {
-        match what {
-            Translate::Source { family, is_random } => {
-                // The registers behind the longest address.
-                let (first, last) = (4, 5);
-                let flags = if is_random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
-                let address = Attributes::new().number(1, 0).number(2, family).number(3, NFT_REG32_00);
-                let ports = address.number(5, NFT_REG32_00 + first).number(6, NFT_REG32_00 + last);
-                self.load_bytes_at(&FIRST_SOURCE_PORT.to_be_bytes(), first)
-                    .load_bytes_at(&u16::MAX.to_be_bytes(), last)
-                    .expression("nat", &ports.number(7, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
-            }
-            Translate::Target { family } => {
-                // The port is in the register behind the address.
-                let port = if family == 2 { 1 } else { 4 };
-                let address = Attributes::new().number(1, 1).number(2, family).number(3, NFT_REG32_00);
-                self.expression("nat", &address.number(5, NFT_REG32_00 + port))
-            }
-        }
+    /// Replaces the sender's address by the loaded one, in this packet and in all others of the connection. The port stays if it is
+    /// free and at least [`FIRST_SOURCE_PORT`], unless `is_random`.
+    pub(crate) fn translate_source(self, version: Version, is_random: bool) -> Self {
+        // The registers behind the longest address.
+        let (first, last) = (4, 5);
+        let flags = if is_random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
+        let address = Attributes::new().number(1, 0).number(2, version.family.into()).number(3, NFT_REG32_00);
+        let ports = address.number(5, NFT_REG32_00 + first).number(6, NFT_REG32_00 + last);
+        self.load_bytes_at(&FIRST_SOURCE_PORT.to_be_bytes(), first)
+            .load_bytes_at(&u16::MAX.to_be_bytes(), last)
+            .expression("nat", &ports.number(7, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
+    }
+
+    /// Replaces the recipient by the loaded address and the port behind it, in this packet and in all others of the connection.
+    pub(crate) fn translate_target(self, version: Version) -> Self {
+        let address = Attributes::new().number(1, 1).number(2, version.family.into()).number(3, NFT_REG32_00);
+        self.expression("nat", &address.number(5, NFT_REG32_00 + version.next_register()))
     }
 
     /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so this replaces all bits of a copy of
