@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::task::{Context, Poll};
 
 use rustix::io::Errno;
@@ -244,12 +244,6 @@ fn join_groups(interface: u32, vips: &[IpAddr]) -> Option<Socket> {
         }
     }
     Some(socket)
-}
-
-impl AsFd for PacketSocket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
 }
 
 impl AsRawFd for PacketSocket {

@@ -189,7 +189,7 @@ pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result
 
 /// Registers a socket with the tokio runtime of this thread, so that a task can wait until it is readable.
 #[allow(unsafe_code)]
-pub(crate) fn async_socket<T: AsRawFd + AsFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
+pub(crate) fn async_socket<T: AsRawFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: each type that this module's users pass owns one descriptor, always returns that one, and closes it
     // only when it is dropped.
     unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
