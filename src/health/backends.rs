@@ -65,7 +65,7 @@ pub struct HealthCheckResult {
 
 /// The running or paused health checks of one backend.
 pub(super) struct BackendCheck {
-    target: Target,
+    pub(super) target: Target,
     addresses: Addresses,
     requested: watch::Sender<()>,
     pub(super) closed_ports: ClosedPorts,
@@ -92,10 +92,6 @@ impl BackendCheck {
         check
     }
 
-    pub(super) fn target(&self) -> &Target {
-        &self.target
-    }
-
     pub(super) fn check_now(&self) {
         self.requested.send_replace(());
     }
@@ -107,7 +103,7 @@ impl BackendCheck {
             let check = AddressCheck {
                 target: Arc::new(self.target.clone()),
                 address: None,
-                known: self.addresses.watch(),
+                known: self.addresses.known.clone(),
                 requested: self.requested.subscribe(),
                 closed_ports: self.closed_ports.clone(),
                 report: Arc::clone(report),
@@ -228,11 +224,10 @@ impl AddressCheck {
             let has_none = |known: &Known| known.as_ref().is_some_and(BTreeSet::is_empty);
             let _ = tokio::time::timeout(timeout, self.known.wait_for(has_none)).await;
             // The lookup needs a socket, too.
-            let socket = TcpSocket::new_v4().map_err(HealthCheckFailure::from);
-            let is_out_of_resources = matches!(socket, Err(HealthCheckFailure::Resources));
-            let failure =
-                if is_out_of_resources { HealthCheckFailure::Resources } else { HealthCheckFailure::Resolve };
-            return Err(failure);
+            return match TcpSocket::new_v4().map_err(HealthCheckFailure::from) {
+                Err(HealthCheckFailure::Resources) => Err(HealthCheckFailure::Resources),
+                _ => Err(HealthCheckFailure::Resolve),
+            };
         };
         match &check.kind {
             // It has a time limit of its own, and some time to end afterwards.

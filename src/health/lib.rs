@@ -189,10 +189,10 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                 let mut before = std::mem::take(&mut backends);
                 for target in targets {
                     let check = match before.remove(&target.id) {
-                        Some(unchanged) if *unchanged.target() == target => unchanged,
+                        Some(unchanged) if unchanged.target == target => unchanged,
                         before => BackendCheck::start(target, before, &report),
                     };
-                    backends.insert(check.target().id, check);
+                    backends.insert(check.target.id, check);
                 }
                 let mut before = std::mem::take(&mut commands);
                 for check in checks {

@@ -41,7 +41,7 @@ pub struct LookupResult {
 
 /// The addresses of a backend, and the task that keeps them up to date.
 pub(super) struct Addresses {
-    known: watch::Receiver<Known>,
+    pub(super) known: watch::Receiver<Known>,
     /// `None` if the configuration has the address.
     _lookups: Option<Task>,
 }
@@ -59,10 +59,6 @@ impl Addresses {
         let (found, known) = watch::channel(None);
         let lookups = look_up_repeatedly(name, endpoint.to_string(), backend, found, Arc::clone(report));
         Self { known, _lookups: Some(Task::spawn(lookups)) }
-    }
-
-    pub(super) fn watch(&self) -> watch::Receiver<Known> {
-        self.known.clone()
     }
 }
 

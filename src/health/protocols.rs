@@ -127,12 +127,11 @@ async fn postgres(
     }
     let length = startup.len() as u32 + 4;
     conversation.send(&[&length.to_be_bytes(), &startup[..]].concat()).await?;
-    let verdict = |answer| postgres_verdict(answer, database.is_some());
     let is_complete = |answer: &[u8]| {
         !matches!(answer, [b'R' | b'E', ..]) || postgres_verdict(answer, database.is_some()).is_some()
     };
     let answer = conversation.receive(is_complete).await?;
-    match verdict(answer) {
+    match postgres_verdict(answer, database.is_some()) {
         Some((b'Z', _)) => conversation.send(TERMINATE).await,
         // The fields of an error are a letter and a text each; `M` is the message.
         Some((b'E', fields)) => {
