@@ -3,15 +3,11 @@
 //! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
 //! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
 
-use super::ring::Version;
-use crate::netlink::nf_tables::{Batch, Family, TableName};
-use crate::netlink::octets;
-use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::nf_tables::{ARRIVAL, Batch, Family, OUTPUT, TableName};
+use crate::netlink::rule::{Header, Verdict};
+use crate::netlink::{Version, octets};
 use chinthe_config::{SharedPort, Transport};
 
-/// The kernel's hooks: before the search for a route, and packets from this machine.
-const ARRIVAL: u32 = 0;
-const OUTPUT: u32 = 3;
 /// Before the rules of the ring, which look for the proxy's listener, and before connection tracking.
 const PRIORITY: i32 = -320;
 
@@ -22,24 +18,17 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     batch.add_base_chain("answers", "filter", &batch.hook(OUTPUT, PRIORITY));
     for port in ports {
         let (vip, listener) = (port.address, port.listener());
-        let version = Version::ALL[usize::from(vip.is_ipv6())];
+        let version = Version::of(vip.ip());
         let with_vip_at = |offset| {
-            let rule = Rule::new().meta_is(Meta::Family, &[version.number]);
-            let rule = rule.bytes_are(Header::Network, offset, &octets(vip.ip()));
-            rule.meta_is(Meta::IpProtocol, &[port.transport.number()])
+            let rule = version.packet().bytes_are(Header::Network, offset, &octets(vip.ip()));
+            rule.protocol_is(port.transport.number())
         };
         // A node without the VIP may be a router on the way to its holder.
-        let to_vip = with_vip_at(version.target_offset)
-            .bytes_are(Header::Transport, 2, &vip.port().to_be_bytes())
-            .only_to_this_host();
+        let to_vip = with_vip_at(version.target_offset).target_port_is(vip.port()).only_to_this_host();
         batch.add_rule("arrival", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {
-            let answer = with_vip_at(version.source_offset).bytes_are(
-                Header::Transport,
-                0,
-                &listener.port().to_be_bytes(),
-            );
+            let answer = with_vip_at(version.source_offset).source_port_is(listener.port());
             batch.add_rule("answers", &answer.set_udp_source_port(vip.port()));
         }
     }

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -178,9 +179,17 @@ pub(crate) fn decode<T: DeserializeOwned>(mut bytes: &[u8]) -> io::Result<Vec<T>
     Ok(messages)
 }
 
+/// Waits until a socket is ready, a signal arrives, or the time is over.
+pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], time: Duration) -> io::Result<()> {
+    match poll(sockets, Timespec::try_from(time).ok().as_ref()) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Registers a socket with the tokio runtime of this thread, so that a task can wait until it is readable.
 #[allow(unsafe_code)]
-pub(crate) fn async_socket<T: AsRawFd + AsFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
+pub(crate) fn async_socket<T: AsRawFd + 'static>(socket: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: each type that this module's users pass owns one descriptor, always returns that one, and closes it
     // only when it is dropped.
     unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }.map_err(io::Error::from)
