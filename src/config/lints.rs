@@ -152,6 +152,7 @@ fn lint_node_names(section: &Section, config: &Config, findings: &mut Findings<'
     let names = section.nodes_at(key::VIP_INTERFACE).into_iter().map(|(name, _)| name);
     let names = names.chain(section.nodes_at(key::VIP_PRIORITY).into_iter().map(|(name, _)| name));
     let names = names.chain(section.nodes_at(key::VIP_PREEMPT).into_iter().map(|(name, _)| name));
+    let names = names.chain(section.nodes_at(key::VIP_PREEMPT_DELAY).into_iter().map(|(name, _)| name));
     for name in names.filter(|name| !known.is_empty() && !known.contains_key(&name.value)) {
         let hint = match did_you_mean(&name.value, known.keys().map(String::as_str)) {
             Some(meant) => format!("did you mean `{meant}`?"),
