@@ -331,3 +331,12 @@ fn reload_prints_the_changes_or_the_report_of_the_node() {
     let output = run(&["reload", "--socket", "/nonexistent"]);
     assert_eq!(exit_status(&output), 1);
 }
+
+#[test]
+fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_nothing() {
+    let mut import = chinthe(&["import", "--keepalived", "tests/fixtures/post/keepalived-ha1.conf"]);
+    let output =
+        import.stdout(File::create("/dev/full").expect("it exists")).output().expect("the program starts");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("standard output"), "{output:?}");
+    assert_eq!(exit_status(&output), 2);
+}

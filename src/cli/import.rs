@@ -6,27 +6,24 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use super::arguments::ImportArguments;
-use super::output::{fail, print, print_error};
+use super::output::{fail, print_error, print_if_open};
+use chinthe_config::Failure;
 use chinthe_config::identity::{Host as _, ThisHost};
-use chinthe_config::{ErrorReport, Failure};
 use chinthe_import as import;
 
 /// The exit status if nothing was written.
 const NOTHING_WRITTEN: u8 = 2;
 
-pub(super) fn run(arguments: &ImportArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn run(arguments: &ImportArguments) -> ExitCode {
     let imported = match convert(arguments) {
         Ok(imported) => imported,
-        Err(failure) => return Ok(fail(NOTHING_WRITTEN, failure)),
+        Err(failure) => return fail(NOTHING_WRITTEN, failure),
     };
-    if arguments.output.is_none() {
-        print(&imported.toml)?;
-    }
     print_report(&imported.report);
-    Ok(ExitCode::from(u8::from(!imported.is_complete())))
+    ExitCode::from(u8::from(!imported.is_complete()))
 }
 
-/// Converts the files, and writes the result to `--output` if it is set.
+/// Converts the files, and writes the result to `--output` or to standard output.
 fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let keepalived = read_all(&arguments.keepalived)?;
     let haproxy = read_all(&arguments.haproxy)?;
@@ -44,6 +41,8 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
             };
             Failure::new(message, hint)
         })?;
+    } else {
+        print_if_open(&imported.toml)?;
     }
     Ok(imported)
 }

@@ -87,7 +87,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Daemon(arguments) => return Ok(run_daemon(arguments)),
         Command::Check(arguments) => check::run(&arguments)?,
         Command::Doctor(arguments) => return doctor::run(&arguments),
-        Command::Import(arguments) => return import::run(&arguments),
+        Command::Import(arguments) => return Ok(import::run(&arguments)),
         Command::Adopt(arguments) => adopt::run(arguments)?,
         Command::Lab(arguments) => return Ok(run_lab(arguments)),
         Command::Status(arguments) => return status::run(&arguments),
