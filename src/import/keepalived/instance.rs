@@ -154,7 +154,8 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileRepor
             // chinthe's longest delay.
             Some(delay) => instance.preempt_delay = Some(delay.min(Duration::from_secs(3600))),
             // A delay of 0 has no effect.
-            None => statement.remark(Note, "not needed", report),
+            None if argument.parse() == Ok(0.0) => statement.remark(Note, "not needed", report),
+            None => statement.remark(LeftOut, "not a number of seconds", report),
         },
         "virtual_router_id" => match argument.parse::<u8>().ok().filter(|vrid| *vrid > 0) {
             Some(vrid) => {

@@ -1450,3 +1450,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_preempt_delay_that_is_no_number_makes_the_import_incomplete() {
+    for (delay, is_complete) in [("0", true), ("30s", false)] {
+        let instance = format!(
+            "vrrp_instance v {{\n interface eth0\n preempt_delay {delay}\n virtual_ipaddress {{ 10.0.0.9 }}\n}}"
+        );
+        let imported = import_texts(&instance, "").expect("the file has a VIP");
+        assert_eq!(imported.is_complete(), is_complete, "{:?}", imported.report);
+    }
+}
