@@ -60,6 +60,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
+    Test::inside("survive::connections_continue_after_a_flush_of_both_rules_and_entries", both_flushes),
     Test::inside("survive::a_udp_session_gets_its_port_back_after_a_flush", same_udp_port),
     Test::inside("survive::a_connection_that_no_node_knows_finds_its_only_backend", unknown_connection),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
@@ -555,6 +556,28 @@ fn echo(mut stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Until the entries are back, the kernel does not know which source ports the backends' connections have.
+fn both_flushes(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start(sandbox, 2)?;
+    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(CONNECTIONS)?);
+    await_copies(&scene.lab, "ha2", CONNECTIONS)?;
+    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
+    kill_process(forwarder, Signal::STOP)?;
+    ha1.machine().command("nft").arg("flush ruleset").succeed()?;
+    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    // The kernel guesses a backend for the next packet of each connection.
+    scene.lab.wait_for("new entries", PATIENCE, || {
+        let entries = ha1.machine().command("conntrack").args(["--dump", "--proto", "tcp"]).succeed();
+        entries.is_ok_and(|entries| entries.lines().count() >= CONNECTIONS / 2)
+    })?;
+    kill_process(forwarder, Signal::CONT)?;
+    let survivors = sessions.finish();
+    assert_eq!(survivors.survived, survivors.all);
+    Ok(())
+}
+
 fn same_ports(sandbox: Sandbox) -> Outcome {
     type Connect = fn(&Socket, &SockAddr) -> io::Result<()>;
     if !is_installed("conntrack", "conntrack") {

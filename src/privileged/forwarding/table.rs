@@ -19,7 +19,8 @@
 //! The backend answers to the VIP, so its answer reaches the node that holds the VIP at that time.
 //!
 //! The kernel translates addresses only while a table has a chain for that. So a [spare table](TableName::spare) keeps all connections
-//! during a reload of the host's firewall, and sends new ones to the backends.
+//! during a reload of the host's firewall, and sends new ones to the backends. It has the same chains, because a script that reloads
+//! the firewall often removes the kernel's entries, too.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -160,12 +161,6 @@ impl Table {
         Self(self.0.spare())
     }
 
-    /// A spare table lacks the chains that would cost each forwarded packet time twice. Connections continue without them.
-    fn has_chain(&self, chain: &str) -> bool {
-        !self.0.is_spare()
-            || !["track", "track_from_here", "unmatched", "ending", "own_ending"].contains(&chain)
-    }
-
     /// Replaces the rules. Connections that exist are not affected.
     pub(super) fn install(&self, frontends: &[Frontend]) -> Batch {
         let mut batch = Batch::rewrite(FAMILY, &self.0);
@@ -179,10 +174,10 @@ impl Table {
             ("unknown", "filter", INPUT, AFTER_TRACKING),
             ("own_icmp", "filter", OUTPUT, 0),
         ];
-        for (name, kind, hook, priority) in chains.into_iter().filter(|(name, ..)| self.has_chain(name)) {
+        for (name, kind, hook, priority) in chains {
             batch.add_base_chain(name, kind, &batch.hook(hook, priority));
         }
-        for name in ["unmatched", "ending", "own_ending"].into_iter().filter(|name| self.has_chain(name)) {
+        for name in ["unmatched", "ending", "own_ending"] {
             batch.add_chain(name);
         }
         if frontends.iter().any(|frontend| frontend.transport == Transport::Udp) {
@@ -198,7 +193,7 @@ impl Table {
             let redirect = icmp_message(version, version.redirect);
             rules.push(("own_icmp", redirect.verdict(Verdict::Drop)));
         }
-        for (chain, rule) in rules.iter().filter(|(chain, _)| self.has_chain(chain)) {
+        for (chain, rule) in &rules {
             batch.add_rule(chain, rule);
         }
         for frontend in frontends {
