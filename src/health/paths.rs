@@ -22,6 +22,9 @@ use chinthe_wire::path_check;
 const ATTEMPTS: u32 = 20;
 /// The number of attempts in each round after that.
 const ATTEMPTS_WHILE_FAILING: u32 = 3;
+/// A path to several backends is lossy if this many attempts of a sample fail. Each attempt gets the next backend.
+const LOSSY_FAILURES: u32 = 6;
+const SAMPLE_ATTEMPTS: u32 = 30;
 /// The number of direct attempts at the backends behind a path that has failed.
 const BACKEND_ATTEMPTS: usize = 3;
 /// The time from one attempt to the next.
@@ -80,6 +83,8 @@ impl PathSource {
 pub enum PathOutcome {
     /// The address has answered.
     Works,
+    /// The address answers, but not for all backends behind it, or not every time.
+    Lossy,
     /// The address has not answered.
     Fails(HealthCheckFailure),
     /// Neither the address nor one of the backends behind it has answered, so the path may be in order.
@@ -124,14 +129,16 @@ impl PathCheck {
             }
             let outcome = match last {
                 Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
-                    self.run(ATTEMPTS_WHILE_FAILING).await
+                    self.run(ATTEMPTS_WHILE_FAILING, false).await
                 }
                 None | Some(PathOutcome::Impossible)
                     if !self.has_route() || self.finds_host_silent().await =>
                 {
                     PathOutcome::Impossible
                 }
-                _ => self.run(ATTEMPTS).await,
+                // A single success doesn't end a loss.
+                Some(PathOutcome::Lossy) => self.run(ATTEMPTS, true).await,
+                _ => self.run(ATTEMPTS, false).await,
             };
             if last.as_ref() != Some(&outcome) {
                 report(HealthReport::Path { number, outcome: last.insert(outcome).clone() });
@@ -142,13 +149,18 @@ impl PathCheck {
         }
     }
 
-    async fn run(&self, attempts: u32) -> PathOutcome {
+    async fn run(&self, attempts: u32, was_lossy: bool) -> PathOutcome {
         let mut failure = HealthCheckFailure::Timeout;
         // Attempts count instead of time, so that a stall of this process is no failure.
         for left in (0..attempts).rev() {
             let end = Instant::now() + if left == 0 { LAST_ATTEMPT_TIME } else { ATTEMPT_TIME };
             failure = match timeout_at(end, self.attempt()).await {
-                Ok(Ok(())) => return PathOutcome::Works,
+                Ok(Ok(())) => {
+                    // A distant machine answers only the last attempt, which is no sign of a loss.
+                    let has_doubt = was_lossy || (1..attempts - 1).contains(&left);
+                    let is_lossy = has_doubt && self.is_lossy().await;
+                    return if is_lossy { PathOutcome::Lossy } else { PathOutcome::Works };
+                }
                 Ok(Err(failure)) => failure,
                 Err(_) => HealthCheckFailure::Timeout,
             };
@@ -172,6 +184,26 @@ impl PathCheck {
             }
         }
         PathOutcome::NoBackend
+    }
+
+    /// Whether a considerable part of the attempts fails, as when the holder's firewall drops the packets to one of the backends.
+    async fn is_lossy(&self) -> bool {
+        // Linux limits the rate of the answers to datagrams of IPv6.
+        if self.backends.len() < 2 || self.transport == Transport::Udp && self.address.is_ipv6() {
+            return false;
+        }
+        let mut failures = 0;
+        for _ in 0..SAMPLE_ATTEMPTS {
+            failures += u32::from(!self.is_answered().await);
+            if failures == LOSSY_FAILURES {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn is_answered(&self) -> bool {
+        timeout(LAST_ATTEMPT_TIME, self.attempt()).await == Ok(Ok(()))
     }
 
     async fn attempt(&self) -> Result<(), HealthCheckFailure> {
@@ -263,7 +295,7 @@ mod tests {
         ] {
             let (delay, interval) = (Duration::ZERO, ATTEMPT_TIME);
             let check = PathCheck { address, transport: Transport::Tcp, source, backends, delay, interval };
-            assert_eq!(check.run(2).await, expected, "{check:?}");
+            assert_eq!(check.run(2, false).await, expected, "{check:?}");
         }
     }
 

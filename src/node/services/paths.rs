@@ -247,7 +247,9 @@ impl Paths {
 /// What the results of several checks say together: `Unknown` while one is missing, `None` if none says anything.
 fn verdict(outcomes: &[(IpAddr, Option<&PathOutcome>)]) -> Option<Verdict> {
     let with = |wanted| outcomes.iter().filter(move |(_, outcome)| *outcome == wanted).map(|(ip, _)| *ip);
-    let working: BTreeSet<IpAddr> = with(Some(&PathOutcome::Works)).collect();
+    // A loss moves no VIP: a backend that has just died looks the same.
+    let working: BTreeSet<IpAddr> =
+        with(Some(&PathOutcome::Works)).chain(with(Some(&PathOutcome::Lossy))).collect();
     // An old holder's address can go while its checks begin. Those that came too early are repeated.
     let is_partial = with(Some(&PathOutcome::Impossible)).any(|ip| working.contains(&ip));
     if outcomes.iter().any(|(_, outcome)| matches!(outcome, Some(PathOutcome::Fails(_)))) {
@@ -262,6 +264,7 @@ fn verdict(outcomes: &[(IpAddr, Option<&PathOutcome>)]) -> Option<Verdict> {
 fn fault<'a>(path: &Path, outcome: &PathOutcome, core: &'a Core) -> Option<PathFault<'a>> {
     let reason = match outcome {
         PathOutcome::Works | PathOutcome::Impossible => return None,
+        PathOutcome::Lossy => "a part of the attempts fails, perhaps those to one of its backends",
         PathOutcome::NoBackend => "its backends accept no connections",
         PathOutcome::Fails(HealthCheckFailure::Refused) => "the connection is refused",
         PathOutcome::Fails(HealthCheckFailure::Unreachable) => "there is no way to it",
