@@ -30,6 +30,11 @@ pub(crate) const TESTS: &[Test] = &[
         "paths::a_forwarded_udp_service_is_checked_without_a_datagram_to_its_backend",
         forwarded_datagrams,
     ),
+    Test::inside("paths::a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays", one_backend),
+    Test::inside(
+        "paths::a_service_whose_backends_fail_a_check_is_named_before_they_are_down",
+        silent_backends,
+    ),
     Test::inside("paths::an_old_holder_with_open_connections_checks_the_new_one", while_draining),
     Test::inside("paths::no_counter_and_no_order_of_backends_shows_the_checks", unnoticed),
     Test::inside(
@@ -144,6 +149,39 @@ fn others(sandbox: Sandbox) -> Outcome {
     }
     assert_eq!(scene::holder(lab.node("ha2")?).as_deref(), Some("ha1"));
     ["ha2", "web2"].into_iter().try_for_each(|name| accept_packets(lab.machine(name)?))?;
+    await_none(&lab, &["ha1", "ha2"])
+}
+
+fn one_backend(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    drop_packets(lab.machine("ha1")?, "forward", "ip daddr 192.168.56.11")?;
+    for node in ["ha1", "ha2"] {
+        await_problem(
+            &lab,
+            node,
+            "path_fails",
+            &["`direct` through `vi_1`", "on `ha1`: a part of the attempts"],
+        )?;
+    }
+    accept_packets(lab.machine("ha1")?)?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    assert!(!lab.node("ha1")?.log_text().contains("vip.released"));
+    Ok(())
+}
+
+fn silent_backends(sandbox: Sandbox) -> Outcome {
+    let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
+                   backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
+    let lab = scene::post(sandbox).config(ConfigSource::Text([POST, service].concat())).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;
+    await_problem(
+        &lab,
+        "ha1",
+        "service_without_backend",
+        &["`patient`", "`web1` has failed its last health check"],
+    )?;
+    accept_packets(lab.machine("web1")?)?;
     await_none(&lab, &["ha1", "ha2"])
 }
 

@@ -216,7 +216,7 @@ impl Backend {
     }
 
     /// Whether the last health check of every endpoint failed.
-    pub(super) fn last_checks_failed(&self) -> bool {
+    pub fn last_checks_failed(&self) -> bool {
         self.endpoints.iter().all(|endpoint| endpoint.last_check_failed || endpoint.advice.is_down)
     }
 

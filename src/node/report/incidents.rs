@@ -13,6 +13,8 @@ use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
 const RECENT: Duration = Duration::from_secs(10);
+/// A closed client counts for a shorter time: the last ones are closed some seconds after the repair.
+const TURNED_AWAY: Duration = Duration::from_secs(5);
 /// How long the proxy can need to learn that a backend is up, and to report the clients that it has closed until then.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
 /// Dropped packets count for this long unless later ones leave, because the clients of stalled connections repeat them less and less often.
@@ -131,11 +133,12 @@ impl Incidents {
     /// whether it is the first one for a while.
     pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) -> bool {
         let was_down = self.risen.get(&service).is_some_and(|at| now.since(*at) < PROXY_DELAY);
-        !was_down && self.turned_away.insert(service, now).is_none_or(|before| now.since(before) >= RECENT)
+        !was_down
+            && self.turned_away.insert(service, now).is_none_or(|before| now.since(before) >= TURNED_AWAY)
     }
 
     pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
-        self.turned_away.get(&service).is_some_and(|at| now.since(*at) < RECENT)
+        self.turned_away.get(&service).is_some_and(|at| now.since(*at) < TURNED_AWAY)
     }
 
     /// Records which backends have as many connections as they may have.

@@ -249,7 +249,9 @@ impl Reporter {
             ProxyReport::NoBackend { service } => {
                 // Otherwise the health checks show the reason, for as long as it lasts.
                 let passes = |backend: &Backend| {
-                    backend.admin() == AdminState::Ready && backend.verdict() == Verdict::Up
+                    backend.admin() == AdminState::Ready
+                        && backend.verdict() == Verdict::Up
+                        && !backend.last_checks_failed()
                 };
                 if core.service(service).is_some_and(|service| service.backends().iter().any(passes))
                     && self.incidents.record_turned_away(service, clock::now())

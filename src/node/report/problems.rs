@@ -12,7 +12,9 @@ use chinthe_core::{
     Weight,
 };
 use chinthe_proxy::Counters;
-use chinthe_report::status::{Backend, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip};
+use chinthe_report::status::{
+    Backend, Hindrance, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip,
+};
 use chinthe_wire::{check_id, member_id, vip_id};
 
 /// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
@@ -293,8 +295,12 @@ fn of_service<'a>(
 ) -> impl Iterator<Item = Problem<'a>> + use<'a> {
     let id = health.id();
     let mut backends = service.backends.iter().zip(health.backends());
-    let is_served = backends
-        .any(|(shown, backend)| (shown.usable || !backend.last_resorts().is_empty()) && shown.weight > 0);
+    // With the default options, a silent backend is down only after 8 s. If it is the last one, its clients can't wait for that.
+    let is_served = backends.any(|(shown, backend)| {
+        (shown.usable || !backend.last_resorts().is_empty())
+            && shown.weight > 0
+            && !backend.last_checks_failed()
+    });
     // Backends that a reload has added may not have been checked yet. Others pass their checks, but refuse clients.
     let is_unserved =
         (!is_served && health.is_healthy().is_some()) || source.incidents.turns_clients_away(id, source.now);
@@ -305,12 +311,19 @@ fn of_service<'a>(
             counted.full_workers > 0 || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
         });
     let main_source = source.incidents.main_source(id).map(|source| source.to_string());
-    let backends = service.backends.iter().zip(health.backends());
-    let full = backends.filter(|(_, backend)| source.incidents.was_full(backend.id()));
-    let full = full.map(|(shown, _)| shown.name.as_str()).collect();
+    let hindrance = |backend: &chinthe_core::Backend| {
+        if backend.last_checks_failed() {
+            Hindrance::FailedCheck
+        } else if source.incidents.was_full(backend.id()) {
+            Hindrance::Full
+        } else {
+            Hindrance::Unknown
+        }
+    };
+    let hindrances = health.backends().iter().map(hindrance).collect();
     let is_own_limit = service.connections_limit.is_some() && !is_node_full;
     let found = [
-        is_unserved.then_some(Problem::ServiceWithoutBackend { service, full }),
+        is_unserved.then_some(Problem::ServiceWithoutBackend { service, hindrances }),
         is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source, is_own_limit }),
     ];
     found.into_iter().flatten()
@@ -489,14 +502,14 @@ mod tests {
         })
         .into();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service, full: Vec::new() })],
+            [message(Problem::ServiceWithoutBackend { service, hindrances: vec![Hindrance::Unknown; 3] })],
             [
                 "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance, `web3` has the weight 0"
             ]
         );
         service.backends.clear();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service, full: Vec::new() })],
+            [message(Problem::ServiceWithoutBackend { service, hindrances: Vec::new() })],
             ["no backend of `myweb` is usable: it has none"]
         );
     }
