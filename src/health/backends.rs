@@ -18,7 +18,7 @@ use super::{CommandFailure, HealthCheckFailure, HealthReport, Reporter, Task, co
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
 use chinthe_core::{Advice, BackendId, Health, Verdict};
 
-/// The shortest time between the starts of two checks of an address, however often the driver requests one.
+/// The shortest time between two requested checks of an address, however often the driver requests one.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// The first checks of many backends are spread over this time. Later checks keep the distance.
 const SPREAD: Duration = Duration::from_millis(16);
@@ -156,6 +156,7 @@ impl AddressCheck {
         sleep(Duration::from_micros(backend.0 % SPREAD.as_micros() as u64)).await;
         let advisers = Arc::new(watch::Sender::new(Advisers::default()));
         let _agent = self.start_agent(&advisers);
+        let mut may_repeat_at = Instant::now();
         let mut health = Health::new(self.target.check.rise, self.target.check.fall);
         loop {
             let started_at = Instant::now();
@@ -177,7 +178,13 @@ impl AddressCheck {
             (self.report)(HealthReport::Backend(HealthCheckResult { backend, address, outcome }));
             tokio::select! {
                 () = sleep(pause) => {}
-                _ = self.requested.changed() => sleep_until(started_at + MIN_INTERVAL).await,
+                // Not counted from a regular check: a hand-over waits for the requested one.
+                _ = self.requested.changed() => {
+                    if Instant::now() < may_repeat_at {
+                        sleep_until(may_repeat_at).await;
+                    }
+                    may_repeat_at = Instant::now() + MIN_INTERVAL;
+                }
             }
         }
     }
