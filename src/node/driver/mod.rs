@@ -571,27 +571,38 @@ impl Driver {
     /// A due deadline of the core, for example a takeover, comes before the status.
     fn publish_status_if_idle(&mut self) {
         let now = clock::now();
-        let status = &self.report.status;
-        if now < self.core.next_deadline(now) && !status.is_pausing(&self.core, now) || status.is_overdue(now)
+        let may_report = now < self.core.next_deadline(now) || self.report.status.is_overdue(now);
+        if may_report
+            && self.report_changes()
+            && !self.report.status.waits_for_changes(self.core.members().iter().len(), now)
         {
-            self.publish_status();
+            self.publish_snapshot();
         }
     }
 
     /// Reports what has changed, and publishes it to the admin server and to the other nodes.
     fn publish_status(&mut self) {
-        let (is_stopping, now) = (self.stop.is_some(), clock::now());
+        if self.report_changes() {
+            self.publish_snapshot();
+        }
+    }
+
+    /// Returns whether a new snapshot is due.
+    fn report_changes(&mut self) -> bool {
         for totals in self.services.old_daemons.take_counted() {
             self.report.metrics.inherit(totals);
         }
-        if self.report.report_changes(&self.core, &self.node, &self.services, is_stopping) {
-            self.look_for_foreign_hosts(now);
-            self.update_paths(now);
-            let Self { core, node, guard, network, services, report, .. } = self;
-            network.cluster.expected_nodes.update(core, &node.config, now);
-            let values = report.publish(core, node, guard, &network.cluster, services, is_stopping);
-            network.publish(values, core, node);
-        }
+        self.report.report_changes(&self.core, &self.node, &self.services, self.stop.is_some())
+    }
+
+    fn publish_snapshot(&mut self) {
+        let (is_stopping, now) = (self.stop.is_some(), clock::now());
+        self.look_for_foreign_hosts(now);
+        self.update_paths(now);
+        let Self { core, node, guard, network, services, report, .. } = self;
+        network.cluster.expected_nodes.update(core, &node.config, now);
+        let values = report.publish(core, node, guard, &network.cluster, services, is_stopping);
+        network.publish(values, core, node);
     }
 
     /// Answers an operator. The status comes first, so that the client finds its change there.

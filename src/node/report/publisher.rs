@@ -14,7 +14,7 @@ use chinthe_report::telemetry::{Event, Metrics};
 
 /// The latest snapshot is never older, because some values change with time alone.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// With this many other nodes, the snapshots are at least this far apart.
+/// With this many other nodes, a snapshot follows a change only after this time.
 const LARGE_CLUSTER: usize = 8;
 const LARGE_CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 
@@ -26,6 +26,8 @@ pub(crate) struct StatusPublisher {
     revision: u64,
     /// Something else has changed since the latest snapshot.
     has_changed: bool,
+    /// When the first change since then was noticed.
+    changed_at: Option<Time>,
     was_ready: bool,
     /// The last state of every member that this node has ever seen, by name.
     members: BTreeMap<String, MemberState>,
@@ -43,6 +45,7 @@ impl StatusPublisher {
             published_at: Time::ZERO,
             revision: 0,
             has_changed: true,
+            changed_at: None,
             was_ready: false,
             members: BTreeMap::new(),
             problems: ProblemWatch::default(),
@@ -74,10 +77,11 @@ impl StatusPublisher {
         now.since(self.published_at) > MAX_AGE
     }
 
-    /// Whether further changes should gather first. In a large cluster each node reports the same event, and a snapshot for each
-    /// report would take the processor from the takeover. The control loop wakes often enough to end the pause.
-    pub(crate) fn is_pausing(&self, core: &Core, now: Time) -> bool {
-        core.members().iter().len() >= LARGE_CLUSTER && now.since(self.published_at) < LARGE_CLUSTER_PAUSE
+    /// Whether a due snapshot waits for further changes. In a large cluster it takes milliseconds, and the first change is often the
+    /// silence of the holder: the takeover needs the processor. The control loop wakes often enough to end the pause.
+    pub(crate) fn waits_for_changes(&mut self, other_nodes: usize, now: Time) -> bool {
+        let changed_at = *self.changed_at.get_or_insert(now);
+        other_nodes >= LARGE_CLUSTER && now.since(changed_at) < LARGE_CLUSTER_PAUSE && !self.is_overdue(now)
     }
 
     pub(crate) fn is_due(&self, core: &Core, now: Time) -> bool {
@@ -94,6 +98,7 @@ impl StatusPublisher {
     ) -> Vec<ProblemText> {
         (self.published_at, self.revision, self.has_changed) =
             (snapshot.status.taken_at, core.revision(), false);
+        self.changed_at = None;
         let problems = self.problems.update(found, self.published_at);
         snapshot.status.problems = merge(&snapshot.status.node, problems.clone(), others);
         self.snapshots.send_replace(Arc::new(snapshot));
@@ -180,5 +185,10 @@ mod tests {
         let service = core.services()[0].id();
         core.handle(chinthe_core::Input::Listening { service, listening: true }, now);
         assert!(publisher.is_due(&core, now), "the core has changed");
+
+        let changed_at = now + MAX_AGE / 2;
+        assert!(!publisher.waits_for_changes(LARGE_CLUSTER - 1, changed_at));
+        assert!(publisher.waits_for_changes(LARGE_CLUSTER, changed_at), "the pause begins with the change");
+        assert!(!publisher.waits_for_changes(LARGE_CLUSTER, changed_at + LARGE_CLUSTER_PAUSE));
     }
 }
