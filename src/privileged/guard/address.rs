@@ -16,10 +16,13 @@ pub(super) mod tunnel;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt};
-use rtnetlink::packet_core::NetlinkPayload;
+use futures_util::StreamExt;
+use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, Parseable,
+};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
@@ -28,11 +31,11 @@ use rtnetlink::packet_route::link::{
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteType};
-use rtnetlink::{Handle, MulticastGroup, RouteMessageBuilder};
+use rtnetlink::packet_route::route::{RouteMessage, RouteType};
+use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 
-use super::clock;
 use super::requests::Requests;
+use crate::netlink;
 use chinthe_core::Mac;
 use chinthe_core::timing::SLOWEST;
 
@@ -60,8 +63,8 @@ pub(super) type Refusals = BTreeMap<IpAddr, io::Error>;
 /// The connection to the kernel. Interfaces are given by their index.
 #[derive(Clone)]
 pub(super) struct Kernel {
-    /// Reads.
-    handle: Handle,
+    /// Reads. A long list does not delay the renewal of a lease.
+    queries: Requests,
     /// Changes addresses and routes.
     requests: Requests,
 }
@@ -143,40 +146,43 @@ pub(super) struct Link {
 
 impl Kernel {
     /// Opens the connection, and a stream of changes. Needs a tokio runtime.
-    ///
-    /// Sending a request blocks while other programs lock the kernel's network configuration, for example while a
-    /// container ends. So a thread of its own sends the requests, in the order in which they are made.
     pub(super) fn open() -> io::Result<(Self, impl futures_util::Stream<Item = Change> + Unpin)> {
-        let (opened, handle) = std::sync::mpsc::sync_channel(1);
-        std::thread::Builder::new().name("netlink".into()).spawn(move || send_requests(&opened))?;
-        let handle = handle.recv().map_err(|_| io::Error::other("the netlink thread has ended"))??;
         let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
         let (connection, _handle, messages) = rtnetlink::new_multicast_connection(&groups)?;
         tokio::spawn(connection);
         let changes = messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
-        Ok((Self { handle, requests: Requests::start("addresses", None)? }, changes))
+        let queries = Requests::start("netlink", None)?;
+        Ok((Self { queries, requests: Requests::start("addresses", None)? }, changes))
+    }
+
+    /// Runs a [`query`] on its thread, which also parses the answer: with many interfaces that would stall the guard.
+    async fn query<T>(&self, request: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<T>>
+    where
+        T: Parseable<[u8]> + Send + 'static,
+    {
+        self.queries.run(move |socket| query(socket, request, flags, usize::MAX)).wait().await
     }
 
     /// The interface with this name.
     pub(super) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
-        match self.handle.link().get().match_name(name).execute().try_next().await.map_err(io_error) {
+        let mut request = LinkMessage::default();
+        request.attributes.push(LinkAttribute::IfName(name.into()));
+        match self.query(RouteNetlinkMessage::GetLink(request), NLM_F_ACK).await {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
-            found => Ok(found?.as_ref().map(link)),
+            found => Ok(found?.first().map(link)),
         }
     }
 
     /// All interfaces.
     pub(super) async fn links(&self) -> io::Result<Vec<Link>> {
-        let messages = self.handle.link().get().execute().map_ok(|message| link(&message));
-        messages.try_collect().await.map_err(io_error)
+        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        Ok(self.query(request, NLM_F_DUMP).await?.iter().map(link).collect())
     }
 
     /// All addresses of an interface that can be used: not those that are still checked for duplicates, or are one.
     pub(super) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
-        let request = self.handle.address().get().set_link_index_filter(interface);
-        let mut addresses = addresses(request).await?;
+        let mut addresses = self.all_addresses().await?;
         let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
-        // Some kernels ignore the filter.
         addresses.retain(|address| {
             address.interface == interface && !address.message.header.flags.intersects(unusable)
         });
@@ -185,7 +191,8 @@ impl Kernel {
 
     /// The addresses of all interfaces.
     pub(super) async fn all_addresses(&self) -> io::Result<Vec<InterfaceAddress>> {
-        addresses(self.handle.address().get()).await
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        Ok(self.query(request, NLM_F_DUMP).await?.into_iter().filter_map(InterfaceAddress::new).collect())
     }
 
     /// Makes changes, and returns the errors by address. The first request is sent when the future is polled for the first
@@ -199,8 +206,7 @@ impl Kernel {
     pub(super) async fn await_local_route(&self, address: Ipv6Addr) {
         for _ in 0..ROUTE_QUERIES {
             let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build();
-            let route = Box::pin(self.handle.route().get(query).execute()).try_next().await;
-            if route.is_ok_and(|route| route.is_some_and(|route| route.header.kind == RouteType::Local)) {
+            if self.route(query).await.is_some_and(|route| route.header.kind == RouteType::Local) {
                 return;
             }
             tokio::time::sleep(ROUTE_QUERY_PAUSE).await;
@@ -210,10 +216,12 @@ impl Kernel {
     /// The machines that the kernel knows behind these interfaces: its neighbour table, and the gateways. Without an answer
     /// of the kernel there are none.
     pub(super) async fn neighbours(self, interfaces: Vec<u32>) -> Vec<Neighbour> {
-        let messages = self.handle.neighbours().get().execute().map_ok(|message| neighbour(&message));
-        let known: Vec<Option<Neighbour>> = messages.try_collect().await.unwrap_or_default();
-        let mut neighbours: Vec<Neighbour> =
-            known.into_iter().flatten().filter(|known| interfaces.contains(&known.interface)).collect();
+        let known = self.all_neighbours().await.unwrap_or_default();
+        let mut neighbours: Vec<Neighbour> = known
+            .iter()
+            .filter_map(neighbour)
+            .filter(|known| interfaces.contains(&known.interface))
+            .collect();
         for interface in interfaces {
             let gateway = self.gateway(interface).await;
             neighbours.extend(gateway.map(|address| Neighbour { interface, address, mac: None }));
@@ -227,58 +235,58 @@ impl Kernel {
             .destination_prefix(OTHER_NETWORK, 32)
             .output_interface(interface)
             .build();
-        // Without a route the kernel reports an error.
-        let route = Box::pin(self.handle.route().get(route).execute()).try_next().await.ok()??;
-        route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-            _ => None,
-        })
+        tables::gateway(&self.route(route).await?.attributes)
+    }
+
+    /// The route that the kernel chooses for a destination. Without a route the kernel reports an error.
+    async fn route(&self, query: RouteMessage) -> Option<RouteMessage> {
+        self.query(RouteNetlinkMessage::GetRoute(query), NLM_F_ACK).await.ok()?.pop()
+    }
+
+    async fn all_neighbours(&self) -> io::Result<Vec<NeighbourMessage>> {
+        self.query(RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), NLM_F_DUMP).await
     }
 
     /// Removes the neighbours of an interface that have not answered. To be called when a cable is plugged in again.
     ///
     /// Otherwise the kernel would ask for such a neighbour only once a second, and keep all packets for it until then.
     pub(super) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
-        let all: Vec<NeighbourMessage> =
-            self.handle.neighbours().get().execute().try_collect().await.map_err(io_error)?;
         let is_unresolved = |neighbour: &NeighbourMessage| {
             neighbour.header.ifindex == interface
                 && matches!(neighbour.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
         };
-        for neighbour in all.into_iter().filter(is_unresolved) {
-            match self.handle.neighbours().del(neighbour).execute().await.map_err(io_error) {
+        for neighbour in self.all_neighbours().await?.into_iter().filter(is_unresolved) {
+            let removal = encode(RouteNetlinkMessage::DelNeighbour(neighbour), NLM_F_ACK, 0);
+            match self.queries.send(removal).wait().await?.accepted() {
                 // The kernel has removed it meanwhile.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
-                result => result?,
+                result => drop(result?),
             }
         }
         Ok(())
     }
 }
 
-async fn addresses(request: rtnetlink::AddressGetRequest) -> io::Result<Vec<InterfaceAddress>> {
-    let messages =
-        request.execute().try_filter_map(|message| std::future::ready(Ok(InterfaceAddress::new(message))));
-    messages.try_collect().await.map_err(io_error)
+/// Sends a request, and returns the first messages of the answer: about `limit` of them.
+fn query<T: Parseable<[u8]>>(
+    socket: &OwnedFd,
+    request: RouteNetlinkMessage,
+    flags: u16,
+    limit: usize,
+) -> io::Result<Vec<T>> {
+    let messages = netlink::request_first(socket, &encode(request, flags, 0), limit)?.accepted()?;
+    Ok(messages.iter().filter_map(|message| T::parse(message).ok()).collect())
 }
 
-/// Runs the thread that sends requests.
-fn send_requests(opened: &std::sync::mpsc::SyncSender<io::Result<Handle>>) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return drop(opened.send(Err(error))),
-    };
-    // A lease that is renewed late ends, so this thread is as urgent as the guard itself.
-    let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
-    runtime.block_on(async move {
-        match rtnetlink::new_connection() {
-            Ok((connection, handle, _)) => {
-                let _ = opened.send(Ok(handle));
-                connection.await;
-            }
-            Err(error) => drop(opened.send(Err(error))),
-        }
-    });
+/// One message of a request, with its header and its padding.
+fn encode(request: RouteNetlinkMessage, flags: u16, sequence: usize) -> Vec<u8> {
+    let mut message = NetlinkMessage::from(request);
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.header.sequence_number = sequence as u32;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len().next_multiple_of(4)];
+    message.serialize(&mut bytes);
+    bytes
 }
 
 fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
@@ -382,11 +390,4 @@ fn is_port(message: &LinkMessage) -> bool {
         _ => false,
     });
     has_controller && !is_in_vrf
-}
-
-fn io_error(error: rtnetlink::Error) -> io::Error {
-    match error {
-        rtnetlink::Error::NetlinkError(message) => io::Error::from_raw_os_error(-message.raw_code()),
-        other => io::Error::other(other.to_string()),
-    }
 }

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 
 use rustix::net::Protocol;
 use tokio::sync::oneshot;
@@ -19,37 +19,30 @@ const QUEUE: usize = 1024;
 /// A thread that sends requests.
 #[derive(Clone)]
 pub(super) struct Requests {
-    queue: SyncSender<Request>,
+    queue: SyncSender<Job>,
     port: u32,
 }
 
-struct Request {
-    bytes: Vec<u8>,
-    is_spare: bool,
-    answer: oneshot::Sender<io::Result<Answer>>,
-}
+/// What the thread does with its socket.
+type Job = Box<dyn FnOnce(&OwnedFd) + Send>;
 
 /// The answer to a request that the kernel may still be working on.
-pub(super) struct PendingAnswer(oneshot::Receiver<io::Result<Answer>>);
+pub(super) struct PendingAnswer<T = Answer>(oneshot::Receiver<io::Result<T>>);
 
 impl Requests {
-    /// Starts a thread with this name. Without a `protocol` it changes addresses and routes.
+    /// Starts a thread with this name. Without a `protocol` its socket is for addresses and routes.
     pub(super) fn start(name: &str, protocol: Option<Protocol>) -> io::Result<Self> {
-        Self::start_with_spare(name, protocol, None)
-    }
-
-    /// Starts a thread that has a second socket, for spare tables.
-    pub(super) fn start_with_spare(
-        name: &str,
-        protocol: Option<Protocol>,
-        spare: Option<OwnedFd>,
-    ) -> io::Result<Self> {
         let socket = open_socket(protocol, 0)?;
         let port = port(&socket)?;
-        let (queue, requests) = sync_channel(QUEUE);
-        std::thread::Builder::new()
-            .name(name.into())
-            .spawn(move || send_requests(&socket, spare.as_ref(), &requests))?;
+        let (queue, jobs) = sync_channel::<Job>(QUEUE);
+        std::thread::Builder::new().name(name.into()).spawn(move || {
+            // A lease that is renewed late ends, and a VIP can't be reached before its fence is open. So this thread is as urgent as
+            // the guard itself.
+            let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
+            for job in jobs {
+                job(&socket);
+            }
+        })?;
         Ok(Self { queue, port })
     }
 
@@ -60,23 +53,28 @@ impl Requests {
 
     /// Sends a request. The kernel has to acknowledge it, or refuse it.
     pub(super) fn send(&self, bytes: Vec<u8>) -> PendingAnswer {
-        self.send_on(false, bytes)
+        self.run(move |socket| request(socket, &bytes))
     }
 
-    /// Sends a request on the socket for spare tables if `is_spare`, else on the ordinary one. All requests keep their order.
-    pub(super) fn send_on(&self, is_spare: bool, bytes: Vec<u8>) -> PendingAnswer {
+    /// Runs `job` on the thread, after the earlier requests.
+    pub(super) fn run<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
+    ) -> PendingAnswer<T> {
         let (answer, pending) = oneshot::channel();
-        // This fails if too many requests wait. Then `pending` reports it.
-        let _ = self.queue.try_send(Request { bytes, is_spare, answer });
+        // This fails if too many requests wait. Then `pending` reports it. Some callers don't wait for the answer.
+        let _ = self.queue.try_send(Box::new(move |socket| drop(answer.send(job(socket)))));
         PendingAnswer(pending)
     }
 }
 
-impl PendingAnswer {
-    pub(super) async fn wait(self) -> io::Result<Answer> {
+impl<T> PendingAnswer<T> {
+    pub(super) async fn wait(self) -> io::Result<T> {
         self.0.await.unwrap_or_else(|_| Err(not_sent()))
     }
+}
 
+impl PendingAnswer {
     /// The messages that the request asked for, or the first error. `None` until the kernel has finished.
     pub(super) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
         match self.0.try_recv() {
@@ -89,15 +87,4 @@ impl PendingAnswer {
 
 fn not_sent() -> io::Error {
     io::Error::other("too many requests wait for the kernel")
-}
-
-/// Runs the thread.
-fn send_requests(socket: &OwnedFd, spare: Option<&OwnedFd>, requests: &Receiver<Request>) {
-    // A lease that is renewed late ends, and a VIP can't be reached before its fence is open. So this thread is as urgent as
-    // the guard itself.
-    let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
-    while let Ok(Request { bytes, is_spare, answer }) = requests.recv() {
-        // Some callers don't wait for the answer.
-        let _ = answer.send(request(spare.filter(|_| is_spare).unwrap_or(socket), &bytes));
-    }
 }

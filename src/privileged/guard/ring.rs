@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
@@ -48,7 +49,7 @@ use crate::netlink::nf_tables::{
     TableName, element, encode_together, keys, list_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
-use crate::netlink::{Answer, Version, adopt_socket, octets};
+use crate::netlink::{Answer, Version, adopt_socket, octets, request};
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -188,6 +189,8 @@ pub(super) struct MoveRules {
     /// How long the rules apply without a renewal.
     lifetime: Duration,
     requests: Requests,
+    /// The socket for the spare tables.
+    spare_owner: Option<Arc<OwnedFd>>,
     /// `None` if the state of the kernel is unknown.
     installed: Option<Moves>,
     /// The answers to renewals that the kernel has not finished, or that were not read yet.
@@ -209,12 +212,11 @@ impl MoveRules {
         lifetime: Duration,
         spare_owner: Option<OwnedFd>,
     ) -> io::Result<Self> {
-        let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok());
-        let requests = Requests::start_with_spare("moves", Some(NETFILTER), spare_owner)?;
         Ok(Self {
             table,
             lifetime,
-            requests,
+            requests: Requests::start("moves", Some(NETFILTER))?,
+            spare_owner: spare_owner.and_then(|socket| adopt_socket(socket).ok()).map(Arc::new),
             installed: None,
             renewals: Vec::new(),
             listings: Vec::new(),
@@ -348,7 +350,11 @@ impl MoveRules {
         let send = |table: &TableName, families: &[Family]| {
             let tables: Vec<Batch> =
                 families.iter().map(|family| moves.table(table, *family, installed, self.lifetime)).collect();
-            (!tables.is_empty()).then(|| self.requests.send_on(table.is_spare(), encode_together(&tables)))
+            (!tables.is_empty()).then(|| {
+                let (owner, bytes) =
+                    (self.spare_owner.clone().filter(|_| table.is_spare()), encode_together(&tables));
+                self.requests.run(move |socket| request(owner.as_deref().unwrap_or(socket), &bytes))
+            })
         };
         let answer = send(&self.table, &needed);
         // The rules work without spare tables, which an old kernel refuses.

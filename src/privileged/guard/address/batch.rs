@@ -4,9 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
-};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, AddressScope,
     CacheInfo,
@@ -265,14 +263,8 @@ impl Batch {
 fn encode(changes: &[Change]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (sequence, change) in changes.iter().enumerate() {
-        let mut message = NetlinkMessage::from(change.message.clone());
         let acknowledge = if sequence + 1 == changes.len() { NLM_F_ACK } else { 0 };
-        message.header.flags = NLM_F_REQUEST | change.flags | acknowledge;
-        message.header.sequence_number = sequence as u32;
-        message.finalize();
-        let start = bytes.len();
-        bytes.resize(start + message.buffer_len().next_multiple_of(4), 0);
-        message.serialize(&mut bytes[start..]);
+        bytes.extend(super::encode(change.message.clone(), change.flags | acknowledge, sequence));
     }
     bytes
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, Parseable};
+use rtnetlink::packet_core::{NLM_F_DUMP, Parseable};
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::neighbour::NeighbourMessage;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
@@ -11,7 +11,7 @@ use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::sync::oneshot;
 
-use super::{InterfaceAddress, Neighbour, neighbour};
+use super::{InterfaceAddress, Neighbour, neighbour, query};
 use crate::netlink;
 
 /// The table of ordinary routes.
@@ -76,13 +76,7 @@ impl Tables {
 }
 
 fn dump<T: Parseable<[u8]>>(request: RouteNetlinkMessage) -> io::Result<Vec<T>> {
-    let mut message = NetlinkMessage::from(request);
-    message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    let entries = netlink::request_first(&netlink::open_socket(None, 0)?, &bytes, MAX_ENTRIES)?.accepted()?;
-    Ok(entries.iter().filter_map(|entry| T::parse(entry).ok()).collect())
+    query(&netlink::open_socket(None, 0)?, request, NLM_F_DUMP, MAX_ENTRIES)
 }
 
 fn route(message: &RouteMessage) -> Route {
@@ -112,7 +106,7 @@ fn route(message: &RouteMessage) -> Route {
     route
 }
 
-fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+pub(super) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(address) => ip(address),
         _ => None,
