@@ -25,11 +25,10 @@ use chinthe_core::Time;
 use chinthe_core::guard::count_recent;
 use chinthe_core::timing::Timing;
 
-use self::table::Table;
-use super::address::Link;
+use super::address::{Change, Link};
 use super::requests::{PendingAnswer, Requests};
 
-pub(super) use self::table::FencedVip;
+pub(super) use self::table::{FencedVip, Table};
 
 /// The pause before another attempt to install the fence.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -90,23 +89,24 @@ impl Fence {
     }
 
     /// Covers an interface that was added or renamed, together with others that follow soon.
-    pub(super) fn update_interface(&mut self, link: &Link, now: Time) {
-        let known = self.interfaces.get(&link.index);
-        let is_outdated = if link.needs_fence { known != Some(&link.name) } else { known.is_some() };
-        if is_outdated && self.is_installed() {
-            self.install_at.get_or_insert(now + SETTLE_TIME);
+    pub(super) fn record_change(&mut self, change: &Change, now: Time) {
+        match change {
+            Change::Link(link) => {
+                let is_outdated = self.interfaces.get(&link.index) != link.needs_fence.then_some(&link.name);
+                if is_outdated && self.is_installed() {
+                    self.install_at.get_or_insert(now + SETTLE_TIME);
+                }
+            }
+            // The kernel has removed the fence from the interface.
+            Change::LinkRemoved { interface } => drop(self.interfaces.remove(interface)),
+            Change::Address { .. } | Change::Unknown => {}
         }
-    }
-
-    /// An interface is gone. The kernel has removed the fence from it.
-    pub(super) fn forget_interface(&mut self, index: u32) {
-        self.interfaces.remove(&index);
     }
 
     /// Replaces the whole fence.
     pub(super) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
         let table = self.prepare_table(vips, links);
-        match self.change(&table).await {
+        match self.change(|_| table).await {
             Ok(()) => (self.missing, self.install_at) = (None, None),
             Err(error) => {
                 (self.missing, self.install_at) = (Some(explain(&error)), Some(now + RETRY_INTERVAL));
@@ -127,21 +127,6 @@ impl Fence {
         self.interfaces = covered.map(|link| (link.index, link.name.clone())).collect();
         let names: Vec<String> = self.interfaces.values().cloned().collect();
         self.table.install(vips, &names)
-    }
-
-    /// Opens the fence for VIPs, each for its time. Fails if another program has removed the fence.
-    pub(super) async fn open_around(&self, vips: &[(u32, Duration)]) -> io::Result<()> {
-        self.change(&self.table.open(vips)).await
-    }
-
-    /// Keeps the fence open for VIPs, each for at least its time. Fails if another program has removed the fence.
-    pub(super) async fn extend_around(&self, vips: &[(u32, Duration)]) -> io::Result<()> {
-        self.change(&self.table.extend(vips)).await
-    }
-
-    /// Closes the fence for VIPs.
-    pub(super) async fn close_around(&self, vips: &[usize]) -> io::Result<()> {
-        self.change(&self.table.close(&numbers(vips))).await
     }
 
     /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the kernel.
@@ -187,7 +172,7 @@ impl Fence {
     /// Removes the fence for good.
     pub(super) async fn give_up(&mut self, reason: String) {
         // If this fails, the fence opens on its own some seconds later.
-        let _ = self.change(&self.table.remove()).await;
+        let _ = self.change(Table::remove).await;
         (self.missing, self.install_at) = (Some(reason), None);
     }
 
@@ -219,13 +204,14 @@ impl Fence {
         false
     }
 
-    async fn change(&self, batch: &Batch) -> io::Result<()> {
-        self.requests.send(batch.encode()).wait().await?.accepted().map(drop)
+    /// Makes a change of the table, and waits for the kernel. Fails if another program has removed the table.
+    pub(super) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
+        self.requests.send(change(&self.table).encode()).wait().await?.accepted().map(drop)
     }
 }
 
 /// The numbers of VIPs in the table.
-fn numbers(vips: &[usize]) -> Vec<u32> {
+pub(super) fn numbers(vips: &[usize]) -> Vec<u32> {
     vips.iter().map(|vip| *vip as u32).collect()
 }
 

@@ -70,7 +70,7 @@ pub(in crate::guard) struct FencedVip {
 
 /// A table, by its name. `nft list table netdev NAME` shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Table {
+pub(in crate::guard) struct Table {
     pub(super) name: TableName,
     pub(super) timing: Timing,
 }
@@ -126,7 +126,7 @@ impl Table {
     }
 
     /// Puts the fence around VIPs, and opens it for each one's time.
-    pub(super) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(in crate::guard) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
         // Adding an element that exists does not renew it, so it has to be removed.
         let numbers: Vec<u32> = vips.iter().map(|(vip, _)| *vip).collect();
         let mut batch = self.release(&numbers);
@@ -136,7 +136,7 @@ impl Table {
     }
 
     /// Keeps the fence open for VIPs, for at least each one's time.
-    pub(super) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
+    pub(in crate::guard) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "open", &vips.iter().map(|(vip, _)| vip | EXTENSION).collect::<Vec<_>>());
         let lasting = vips.iter().filter(|(_, time)| !time.is_zero());
@@ -156,7 +156,7 @@ impl Table {
     }
 
     /// Closes the fence for VIPs.
-    pub(super) fn close(&self, vips: &[u32]) -> Batch {
+    pub(in crate::guard) fn close(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "open", &with_extensions(vips));
         batch

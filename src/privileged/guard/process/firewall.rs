@@ -14,11 +14,11 @@ use super::interfaces::{Interface, Interfaces};
 use super::reporter::Reporter;
 use crate::guard::address::Change;
 use crate::guard::clock::now;
-use crate::guard::fence::{Fence, FencedVip};
+use crate::guard::fence::{Fence, FencedVip, Table, numbers};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
 use crate::launcher::channel::async_socket;
-use crate::netlink::nf_tables::{Changes, Family, TableName};
+use crate::netlink::nf_tables::{Batch, Changes, Family, TableName};
 use chinthe_core::Time;
 use chinthe_core::guard::{Event, Guard, GuardedVip, Report};
 use chinthe_wire::beacon;
@@ -72,8 +72,7 @@ impl Firewall {
     }
 
     pub(super) async fn open_fence(&mut self, new: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
-        let Some(fence) = self.installed_fence() else { return };
-        if self.reporter.wait_for(fence.open_around(&opening_times(new, vips))).await.is_err() {
+        if self.change_fence(|table| table.open(&opening_times(new, vips))).await.is_err() {
             // Another program has removed the table, and the guard has not read that message yet.
             self.install_fence(vips, interfaces).await;
         }
@@ -85,16 +84,21 @@ impl Firewall {
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
-        let Some(fence) = self.installed_fence() else { return };
-        if self.reporter.wait_for(fence.extend_around(&opening_times(held, vips))).await.is_err() {
+        if self.change_fence(|table| table.extend(&opening_times(held, vips))).await.is_err() {
             self.install_fence(vips, interfaces).await;
         }
     }
 
     pub(super) async fn close_fence(&self, vips: &[usize]) {
-        if let Some(fence) = self.installed_fence() {
-            // This fails only if another program has removed the table. The next one is closed for these VIPs.
-            let _ = self.reporter.wait_for(fence.close_around(vips)).await;
+        // This fails only if another program has removed the table. The next one is closed for these VIPs.
+        let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
+    }
+
+    /// Changes the fence if it is installed.
+    async fn change_fence(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
+        match &self.fence {
+            Ok(fence) if fence.is_installed() => self.reporter.wait_for(fence.change(change)).await,
+            _ => Ok(()),
         }
     }
 
@@ -113,10 +117,6 @@ impl Firewall {
         });
         self.reporter.wait_for(fence.give_up(reason)).await;
         self.report_fence();
-    }
-
-    fn installed_fence(&self) -> Option<&Fence> {
-        self.fence.as_ref().ok().filter(|fence| fence.is_installed())
     }
 
     /// Reports the state of the fence, if it has changed.
@@ -140,11 +140,7 @@ impl Firewall {
     pub(super) fn record_changes(&mut self, changes: &[Change]) {
         let Ok(fence) = &mut self.fence else { return };
         for change in changes {
-            match change {
-                Change::Link(link) => fence.update_interface(link, now()),
-                Change::LinkRemoved { interface } => fence.forget_interface(*interface),
-                Change::Address { .. } | Change::Unknown => {}
-            }
+            fence.record_change(change, now());
         }
     }
 
