@@ -54,12 +54,6 @@ pub(super) struct OpenInterface {
     pub(super) echo: Echo,
 }
 
-/// The state of an interface in the kernel.
-struct State {
-    link: Link,
-    addresses: Vec<InterfaceAddress>,
-}
-
 /// How an interface differs from its last state.
 pub(super) struct Update {
     /// The kernel's number of the interface that had this name.
@@ -71,15 +65,15 @@ pub(super) struct Update {
     pub(super) present: Vec<IpAddr>,
 }
 
-impl State {
-    /// Reads the state of the interface with this name. `None` if there is none.
-    async fn read(kernel: &Kernel, name: &str) -> Result<Option<Self>, KernelError> {
-        let link = kernel.link(name).await.map_err(KernelError::during("read the interfaces"))?;
-        let Some(link) = link else { return Ok(None) };
-        let addresses = kernel.addresses(link.index).await;
-        let addresses = addresses.map_err(KernelError::during("read the addresses"))?;
-        Ok(Some(Self { link, addresses }))
-    }
+/// Reads the interface with this name and its addresses. `None` and no addresses if it is missing.
+async fn read_state(
+    kernel: &Kernel,
+    name: &str,
+) -> Result<(Option<Link>, Vec<InterfaceAddress>), KernelError> {
+    let link = kernel.link(name).await.map_err(KernelError::during("read the interfaces"))?;
+    let Some(link) = link else { return Ok((None, Vec::new())) };
+    let addresses = kernel.addresses(link.index).await.map_err(KernelError::during("read the addresses"))?;
+    Ok((Some(link), addresses))
 }
 
 impl Interface {
@@ -117,14 +111,11 @@ impl Interface {
     /// recognizes the addresses of all VIPs.
     fn adapt(
         &mut self,
-        state: Option<State>,
+        link: Option<Link>,
+        mut own: Vec<InterfaceAddress>,
         node: IpAddr,
         is_vip: impl Fn(&IpAddr) -> bool,
     ) -> Result<(), KernelError> {
-        let (link, mut own) = match state {
-            Some(State { link, addresses }) => (Some(link), addresses),
-            None => (None, Vec::new()),
-        };
         // The guard has added all addresses of the tunnel, except the link-local one of IPv6.
         let is_from_guard = |ip: IpAddr| self.name == TUNNEL && (ip.is_ipv4() || is_routable_ipv6(ip));
         own.retain(|address| !is_vip(&address.ip) && !is_from_guard(address.ip));
@@ -276,7 +267,8 @@ impl Interfaces {
                     config.vips.iter().any(|vip| vip.addresses.contains(address))
                         || config.former_addresses.contains(address)
                 };
-                new.adapt(State::read(&kernel, &vip.interface).await?, config.address, is_vip)?;
+                let (link, addresses) = read_state(&kernel, &vip.interface).await?;
+                new.adapt(link, addresses, config.address, is_vip)?;
                 all.push(new);
             }
             vips.push(AttachedVip { config: vip.clone(), interface, reported: None });
@@ -339,13 +331,13 @@ impl Interfaces {
         let report = |name: &str, KernelError { action, error }| {
             reporter.trouble(format!("interface `{name}`: can't {action}: {error}"));
         };
-        let state = reporter.wait_for(State::read(kernel, &interface.name)).await;
-        let state = state.map_err(|error| report(&interface.name, error)).ok()?;
-        let present = state.iter().flat_map(|state| &state.addresses);
-        let present = present.filter(|address| address.is_single()).map(|address| address.ip).collect();
+        let state = reporter.wait_for(read_state(kernel, &interface.name)).await;
+        let (link, addresses) = state.map_err(|error| report(&interface.name, error)).ok()?;
+        let present =
+            addresses.iter().filter(|address| address.is_single()).map(|address| address.ip).collect();
         let is_vip = |address: &IpAddr| vips.iter().any(|vip| vip.config.addresses.contains(address));
         let (was_up, former_index, former_mac) = (interface.is_up(), interface.index(), interface.mac());
-        if let Err(error) = interface.adapt(state, *node, is_vip) {
+        if let Err(error) = interface.adapt(link, addresses, *node, is_vip) {
             report(&interface.name, error);
         }
         let is_replaced = (former_index, former_mac) != (interface.index(), interface.mac());

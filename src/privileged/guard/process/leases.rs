@@ -7,15 +7,15 @@ use tokio::task::JoinHandle;
 use super::interfaces::{Interfaces, Update};
 use super::reporter::{KernelError, Reporter};
 use crate::guard::address::tunnel::{self, ANCHOR};
-use crate::guard::address::{ANY_ROUTE, Batch, Kernel, LOOPBACK, Refusals, Routes};
+use crate::guard::address::{ANY_ROUTE, Batch, LOOPBACK, Refusals, Routes};
 use crate::guard::clock::now;
+use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::next_hop;
 use chinthe_core::Mac;
 use chinthe_core::guard::{Event, Guard, Part, Report};
 
 /// Adds, renews and removes addresses, and passes the results to the guard.
 pub(super) struct Leases {
-    kernel: Kernel,
     reporter: Reporter,
     /// In the order of the guard's VIPs.
     vips: Vec<Lease>,
@@ -38,15 +38,15 @@ struct Lease {
 }
 
 impl Leases {
-    pub(super) fn new(
-        kernel: Kernel,
-        reporter: Reporter,
-        vips: usize,
-        former_addresses: Vec<IpAddr>,
-        routes: Routes,
-    ) -> Self {
-        let vips = vec![Lease::default(); vips];
-        Self { kernel, reporter, vips, former_addresses, routes, refused_route: None, renewal: None }
+    pub(super) fn new(config: &GuardConfig, reporter: Reporter) -> Self {
+        Self {
+            reporter,
+            vips: vec![Lease::default(); config.vips.len()],
+            former_addresses: config.former_addresses.clone(),
+            routes: Routes { configured: config.routes.clone(), former: config.former_routes.clone() },
+            refused_route: None,
+            renewal: None,
+        }
     }
 
     pub(super) fn addresses(&self, vip: usize) -> &[IpAddr] {
@@ -55,11 +55,11 @@ impl Leases {
 
     pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let batch = self.lease(vips, guard, interfaces);
-        self.apply("add", batch, guard).await;
+        self.apply("add", batch, guard, interfaces).await;
         // If the VIP were announced before it receives packets, clients would lose their first ones.
         let mut added = vips.iter().flat_map(|vip| self.addresses(*vip));
         if let Some(IpAddr::V6(last)) = added.rfind(|address| address.is_ipv6()) {
-            self.reporter.wait_for(self.kernel.await_local_route(*last)).await;
+            self.reporter.wait_for(interfaces.kernel.await_local_route(*last)).await;
         }
     }
 
@@ -69,7 +69,7 @@ impl Leases {
             self.report_route(None);
         } else {
             let batch = self.lease(vips, guard, interfaces);
-            self.renewal = Some(tokio::spawn(self.kernel.apply(batch)));
+            self.renewal = Some(tokio::spawn(interfaces.kernel.apply(batch)));
         }
     }
 
@@ -148,7 +148,7 @@ impl Leases {
                 batch.disconnect(interface, *address, *prefix);
             }
         }
-        self.apply("remove", batch, guard).await;
+        self.apply("remove", batch, guard, interfaces).await;
     }
 
     pub(super) async fn remove_from_loopback(
@@ -173,11 +173,11 @@ impl Leases {
                 tunnel::stop_accepting(&mut batch, interface, address);
             }
         }
-        self.apply("remove", batch, guard).await;
+        self.apply("remove", batch, guard, interfaces).await;
     }
 
-    async fn apply(&self, action: &str, batch: Batch, guard: &mut Guard) {
-        let mut refused = self.reporter.wait_for(self.kernel.apply(batch)).await;
+    async fn apply(&self, action: &str, batch: Batch, guard: &mut Guard, interfaces: &Interfaces) {
+        let mut refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
         // The next renewal reports a route that is missing.
         refused.remove(&ANY_ROUTE);
         self.reporter.refused_addresses(action, &refused);
@@ -191,7 +191,8 @@ impl Leases {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) -> Result<(), KernelError> {
-        let all = self.kernel.all_addresses().await.map_err(KernelError::during("read the addresses"))?;
+        let all =
+            interfaces.kernel.all_addresses().await.map_err(KernelError::during("read the addresses"))?;
         let mut batch = Batch::default();
         self.routes.remove_former(&mut batch);
         for vip in vips {
@@ -231,7 +232,7 @@ impl Leases {
                 batch.remove(found.interface, found.ip);
             }
         }
-        let mut refused = self.kernel.apply(batch).await;
+        let mut refused = interfaces.kernel.apply(batch).await;
         refused.remove(&ANY_ROUTE);
         let refused = refused.into_values().next();
         refused.map_or(Ok(()), |error| Err(KernelError { action: "change addresses", error }))
@@ -251,8 +252,8 @@ impl Leases {
             for vip in interfaces.vips_on(at).map(|vip| &guard.vips()[vip]).filter(|vip| vip.has_hold()) {
                 vip.config.addresses.iter().for_each(|address| batch.remove(update.former_index, *address));
             }
-            self.reporter
-                .refused_addresses("remove", &self.reporter.wait_for(self.kernel.apply(batch)).await);
+            let refused = self.reporter.wait_for(interfaces.kernel.apply(batch)).await;
+            self.reporter.refused_addresses("remove", &refused);
         }
         // The daemon releases a VIP if the interface can't have it.
         for vip in interfaces.vips_on(at).filter(|vip| interfaces.is_usable_for(*vip)) {

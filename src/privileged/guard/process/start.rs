@@ -11,7 +11,7 @@ use super::{
     DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases, Peers, ReachabilityWatch,
     Reporter, Routing, Spreading, Tables, Tunnel,
 };
-use crate::guard::address::{Kernel, Routes};
+use crate::guard::address::Kernel;
 use crate::guard::clock::{self, now};
 use crate::guard::protocol::{GuardConfig, Order};
 use crate::guard::shared_ports;
@@ -43,23 +43,17 @@ async fn run(socket: OwnedFd) -> io::Result<()> {
         (!ports.is_empty()).then(|| shared_ports::table(&tables.name(Part::SharedPorts), ports)),
     );
     let tunnel = Tunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
-    let interfaces = Interfaces::open(&config, kernel.clone(), reporter.clone()).await;
+    let interfaces = Interfaces::open(&config, kernel, reporter.clone()).await;
     let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else { return Ok(()) };
     let inherits_holds = config.vips.iter().any(|vip| vip.inherited.hold.is_some());
     let mut process = GuardProcess {
         orders,
         interfaces,
         firewall: Firewall::open(&config, spare_owner, reporter.clone()),
+        leases: Leases::new(&config, reporter.clone()),
         spreading: Spreading::new(config.spread_ports, config.timing.rule_lifetime(), &mut tables),
         tables,
         tunnel,
-        leases: Leases::new(
-            kernel,
-            reporter.clone(),
-            config.vips.len(),
-            config.former_addresses,
-            Routes { configured: config.routes, former: config.former_routes },
-        ),
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
         reachability: ReachabilityWatch::default(),
         routing: Routing::new(config.instance, reporter.clone()),
