@@ -26,7 +26,7 @@ use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message,
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, missing_setting};
-use super::table::{FAMILY, Table};
+use super::table::{self, FAMILY};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -211,7 +211,7 @@ impl Forwarder {
 
     /// Removes the rules and the connections from the kernel. The spare table ends with the last copy of its socket.
     fn clean_up(mut self) -> io::Result<()> {
-        request(&self.requests, &self.table().remove().encode())?;
+        request(&self.requests, &Batch::removal(FAMILY, &self.table()).encode())?;
         self.replica.remove_all();
         self.change_kernel()
     }
@@ -375,13 +375,13 @@ impl Forwarder {
         self.change_kernel()
     }
 
-    fn table(&self) -> Table {
-        Table(TableName::of_instance(self.task.instance))
+    fn table(&self) -> TableName {
+        TableName::of_instance(self.task.instance)
     }
 
     /// Whether another process has changed the table since the last call.
     fn has_foreign_change(&self) -> bool {
-        self.rule_changes.read(&[self.table().0], &[self.port]).contains(&FAMILY)
+        self.rule_changes.read(&[self.table()], &[self.port]).contains(&FAMILY)
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused them.
@@ -408,12 +408,13 @@ impl Forwarder {
             && *self.has_flowtables.get_or_insert_with(|| has_flowtables().unwrap_or(false))
         {
             // If the kernel refuses this, it forwards all packets in the ordinary way.
-            let _ = request(&self.requests, &self.table().add_flowtable(&self.task.interfaces).encode());
+            let flowtable = table::add_flowtable(&self.table(), &self.task.interfaces);
+            let _ = request(&self.requests, &flowtable.encode());
         }
     }
 
     fn install_rules(&mut self) {
-        let installed = write(&self.requests, self.table().install(&self.task.frontends));
+        let installed = write(&self.requests, table::install(&self.table(), &self.task.frontends));
         self.install_spare();
         self.has_rules = installed.is_ok();
         self.is_flowtable_due = self.has_rules;
@@ -428,7 +429,7 @@ impl Forwarder {
     /// The rules work without the spare table, which an old kernel refuses.
     fn install_spare(&mut self) {
         let Some(owner) = &self.spare_owner else { return };
-        let installed = write(owner, self.table().spare().install(&self.task.frontends));
+        let installed = write(owner, table::install(&self.table().spare(), &self.task.frontends));
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 

@@ -12,7 +12,7 @@ use crate::netlink::{open_socket, request};
 use chinthe_config::{Config, Forward, interface_setting};
 
 use super::protocol::Missing;
-use super::table::Table;
+use super::table;
 
 /// What keeps the kernel of `node` from forwarding the services with `forward = "kernel"`.
 pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
@@ -50,7 +50,7 @@ pub(super) fn missing_setting<'a>(
 /// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
 pub fn has_flowtables() -> io::Result<bool> {
     let socket = open_socket(Some(NETFILTER), 0)?;
-    match request(&socket, &Table(TableName::new("chinthe_trial")).try_flowtable().encode())?.accepted() {
+    match request(&socket, &table::try_flowtable(&TableName::new("chinthe_trial")).encode())?.accepted() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
         result => Ok(result.is_ok()),
     }

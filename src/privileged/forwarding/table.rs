@@ -152,87 +152,72 @@ impl Traffic {
     }
 }
 
-/// A table, by its name. `nft list table inet NAME` shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Table(pub(super) TableName);
-
-impl Table {
-    pub(super) fn spare(&self) -> Self {
-        Self(self.0.spare())
+/// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows the rules.
+pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
+    let mut batch = Batch::rewrite(FAMILY, table);
+    // Name, type, hook and priority.
+    let chains = [
+        ("track", "filter", ARRIVAL, AFTER_TRACKING),
+        ("track_from_here", "filter", OUTPUT, AFTER_TRACKING),
+        ("to_backend", "nat", ARRIVAL, FIRST_TRANSLATION),
+        ("to_backend_from_here", "nat", OUTPUT, FIRST_TRANSLATION),
+        ("from_vip", "nat", DEPARTURE, FIRST_TRANSLATION),
+        ("unknown", "filter", INPUT, AFTER_TRACKING),
+        ("own_icmp", "filter", OUTPUT, 0),
+    ];
+    for (name, kind, hook, priority) in chains {
+        batch.add_base_chain(name, kind, &batch.hook(hook, priority));
     }
-
-    /// Replaces the rules. Connections that exist are not affected.
-    pub(super) fn install(&self, frontends: &[Frontend]) -> Batch {
-        let mut batch = Batch::rewrite(FAMILY, &self.0);
-        // Name, type, hook and priority.
-        let chains = [
-            ("track", "filter", ARRIVAL, AFTER_TRACKING),
-            ("track_from_here", "filter", OUTPUT, AFTER_TRACKING),
-            ("to_backend", "nat", ARRIVAL, FIRST_TRANSLATION),
-            ("to_backend_from_here", "nat", OUTPUT, FIRST_TRANSLATION),
-            ("from_vip", "nat", DEPARTURE, FIRST_TRANSLATION),
-            ("unknown", "filter", INPUT, AFTER_TRACKING),
-            ("own_icmp", "filter", OUTPUT, 0),
-        ];
-        for (name, kind, hook, priority) in chains {
-            batch.add_base_chain(name, kind, &batch.hook(hook, priority));
-        }
-        for name in ["unmatched", "ending", "own_ending"] {
-            batch.add_chain(name);
-        }
-        if frontends.iter().any(|frontend| frontend.transport == Transport::Udp) {
-            batch.add_base_chain("path_checks", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
-        }
-        batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
-        let mut rules = tracking_rules();
-        for version in Version::ALL {
-            for transport in [Transport::Tcp, Transport::Udp] {
-                rules.extend(add_traffic(&mut batch, Traffic { version, transport }, frontends));
-            }
-            // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
-            let redirect = icmp_message(version, version.redirect);
-            rules.push(("own_icmp", redirect.verdict(Verdict::Drop)));
-        }
-        for (chain, rule) in &rules {
-            batch.add_rule(chain, rule);
-        }
-        for frontend in frontends {
-            add_frontend(&mut batch, frontend);
-            // Only the spare table has timeouts, because it ends without a report. `nft monitor` 1.0.6 crashes when a recent kernel
-            // reports their removal.
-            if self.0.is_spare() {
-                add_session_timeout(&mut batch, frontend);
-            }
-        }
-        batch
+    for name in ["unmatched", "ending", "own_ending"] {
+        batch.add_chain(name);
     }
-
-    /// Lets the packets of busy TCP connections skip routing and rules, if they arrive on one of these interfaces.
-    pub(super) fn add_flowtable(&self, interfaces: &BTreeSet<String>) -> Batch {
-        let mut batch = Batch::new(FAMILY, &self.0);
-        batch.add_flowtable(FLOWTABLE, interfaces);
-        batch.add_base_chain("offload", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
-        for version in Version::ALL {
-            let traffic = Traffic { version, transport: Transport::Tcp };
-            let connection = translated(traffic, traffic.packet());
-            let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
-            batch.add_rule("offload", &sample.offload(FLOWTABLE));
+    if frontends.iter().any(|frontend| frontend.transport == Transport::Udp) {
+        batch.add_base_chain("path_checks", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
+    }
+    batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
+    let mut rules = tracking_rules();
+    for version in Version::ALL {
+        for transport in [Transport::Tcp, Transport::Udp] {
+            rules.extend(add_traffic(&mut batch, Traffic { version, transport }, frontends));
         }
-        batch
+        // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
+        let redirect = icmp_message(version, version.redirect);
+        rules.push(("own_icmp", redirect.verdict(Verdict::Drop)));
     }
+    for (chain, rule) in &rules {
+        batch.add_rule(chain, rule);
+    }
+    for frontend in frontends {
+        add_frontend(&mut batch, frontend);
+        // Only the spare table has timeouts, because it ends without a report. `nft monitor` 1.0.6 crashes when a recent kernel
+        // reports their removal.
+        if table.is_spare() {
+            add_session_timeout(&mut batch, frontend);
+        }
+    }
+    batch
+}
 
-    /// Adds the table with a flowtable, and removes it again. The kernel accepts that if it has flowtables.
-    pub(super) fn try_flowtable(&self) -> Batch {
-        let mut batch = Batch::replacement(FAMILY, &self.0);
-        batch.add_flowtable(FLOWTABLE, &BTreeSet::new());
-        batch.add(Operation::RemoveTable, &Attributes::new());
-        batch
+/// Lets the packets of busy TCP connections skip routing and rules, if they arrive on one of these interfaces.
+pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) -> Batch {
+    let mut batch = Batch::new(FAMILY, table);
+    batch.add_flowtable(FLOWTABLE, interfaces);
+    batch.add_base_chain("offload", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
+    for version in Version::ALL {
+        let traffic = Traffic { version, transport: Transport::Tcp };
+        let connection = translated(traffic, traffic.packet());
+        let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
+        batch.add_rule("offload", &sample.offload(FLOWTABLE));
     }
+    batch
+}
 
-    /// Removes the table, whether it exists or not.
-    pub(super) fn remove(&self) -> Batch {
-        Batch::removal(FAMILY, &self.0)
-    }
+/// Adds the table with a flowtable, and removes it again. The kernel accepts that if it has flowtables.
+pub(super) fn try_flowtable(table: &TableName) -> Batch {
+    let mut batch = Batch::replacement(FAMILY, table);
+    batch.add_flowtable(FLOWTABLE, &BTreeSet::new());
+    batch.add(Operation::RemoveTable, &Attributes::new());
+    batch
 }
 
 /// Adds the sets, and returns the rules that are the same for all services, each with its chain.
