@@ -39,11 +39,9 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags};
-
-use crate::launcher::channel::{Channel, Received, poll_for};
+use crate::launcher::channel::{Channel, Received};
 use crate::launcher::{Launcher, Role, run_as};
 use chinthe_core::guard::Report;
 
@@ -140,24 +138,16 @@ impl Guard {
     /// Waits until the guard has removed the addresses that an earlier process left behind. [`receive`](Self::receive) returns
     /// the other reports that arrive meanwhile.
     pub fn await_start(&mut self) -> Result<(), GuardError> {
-        let deadline = clock::now() + START_TIMEOUT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            match self.channel.receive()? {
-                Received::Messages(reports, _) => self.early.extend(reports),
-                Received::Closed => return Err(GuardError::Ended),
-                Received::Nothing => {}
-            }
+            let (reports, _) = self.channel.receive_until::<Report>(deadline).map_err(lost)?;
+            self.early.extend(reports);
             let is_answer = |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
             match self.early.extract_if(.., is_answer).next() {
                 Some(Report::Refused { error, hint }) => return Err(GuardError::Refused { error, hint }),
                 Some(_started) => return Ok(()),
                 None => {}
             }
-            let left = deadline.since(clock::now());
-            if left.is_zero() {
-                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
-            }
-            poll_for(&mut [PollFd::new(&self.channel, PollFlags::IN)], left)?;
         }
     }
 

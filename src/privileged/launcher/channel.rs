@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -29,7 +29,7 @@ const MAX_WAITING: usize = 16;
 /// A process that sends nothing for this long hangs, and the wait for its end is over.
 const END_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
-/// One end of the connection. No call blocks.
+/// One end of the connection. A call blocks only if its description says that it waits.
 pub struct Channel {
     socket: OwnedFd,
     buffer: Vec<u8>,
@@ -112,6 +112,22 @@ impl Channel {
                 Ok((_, 1..)) | Err(Errno::AGAIN | Errno::INTR) => {}
                 Ok((_, 0)) | Err(_) => return,
             }
+        }
+    }
+
+    /// Waits for the next packet. Fails with `TimedOut` at the deadline, and with `BrokenPipe` if the other process has ended.
+    pub(crate) fn receive_until<T: DeserializeOwned>(
+        &mut self,
+        deadline: Instant,
+    ) -> io::Result<(Vec<T>, Option<OwnedFd>)> {
+        loop {
+            match self.receive()? {
+                Received::Messages(messages, attached) => return Ok((messages, attached)),
+                Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
+                Received::Nothing => {}
+            }
+            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
+            poll_for(&mut [PollFd::new(&self.socket, PollFlags::IN)], left)?;
         }
     }
 

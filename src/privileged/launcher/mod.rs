@@ -29,11 +29,10 @@ use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
-use self::channel::{Channel, Received, encode, poll_for, send_packet};
+use self::channel::{Channel, Received, encode, send_packet};
 use self::files::{Files, FilesDigest, from_memory_file};
 use self::privileges::User;
 
@@ -119,24 +118,6 @@ struct Answers {
     channel: Channel,
     /// The launcher has not answered the latest request.
     is_pending: bool,
-}
-
-impl Answers {
-    fn receive(&mut self, deadline: Instant) -> io::Result<(Answer, Option<OwnedFd>)> {
-        loop {
-            match self.channel.receive()? {
-                Received::Messages(mut answers, attached) => {
-                    self.is_pending = false;
-                    return Ok((answers.pop().ok_or(io::ErrorKind::InvalidData)?, attached));
-                }
-                Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
-                Received::Nothing => {}
-            }
-            let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
-            // After a signal the loop continues.
-            let _ = poll_for(&mut [PollFd::new(&self.channel, PollFlags::IN)], left);
-        }
-    }
 }
 
 impl Launcher {
@@ -244,11 +225,14 @@ impl Launcher {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         if answers.is_pending {
             // The answer to an earlier request comes too late.
-            drop(answers.receive(deadline)?);
+            answers.channel.receive_until::<Answer>(deadline)?;
+            answers.is_pending = false;
         }
         self.send(request, attached)?;
         answers.is_pending = true;
-        let (Answer(result), attached) = answers.receive(deadline)?;
+        let (mut received, attached) = answers.channel.receive_until(deadline)?;
+        answers.is_pending = false;
+        let Answer(result) = received.pop().ok_or(io::ErrorKind::InvalidData)?;
         result.map(|()| attached).map_err(io::Error::from_raw_os_error)
     }
 
@@ -294,6 +278,8 @@ fn die_with_launcher() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use rustix::event::{PollFd, PollFlags};
+
     use super::*;
 
     fn next_request(process: &mut Channel) -> Request {
