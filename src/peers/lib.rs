@@ -108,38 +108,43 @@ pub enum Received {
 
 /// What the other nodes know this node by.
 pub struct Identity {
-    /// The hash of the node's name.
-    pub id: MemberId,
+    /// The node's name.
+    pub name: String,
     /// Where the other nodes reach this node.
-    pub address: IpAddr,
+    pub address: SocketAddr,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The keys that seal the datagrams.
+    pub keyring: Keyring,
     /// Random, and new at every start.
     pub incarnation: Incarnation,
     /// Random, and new at every start. Only this node can recognize the challenges that it sends.
     pub cookies: [u8; 32],
 }
 
+impl Identity {
+    fn envelope(&self, channel: Channel) -> Envelope {
+        Envelope::new(self.keyring.clone(), channel, member_id(&self.name), self.incarnation, self.cookies)
+    }
+}
+
 impl Peers {
     /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same address.
     pub fn open(
         identity: &Identity,
-        keyring: &Keyring,
         interfaces: &[String],
         inherited: Option<UdpSocket>,
     ) -> Result<Self, Failure> {
-        let envelope = |channel| {
-            Envelope::new(keyring.clone(), channel, identity.id, identity.incarnation, identity.cookies)
-        };
-        let own_address = SocketAddr::new(identity.address, PORT);
-        let unicast = UnicastSocket::open(own_address, inherited)?;
+        let unicast = UnicastSocket::open(identity.address, inherited)?;
         Ok(Self {
             gossip_socket: Arc::new(Mutex::new(unicast.try_clone()?)),
             unicast,
             beacons: BeaconSockets::open(interfaces)?,
-            envelope: envelope(Channel::Advertisement),
-            beacon_envelope: envelope(Channel::Beacon),
-            guard_envelope: envelope(Channel::Guard),
-            connections_envelope: envelope(Channel::Connections),
-            own_address,
+            envelope: identity.envelope(Channel::Advertisement),
+            beacon_envelope: identity.envelope(Channel::Beacon),
+            guard_envelope: identity.envelope(Channel::Guard),
+            connections_envelope: identity.envelope(Channel::Connections),
+            own_address: identity.address,
             addresses: BTreeMap::new(),
             senders: BTreeMap::new(),
             refusal_sent_at: None,

@@ -10,13 +10,20 @@ use chinthe_core::{Resignation, VipId};
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 const NOW: Time = Time::from_nanos(1_000_000_000_000);
 
-fn identity(name: &str, address: IpAddr, random: u8) -> Identity {
-    Identity { id: member_id(name), address, incarnation: Incarnation([random; 16]), cookies: [random; 32] }
+fn identity(name: &str, address: IpAddr, random: u8, secret: &[u8], cluster: &str) -> Identity {
+    Identity {
+        name: name.into(),
+        address: SocketAddr::new(address, PORT),
+        cluster: cluster.into(),
+        keyring: Keyring::new(secret, cluster),
+        incarnation: Incarnation([random; 16]),
+        cookies: [random; 32],
+    }
 }
 
 fn open(name: &str, last: u8, secret: &[u8], cluster: &str) -> Peers {
-    let identity = identity(name, address(last).ip(), last);
-    Peers::open(&identity, &Keyring::new(secret, cluster), &[], None).expect("no other test uses the address")
+    let identity = identity(name, address(last).ip(), last, secret, cluster);
+    Peers::open(&identity, &[], None).expect("no other test uses the address")
 }
 
 fn address(last: u8) -> SocketAddr {
@@ -202,8 +209,8 @@ fn an_advertisement_under_another_node_s_name_is_rejected() {
 fn the_error_says_whether_the_port_is_in_use_or_the_address_is_wrong() {
     let _first = open("a", 11, SECRET, "c");
     let error = |address: IpAddr| {
-        let identity = identity("x", address, 1);
-        Peers::open(&identity, &Keyring::new(SECRET, "c"), &[], None).err().expect("a failure").message
+        let identity = identity("x", address, 1, SECRET, "c");
+        Peers::open(&identity, &[], None).err().expect("a failure").message
     };
     assert!(error(address(11).ip()).ends_with("is in use"));
     assert_eq!(error(Ipv4Addr::new(192, 0, 2, 1).into()), "192.0.2.1 is not an address of this machine");

@@ -18,7 +18,7 @@ use crate::upgrade::{AdminListeners, Inherited, Purpose};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, Failure, Identity, Secret};
 use chinthe_core::{Core, Incarnation};
-use chinthe_peers::{self as peers, Peers, gossip};
+use chinthe_peers::{self as peers, Peers};
 use chinthe_privileged::guard::{GuardError, Instance, clock};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::Files;
@@ -26,8 +26,8 @@ use chinthe_privileged::launcher::privileges::{User, can_change_network};
 use chinthe_proxy as proxy;
 use chinthe_report::admin;
 use chinthe_report::telemetry::Tracing;
+use chinthe_wire::random;
 use chinthe_wire::seal::Keyring;
-use chinthe_wire::{member_id, random};
 
 /// A node with everything that can fail at the start.
 pub(super) struct Prepared {
@@ -41,7 +41,7 @@ pub(super) struct Prepared {
     pub(super) failures: Failures,
     pub(super) admin: (AdminListeners, admin::Listeners),
     pub(super) token: Option<admin::Token>,
-    pub(super) gossip: gossip::Settings,
+    pub(super) gossip: peers::Identity,
     pub(super) tracing: Option<Tracing>,
 }
 
@@ -95,21 +95,17 @@ pub(super) fn prepare(
     if let Some(name) = &config.proxy.congestion_control {
         proxy::check_congestion_control(name).map_err(|error| congestion_control_error(name, &error))?;
     }
-    let (id, incarnation, cookies) = (member_id(&identity.name), Incarnation(random()), random());
-    let own = peers::Identity { id, address: identity.address, incarnation, cookies };
-    let peers =
-        Peers::open(&own, &keyring, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)));
-    let mut peers = peers?;
-    peers.add_configured(known_addresses(config));
-    let gossip = gossip::Settings {
+    let own = peers::Identity {
         name: identity.name.clone(),
         address: SocketAddr::new(identity.address, peers::PORT),
         cluster: config.cluster.name.clone(),
         keyring: keyring.clone(),
-        id,
-        incarnation,
-        cookies,
+        incarnation: Incarnation(random()),
+        cookies: random(),
     };
+    let mut peers =
+        Peers::open(&own, &interfaces, inherited.sockets.take(&Purpose::Peers(identity.address)))?;
+    peers.add_configured(known_addresses(config));
     let admin = AdminListeners::open(&node, certificate, user, inherited, has_crashed)?;
 
     let mut core = Core::new(core_settings(config, identity, &digest), clock::now());
@@ -135,7 +131,7 @@ pub(super) fn prepare(
     if !has_crashed && let Some((_, failure)) = failures.pop_first() {
         return Err(failure);
     }
-    Ok(Prepared { node, digest, core, peers, guard, opened, failures, admin, token, gossip, tracing })
+    Ok(Prepared { node, digest, core, peers, guard, opened, failures, admin, token, gossip: own, tracing })
 }
 
 fn congestion_control_error(name: &str, error: &io::Error) -> Failure {

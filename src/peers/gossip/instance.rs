@@ -197,8 +197,8 @@ async fn until(time: Option<Instant>) {
 
 fn settings(context: &Context, address: SocketAddr, generation: u64) -> ChitchatConfig {
     ChitchatConfig {
-        chitchat_id: ChitchatId::new(context.name.as_str(), generation, address),
-        cluster_id: context.cluster.clone(),
+        chitchat_id: ChitchatId::new(context.identity.name.as_str(), generation, address),
+        cluster_id: context.identity.cluster.clone(),
         gossip_interval: INTERVAL,
         listen_addr: address,
         // This module contacts the peers itself.

@@ -34,36 +34,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{Notify, mpsc, watch};
 
-use chinthe_core::{Incarnation, MemberId};
-use chinthe_wire::seal::{Keyring, Reject};
+use crate::Identity;
+use chinthe_wire::seal::{Channel, Reject};
 
 pub use self::codec::fuzz;
 pub use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
 
 use self::directory::{is_valid_key, is_valid_value};
-use self::supervisor::{Supervisor, WallClock};
-use self::transport::{Datagram, lock};
+use self::supervisor::{Context, WallClock};
+use self::transport::{Datagram, SealedChannel, lock};
 
 /// Enough datagrams for 16 of the longest messages, which a new node gets. Gossip repeats what is lost.
 const INBOX_SIZE: usize = 1024;
-
-/// Who this node is.
-pub struct Settings {
-    /// The node's name.
-    pub name: String,
-    /// Where the others reach this node.
-    pub address: SocketAddr,
-    /// The cluster's name.
-    pub cluster: String,
-    /// The keys that seal the datagrams.
-    pub keyring: Keyring,
-    /// The hash of `name`.
-    pub id: MemberId,
-    /// Distinguishes this run of the daemon from earlier ones.
-    pub incarnation: Incarnation,
-    /// Random, and new at every start of the process.
-    pub cookies: [u8; 32],
-}
 
 /// Sends a datagram to another node, or loses it. Called on the gossip thread, so it must not block.
 pub(crate) type SendDatagram = Box<dyn Fn(&[u8], SocketAddr) + Send + Sync>;
@@ -156,14 +138,14 @@ struct Shared {
 
 impl Gossip {
     /// Starts the gossip thread.
-    pub fn start(settings: Settings, send: SendDatagram, report: Reporter) -> io::Result<Self> {
+    pub fn start(identity: Identity, send: SendDatagram, report: Reporter) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-        let (gossip, supervisor) = assemble(settings, send, report, Box::new(wall_clock));
-        thread::Builder::new().name("gossip".into()).spawn(move || runtime.block_on(supervisor.run()))?;
+        let (gossip, supervisor) = assemble(identity, send, report, Box::new(wall_clock));
+        thread::Builder::new().name("gossip".into()).spawn(move || runtime.block_on(supervisor))?;
         Ok(gossip)
     }
 
-    /// Passes on a datagram of [`Channel::Gossip`](chinthe_wire::seal::Channel). Never blocks: the datagram is dropped and
+    /// Passes on a datagram of [`Channel::Gossip`]. Never blocks: the datagram is dropped and
     /// counted if the queue is full.
     pub fn receive(&self, datagram: Vec<u8>, from: SocketAddr) {
         if self.inbox.try_send((datagram, from)).is_err() {
@@ -218,18 +200,21 @@ impl Shared {
 
 /// The handle, and what the gossip thread runs.
 fn assemble(
-    settings: Settings,
+    identity: Identity,
     send: SendDatagram,
     report: Reporter,
     clock: WallClock,
-) -> (Gossip, Supervisor) {
+) -> (Gossip, impl Future<Output = ()>) {
     let (inbox, datagrams) = mpsc::channel(INBOX_SIZE);
     let (leave, leave_receiver) = watch::channel(None);
-    let (address, address_receiver) = watch::channel(settings.address);
+    let (address, address_receiver) = watch::channel(identity.address);
     let shared = Arc::new(Shared::default());
     let gossip = Gossip { shared: Arc::clone(&shared), inbox, address, leave };
-    let (address, leave) = (address_receiver, leave_receiver);
-    (gossip, Supervisor { settings, send, report, clock, datagrams, address, leave, shared })
+    // The handle notices the end of the gossip when `datagrams` is dropped.
+    let channel =
+        SealedChannel::new(identity.envelope(Channel::Gossip), send, Arc::clone(&report), datagrams);
+    let context = Context { identity, channel: Arc::new(channel), report, shared, memory: Mutex::default() };
+    (gossip, supervisor::run(Arc::new(context), clock, address_receiver, leave_receiver))
 }
 
 /// Milliseconds since the epoch.

@@ -5,15 +5,14 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
-
-use chinthe_wire::seal::{Channel, Envelope};
 
 use super::directory::{Directory, MAX_GENERATION};
 use super::instance::{self, End, Failure};
-use super::transport::{Datagram, SealedChannel, lock};
-use super::{Report, Reporter, SendDatagram, Settings, Shared};
+use super::transport::{SealedChannel, lock};
+use super::{Report, Reporter, Shared};
+use crate::Identity;
 
 /// Returns the time in milliseconds since the epoch.
 pub(super) type WallClock = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -26,85 +25,63 @@ const LONG_RUN: Duration = Duration::from_secs(60);
 /// How many addresses of earlier members are tried again: twice the number of members.
 const MAX_CONTACTS: usize = 128;
 
-pub(super) struct Supervisor {
-    pub(super) settings: Settings,
-    pub(super) send: SendDatagram,
-    pub(super) report: Reporter,
-    pub(super) clock: WallClock,
-    /// The handle notices the end of the gossip when this is dropped.
-    pub(super) datagrams: mpsc::Receiver<Datagram>,
-    pub(super) address: watch::Receiver<SocketAddr>,
-    pub(super) leave: watch::Receiver<Option<Duration>>,
-    pub(super) shared: Arc<Shared>,
-}
-
 /// What each instance of chitchat gets from the ones before it.
 pub(super) struct Context {
-    pub(super) name: String,
-    pub(super) cluster: String,
+    pub(super) identity: Identity,
     pub(super) channel: Arc<SealedChannel>,
     pub(super) report: Reporter,
     pub(super) shared: Arc<Shared>,
-    memory: Mutex<Memory>,
+    pub(super) memory: Mutex<Memory>,
 }
 
 #[derive(Default)]
-struct Memory {
+pub(super) struct Memory {
     directory: Directory,
     /// Members that were live once and have not left, the latest last. They are tried again when the directory has
     /// forgotten them: otherwise two parts of a cluster could lose each other for good.
     contacts: Vec<SocketAddr>,
 }
 
-impl Supervisor {
-    /// Runs until the node leaves or the handle is dropped.
-    pub(super) async fn run(mut self) {
-        let Settings { name, address: _, cluster, keyring, id, incarnation, cookies } = self.settings;
-        let envelope = Envelope::new(keyring, Channel::Gossip, id, incarnation, cookies);
-        let channel = SealedChannel::new(envelope, self.send, Arc::clone(&self.report), self.datagrams);
-        let context = Arc::new(Context {
-            name,
-            cluster,
-            channel: Arc::new(channel),
-            report: Arc::clone(&self.report),
-            shared: self.shared,
-            memory: Mutex::default(),
-        });
-        let mut pause = FIRST_PAUSE;
-        let mut restarts = 0;
-        // The highest generation of this node so far.
-        let mut generation = 0;
-        loop {
-            let started_at = Instant::now();
-            // The time of day if possible, and always higher than all generations before.
-            generation = (self.clock)().min(MAX_GENERATION).max(generation + 1);
-            // In a task of its own, so that a panic ends only this instance.
-            let address = self.address.clone();
-            let instance = instance::run(Arc::clone(&context), generation, address, self.leave.clone());
-            let cause = match tokio::spawn(instance).await {
-                Ok(Ok(End::Left)) => return,
-                Ok(Ok(End::Moved)) => continue,
-                Ok(Err(failure)) => {
-                    if let Failure::Outranked(other) = failure {
-                        generation = generation.max(other);
-                    }
-                    failure.to_string()
+/// Runs until the node leaves or the handle is dropped.
+pub(super) async fn run(
+    context: Arc<Context>,
+    clock: WallClock,
+    address: watch::Receiver<SocketAddr>,
+    mut leave: watch::Receiver<Option<Duration>>,
+) {
+    let mut pause = FIRST_PAUSE;
+    let mut restarts = 0;
+    // The highest generation of this node so far.
+    let mut generation = 0;
+    loop {
+        let started_at = Instant::now();
+        // The time of day if possible, and always higher than all generations before.
+        generation = clock().min(MAX_GENERATION).max(generation + 1);
+        // In a task of its own, so that a panic ends only this instance.
+        let instance = instance::run(Arc::clone(&context), generation, address.clone(), leave.clone());
+        let cause = match tokio::spawn(instance).await {
+            Ok(Ok(End::Left)) => return,
+            Ok(Ok(End::Moved)) => continue,
+            Ok(Err(failure)) => {
+                if let Failure::Outranked(other) = failure {
+                    generation = generation.max(other);
                 }
-                Err(panic) => panic.to_string(),
-            };
-            restarts += 1;
-            (self.report)(Report::Died { restarts });
-            if started_at.elapsed() >= LONG_RUN {
-                pause = FIRST_PAUSE;
+                failure.to_string()
             }
-            tracing::error!(cause, restarts, ?pause, "gossip has failed and will be restarted");
-            tokio::select! {
-                // The node leaves. No instance is there to tell the others.
-                _ = self.leave.changed() => return,
-                () = tokio::time::sleep(pause) => {}
-            }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            Err(panic) => panic.to_string(),
+        };
+        restarts += 1;
+        (context.report)(Report::Died { restarts });
+        if started_at.elapsed() >= LONG_RUN {
+            pause = FIRST_PAUSE;
         }
+        tracing::error!(cause, restarts, ?pause, "gossip has failed and will be restarted");
+        tokio::select! {
+            // The node leaves. No instance is there to tell the others.
+            _ = leave.changed() => return,
+            () = tokio::time::sleep(pause) => {}
+        }
+        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }
 

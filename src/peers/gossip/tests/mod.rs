@@ -8,6 +8,7 @@ mod udp;
 use tokio::time::{Instant, sleep};
 
 use super::*;
+use chinthe_core::Incarnation;
 
 use self::network::{Network, Peer, start, start_with, wait_until};
 
@@ -177,7 +178,6 @@ async fn two_nodes_with_the_same_name_are_both_told() {
     wait_until_all_are_live(&peers).await;
     let second = start_with(&network, 9, |settings, clock| {
         settings.name = "node3".into();
-        settings.id = chinthe_wire::member_id("node3");
         *clock += 1_000;
     });
     wait_until("the younger node is told", || {
@@ -201,7 +201,6 @@ async fn a_node_that_restarts_at_another_address_does_not_count_as_two() {
     network.disconnect(3);
     let moved = start_with(&network, 9, |settings, clock| {
         settings.name = "node3".into();
-        settings.id = chinthe_wire::member_id("node3");
         *clock += 1_000;
     });
     wait_until("the others have the new address", || {

@@ -9,9 +9,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::super::transport::{Datagram, lock};
-use super::super::{Directory, Gossip, Report, Reporter, Settings, assemble};
+use super::super::{Directory, Gossip, Report, Reporter, assemble};
+use crate::Identity;
 use chinthe_core::Incarnation;
-use chinthe_wire::member_id;
 use chinthe_wire::seal::Keyring;
 
 pub(super) const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
@@ -159,10 +159,9 @@ pub(super) fn address(number: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, number], 7780))
 }
 
-pub(super) fn settings(number: u8) -> Settings {
+pub(super) fn settings(number: u8) -> Identity {
     let name = format!("node{number}");
-    Settings {
-        id: member_id(&name),
+    Identity {
         name,
         address: address(number),
         cluster: CLUSTER.into(),
@@ -181,7 +180,7 @@ pub(super) fn start(network: &Arc<Network>, number: u8) -> Peer {
 pub(super) fn start_with(
     network: &Arc<Network>,
     number: u8,
-    change: impl FnOnce(&mut Settings, &mut u64),
+    change: impl FnOnce(&mut Identity, &mut u64),
 ) -> Peer {
     let (mut settings, mut clock) = (settings(number), 1_800_000_000_000);
     change(&mut settings, &mut clock);
@@ -202,7 +201,7 @@ pub(super) fn start_with(
     gossip.set_peers([address(1)]);
     gossip.publish("rl".into(), number.to_string());
     lock(&network.0).inboxes.insert(address(number), gossip.inbox.clone());
-    tokio::spawn(supervisor.run());
+    tokio::spawn(supervisor);
     Peer { name, address: own, gossip, reports }
 }
 

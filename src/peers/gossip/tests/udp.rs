@@ -19,7 +19,7 @@ struct Node {
 impl Node {
     fn start(number: u8, peers: &[SocketAddr]) -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let settings = Settings { address: socket.local_addr().unwrap(), ..network::settings(number) };
+        let settings = Identity { address: socket.local_addr().unwrap(), ..network::settings(number) };
         let (sender, reports) = mpsc::channel();
         let report: Reporter = Arc::new(move |report| drop(sender.send(report)));
         let sending = socket.try_clone().unwrap();
