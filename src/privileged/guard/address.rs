@@ -151,8 +151,9 @@ impl Kernel {
         let (connection, _handle, messages) = rtnetlink::new_multicast_connection(&groups)?;
         tokio::spawn(connection);
         let changes = messages.filter_map(|(message, _)| std::future::ready(change(message.payload)));
-        let queries = Requests::start("netlink", None)?;
-        Ok((Self { queries, requests: Requests::start("addresses", None)? }, changes))
+        let (queries, requests) = (Requests::start("netlink", None), Requests::start("addresses", None));
+        let error = queries.error().or(requests.error());
+        error.map_or(Ok((Self { queries, requests }, changes)), Err)
     }
 
     /// Runs a [`query`] on its thread, which also parses the answer: with many interfaces that would stall the guard.

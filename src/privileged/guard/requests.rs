@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use rustix::net::Protocol;
@@ -16,11 +17,11 @@ use crate::netlink::{Answer, open_socket, port, request};
 /// How many requests can wait for the thread.
 const QUEUE: usize = 1024;
 
-/// A thread that sends requests.
+/// A thread that sends requests. If it could not start, as on a kernel without a firewall, each request fails with that error.
 #[derive(Clone)]
 pub(super) struct Requests {
-    queue: SyncSender<Job>,
-    port: u32,
+    /// The queue of the thread, and the port of its socket.
+    thread: Result<(SyncSender<Job>, u32), Arc<io::Error>>,
 }
 
 /// What the thread does with its socket.
@@ -31,7 +32,11 @@ pub(super) struct PendingAnswer<T = Answer>(oneshot::Receiver<io::Result<T>>);
 
 impl Requests {
     /// Starts a thread with this name. Without a `protocol` its socket is for addresses and routes.
-    pub(super) fn start(name: &str, protocol: Option<Protocol>) -> io::Result<Self> {
+    pub(super) fn start(name: &str, protocol: Option<Protocol>) -> Self {
+        Self { thread: Self::start_thread(name, protocol).map_err(Arc::new) }
+    }
+
+    fn start_thread(name: &str, protocol: Option<Protocol>) -> io::Result<(SyncSender<Job>, u32)> {
         let socket = open_socket(protocol, 0)?;
         let port = port(&socket)?;
         let (queue, jobs) = sync_channel::<Job>(QUEUE);
@@ -43,12 +48,17 @@ impl Requests {
                 job(&socket);
             }
         })?;
-        Ok(Self { queue, port })
+        Ok((queue, port))
+    }
+
+    /// Why the thread could not start.
+    pub(super) fn error(&self) -> Option<io::Error> {
+        self.thread.as_ref().err().map(|error| io::Error::new(error.kind(), Arc::clone(error)))
     }
 
     /// The port of the socket. The kernel names it in its reports of changes.
     pub(super) fn port(&self) -> u32 {
-        self.port
+        self.thread.as_ref().map_or(0, |(_, port)| *port)
     }
 
     /// Sends a request. The kernel has to acknowledge it, or refuse it.
@@ -62,8 +72,12 @@ impl Requests {
         job: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
     ) -> PendingAnswer<T> {
         let (answer, pending) = oneshot::channel();
-        // This fails if too many requests wait. Then `pending` reports it. Some callers don't wait for the answer.
-        let _ = self.queue.try_send(Box::new(move |socket| drop(answer.send(job(socket)))));
+        if let Ok((queue, _)) = &self.thread {
+            // This fails if too many requests wait. Then `pending` reports it. Some callers don't wait for the answer.
+            let _ = queue.try_send(Box::new(move |socket| drop(answer.send(job(socket)))));
+        } else if let Some(error) = self.error() {
+            let _ = answer.send(Err(error));
+        }
         PendingAnswer(pending)
     }
 }

@@ -201,29 +201,26 @@ pub(super) struct MoveRules {
     misses: [u32; 2],
     /// The latest result of [`check_copies`](Self::check_copies).
     are_dropped: bool,
-    /// False if [`try_out`](Self::try_out) has failed.
+    /// False if the kernel has no `nf_tables`, or if [`try_out`](Self::try_out) has failed.
     is_supported: bool,
 }
 
 impl MoveRules {
     /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
-    pub(super) fn open(
-        table: TableName,
-        lifetime: Duration,
-        spare_owner: Option<OwnedFd>,
-    ) -> io::Result<Self> {
-        Ok(Self {
+    pub(super) fn open(table: TableName, lifetime: Duration, spare_owner: Option<OwnedFd>) -> Self {
+        let requests = Requests::start("moves", Some(NETFILTER));
+        Self {
             table,
             lifetime,
-            requests: Requests::start("moves", Some(NETFILTER))?,
             spare_owner: spare_owner.and_then(|socket| adopt_socket(socket).ok()).map(Arc::new),
             installed: None,
             renewals: Vec::new(),
             listings: Vec::new(),
             misses: [0; 2],
             are_dropped: false,
-            is_supported: true,
-        })
+            is_supported: requests.error().is_none(),
+            requests,
+        }
     }
 
     /// The port that the kernel names in its reports of these rules' own changes.

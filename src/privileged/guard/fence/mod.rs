@@ -60,18 +60,20 @@ pub(super) struct Fence {
 
 impl Fence {
     /// Opens the connection to the kernel. Nothing is changed yet.
-    pub(super) fn open(timing: Timing, name: TableName, now: Time) -> io::Result<Self> {
-        Ok(Self {
+    pub(super) fn open(timing: Timing, name: TableName, now: Time) -> Self {
+        let requests = Requests::start("fence", Some(NETFILTER));
+        let unreachable = requests.error().map(|error| format!("no connection to nf_tables: {error}"));
+        Self {
             table: Table { name, timing },
-            missing: Some("not installed yet".into()),
-            install_at: Some(now),
-            requests: Requests::start("fence", Some(NETFILTER))?,
+            install_at: unreachable.is_none().then_some(now),
+            missing: unreachable.or(Some("not installed yet".into())),
+            requests,
             interfaces: BTreeMap::new(),
             removals: Vec::new(),
             check: None,
             restoration: None,
             is_gone: false,
-        })
+        }
     }
 
     pub(super) fn is_installed(&self) -> bool {
@@ -139,7 +141,7 @@ impl Fence {
 
     /// Keeps the fence around held VIPs, and checks whether it is open for them. Does not wait for the kernel.
     pub(super) fn renew_around(&mut self, vips: Vec<usize>) {
-        if vips.is_empty() || self.check.is_some() {
+        if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
         self.requests.send(self.table.renew(&numbers(&vips)).encode());
@@ -149,7 +151,9 @@ impl Fence {
     /// The result of the last check, if the kernel has answered: for which VIPs the fence is open, and for which it is
     /// closed.
     pub(super) fn finished_check(&mut self) -> Vec<(usize, bool)> {
-        let Some((vips, answer)) = &mut self.check else { return Vec::new() };
+        let Some((vips, answer)) = self.check.as_mut().filter(|_| self.missing.is_none()) else {
+            return Vec::new();
+        };
         let Some(answer) = answer.take() else { return Vec::new() };
         let vips = std::mem::take(vips);
         self.check = None;
@@ -169,8 +173,11 @@ impl Fence {
         self.missing.is_some() && self.install_at.is_none()
     }
 
-    /// Removes the fence for good.
+    /// Removes the fence for good. Without a connection to the kernel, that stays the reason.
     pub(super) async fn give_up(&mut self, reason: String) {
+        if self.requests.error().is_some() {
+            return;
+        }
         // If this fails, the fence opens on its own some seconds later.
         let _ = self.change(Table::remove).await;
         (self.missing, self.install_at) = (Some(reason), None);

@@ -12,27 +12,25 @@ use tokio::io::unix::AsyncFd;
 
 use super::interfaces::{Interface, Interfaces};
 use super::reporter::Reporter;
-use crate::guard::address::Change;
 use crate::guard::clock::now;
 use crate::guard::fence::{Fence, FencedVip, Table, numbers};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Batch, Changes, Family, TableName};
-use chinthe_core::Time;
 use chinthe_core::guard::{Event, Guard, GuardedVip, Report};
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence before it waits: an interface can disappear meanwhile.
 const INSTALL_ATTEMPTS: usize = 3;
 
-/// The tables of this daemon. Its parts are missing if the kernel has no `nf_tables`.
+/// The tables of this daemon. They are missing if the kernel has no `nf_tables`.
 pub(super) struct Firewall {
     reporter: Reporter,
     table: TableName,
-    fence: io::Result<Fence>,
+    pub(super) fence: Fence,
     last_fence_report: Option<Report>,
-    move_rules: Option<MoveRules>,
+    pub(super) move_rules: MoveRules,
     changes: Option<AsyncFd<Changes>>,
     /// The daemon has reported that no service has `forward = "kernel"`.
     is_forwarding_unused: bool,
@@ -46,7 +44,7 @@ impl Firewall {
             reporter,
             fence: Fence::open(config.timing, table.clone(), now()),
             last_fence_report: None,
-            move_rules: MoveRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner).ok(),
+            move_rules: MoveRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner),
             table,
             changes: Changes::open().and_then(async_socket).ok(),
             is_forwarding_unused: false,
@@ -56,14 +54,16 @@ impl Firewall {
     /// Installs the whole fence: around the VIPs that this node holds, and open until the holds end.
     pub(super) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         for _ in 0..INSTALL_ATTEMPTS {
-            let Some(fence) = self.fence.as_mut().ok().filter(|fence| !fence.is_given_up()) else { break };
+            if self.fence.is_given_up() {
+                break;
+            }
             let links = match self.reporter.wait_for(interfaces.kernel.links()).await {
                 Ok(links) => links,
                 Err(error) => return self.reporter.trouble(format!("can't list the interfaces: {error}")),
             };
             let fenced = fenced_vips(vips, interfaces);
-            self.reporter.wait_for(fence.install(&fenced, &links, now())).await;
-            if fence.is_installed() {
+            self.reporter.wait_for(self.fence.install(&fenced, &links, now())).await;
+            if self.fence.is_installed() {
                 self.reporter.add(&Report::FenceInstalled);
                 break;
             }
@@ -96,67 +96,44 @@ impl Firewall {
 
     /// Changes the fence if it is installed.
     async fn change_fence(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
-        match &self.fence {
-            Ok(fence) if fence.is_installed() => self.reporter.wait_for(fence.change(change)).await,
-            _ => Ok(()),
+        if self.fence.is_installed() {
+            self.reporter.wait_for(self.fence.change(change)).await
+        } else {
+            Ok(())
         }
-    }
-
-    pub(super) fn remove_fence_around(&mut self, vips: &[usize]) {
-        self.fence.iter_mut().for_each(|fence| fence.remove_around(vips));
     }
 
     /// Removes the fence for good: because the guard ends, or because no beacons leave the interface `blocked`.
     pub(super) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
-        let Ok(fence) = &mut self.fence else { return };
         let (group, port) = (beacon::GROUP, beacon::PORT);
         let reason = blocked.map_or("the guard has ended".into(), |Interface { name, .. }| {
             format!(
                 "beacons (UDP to {group} port {port}) do not leave through {name}: check the firewall rules"
             )
         });
-        self.reporter.wait_for(fence.give_up(reason)).await;
+        self.reporter.wait_for(self.fence.give_up(reason)).await;
         self.report_fence();
     }
 
     /// Reports the state of the fence, if it has changed.
     fn report_fence(&mut self) {
-        let missing = match &self.fence {
-            Ok(fence) => fence.missing().map(str::to_owned),
-            Err(error) => Some(format!("no connection to nf_tables: {error}")),
-        };
-        let report = Report::Fence { missing };
+        let report = Report::Fence { missing: self.fence.missing().map(str::to_owned) };
         if self.last_fence_report.as_ref() != Some(&report) {
             self.reporter.add(self.last_fence_report.insert(report));
         }
     }
 
-    /// When [`maintain`](Self::maintain) installs the fence.
-    pub(super) fn install_at(&self) -> Option<Time> {
-        self.fence.as_ref().ok()?.install_at()
-    }
-
-    /// Lets the fence follow the interfaces of this machine.
-    pub(super) fn record_changes(&mut self, changes: &[Change]) {
-        let Ok(fence) = &mut self.fence else { return };
-        for change in changes {
-            fence.record_change(change, now());
-        }
-    }
-
     /// Keeps all rules in force, and starts to check whether the fence is open for those of `leased` that are held. Does not wait.
     pub(super) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
-        if let Some(fence) = self.fence.as_mut().ok().filter(|fence| fence.is_installed()) {
-            fence.renew_around(leased.iter().copied().filter(|vip| vips[*vip].has_hold()).collect());
-        }
-        if let Some(rules) = self.move_rules.as_mut().filter(|rules| rules.is_supported()) {
-            rules.renew(moves(vips, interfaces));
+        self.fence.renew_around(leased.iter().copied().filter(|vip| vips[*vip].has_hold()).collect());
+        if self.move_rules.is_supported() {
+            self.move_rules.renew(moves(vips, interfaces));
         }
     }
 
     pub(super) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
-        if let Some(rules) = self.move_rules.as_mut().filter(|rules| rules.is_supported()) {
-            match self.reporter.wait_for(rules.replace(moves(guard.vips(), interfaces))).await {
+        if self.move_rules.is_supported() {
+            match self.reporter.wait_for(self.move_rules.replace(moves(guard.vips(), interfaces))).await {
                 Ok(()) => return,
                 Err(error) => self.report_refused_move_rules(&error),
             }
@@ -166,8 +143,8 @@ impl Firewall {
 
     /// Finds out whether the kernel accepts the rules for draining VIPs.
     pub(super) async fn try_move_rules(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
-        if let Some(rules) = &mut self.move_rules
-            && let Err(error) = self.reporter.wait_for(rules.try_out(moves(vips, interfaces))).await
+        if self.move_rules.is_supported()
+            && let Err(error) = self.reporter.wait_for(self.move_rules.try_out(moves(vips, interfaces))).await
         {
             self.report_refused_move_rules(&error);
         }
@@ -179,13 +156,6 @@ impl Firewall {
         ));
     }
 
-    /// Waits until the kernel has carried out all requests.
-    pub(super) async fn finish(&self) {
-        if let Some(rules) = &self.move_rules {
-            rules.finish().await;
-        }
-    }
-
     pub(super) fn set_forwarding(&mut self, has_forwarder: bool) {
         self.is_forwarding_unused = !has_forwarder;
         self.remove_unused_forwarding();
@@ -194,8 +164,8 @@ impl Firewall {
     /// Removes the forwarder's rules if no service needs them. They are those of a killed process or a saved copy, and would take the
     /// clients of a service.
     fn remove_unused_forwarding(&self) {
-        if let Some(rules) = self.move_rules.as_ref().filter(|_| self.is_forwarding_unused) {
-            rules.remove_forwarding();
+        if self.is_forwarding_unused {
+            self.move_rules.remove_forwarding();
         }
     }
 
@@ -212,37 +182,34 @@ impl Firewall {
     ///
     /// After such a change the guard does not wait for the kernel: it is still busy with that program, and holds would end meanwhile.
     pub(super) async fn maintain(&mut self, rules_changed: bool, guard: &mut Guard, interfaces: &Interfaces) {
-        let own_ports = self.fence.iter().map(Fence::port).chain(self.move_rules.iter().map(MoveRules::port));
+        let own_ports = [self.fence.port(), self.move_rules.port()];
         let changed = match &self.changes {
             Some(socket) if rules_changed => {
-                socket.get_ref().read(std::slice::from_ref(&self.table), &own_ports.collect::<Vec<_>>())
+                socket.get_ref().read(std::slice::from_ref(&self.table), &own_ports)
             }
             _ => BTreeSet::new(),
         };
         if changed.contains(&Family::Inet) {
             self.remove_unused_forwarding();
         }
-        if let Some(rules) = &mut self.move_rules {
-            if let Some(are_dropped) = rules.check_copies() {
-                self.reporter.add(&Report::Copies { are_dropped });
-            }
-            if rules.has_refused_renewal() {
-                rules.mark_as_unknown();
-                self.update_move_rules(guard, interfaces).await;
-            } else if ring::FAMILIES.iter().any(|family| changed.contains(family)) {
-                rules.mark_as_unknown();
-                rules.renew(if rules.is_supported() {
-                    moves(guard.vips(), interfaces)
-                } else {
-                    Moves::default()
-                });
-            }
+        let rules = &mut self.move_rules;
+        if let Some(are_dropped) = rules.check_copies() {
+            self.reporter.add(&Report::Copies { are_dropped });
         }
-        let Ok(fence) = &mut self.fence else { return };
-        if fence.is_installed() {
-            for (vip, is_open) in fence.finished_check() {
-                guard.handle(Event::FenceChecked(vip, is_open), now());
-            }
+        if rules.has_refused_renewal() {
+            rules.mark_as_unknown();
+            self.update_move_rules(guard, interfaces).await;
+        } else if ring::FAMILIES.iter().any(|family| changed.contains(family)) {
+            rules.mark_as_unknown();
+            rules.renew(if rules.is_supported() {
+                moves(guard.vips(), interfaces)
+            } else {
+                Moves::default()
+            });
+        }
+        let fence = &mut self.fence;
+        for (vip, is_open) in fence.finished_check() {
+            guard.handle(Event::FenceChecked(vip, is_open), now());
         }
         let was_removed = fence.was_removed(changed.contains(&Family::Netdev), now());
         let is_due = fence.install_at().is_some_and(|install_at| now() >= install_at);

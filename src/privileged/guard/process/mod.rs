@@ -96,7 +96,7 @@ impl GuardProcess {
             self.carry_out_actions().await;
             let due = [
                 self.guard.next_deadline(),
-                self.firewall.install_at(),
+                self.firewall.fence.install_at(),
                 self.interfaces.recheck_at,
                 self.foreign.check_at,
                 self.routing.deadline(),
@@ -218,7 +218,7 @@ impl GuardProcess {
             Action::OpenFence(vips) => firewall.open_fence(&vips, guard.vips(), interfaces).await,
             Action::ExtendFence(vips) => firewall.extend_fence(&vips, guard.vips(), interfaces).await,
             Action::CloseFence(vips) => firewall.close_fence(&vips).await,
-            Action::RemoveFence(vips) => firewall.remove_fence_around(&vips),
+            Action::RemoveFence(vips) => firewall.fence.remove_around(&vips),
             Action::UninstallFence(blocked) => {
                 firewall.uninstall_fence(blocked.map(|vip| interfaces.of(vip))).await;
             }
@@ -234,7 +234,7 @@ impl GuardProcess {
             Action::Resign(resignations) => self.peers.resign(resignations),
             Action::Pause(time) => tokio::time::sleep(time).await,
             Action::Exit => {
-                firewall.finish().await;
+                firewall.move_rules.finish().await;
                 self.tunnel.remove(&interfaces.kernel).await;
                 self.tables.remove().await;
                 self.routing.finish(interfaces.kernel.clone()).await;
@@ -276,8 +276,8 @@ impl GuardProcess {
             None => (0..self.interfaces.all.len()).collect(),
         };
         let changes = changes.unwrap_or_default();
-        self.firewall.record_changes(changes);
-        if !changes.is_empty() {
+        for change in changes {
+            self.firewall.fence.record_change(change, now());
             self.routing.mark_outdated();
         }
         let mut is_replaced = changes.contains(&Change::Unknown);

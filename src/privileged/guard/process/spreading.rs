@@ -39,7 +39,7 @@ pub(super) struct Spreading {
 enum Step {
     Send,
     List,
-    Read([Option<PendingAnswer>; 2]),
+    Read([PendingAnswer; 2]),
 }
 
 #[derive(Default)]
@@ -113,7 +113,7 @@ impl Spreading {
         self.step_at = now() + STEP;
         match &mut self.step {
             Step::Send => {
-                tables.request(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
+                tables.requests.send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
                 for (vip, address) in checked {
                     let Some(check) = checks.get_mut(&vip.config.id) else { continue };
                     let target = check.shares.holder.zip(interfaces.all[vip.interface].open.as_ref());
@@ -126,15 +126,12 @@ impl Spreading {
                 self.step = Step::List;
             }
             Step::List => {
-                self.step = Step::Read(spreading::list_reached(&name).map(|list| tables.request(list)));
+                self.step = Step::Read(spreading::list_reached(&name).map(|list| tables.requests.send(list)));
             }
-            Step::Read(listings) => {
+            Step::Read([ipv4, ipv6]) => {
                 // The kernel answers in the order of the requests.
-                let Some(last) = listings[1].as_mut().map_or(Some(None), |last| last.take().map(Some)) else {
-                    return;
-                };
-                let answers =
-                    [listings[0].as_mut().and_then(PendingAnswer::take), last].into_iter().flatten();
+                let Some(last) = ipv6.take() else { return };
+                let answers = ipv4.take().into_iter().chain([last]);
                 let parts: Vec<_> = answers.filter_map(Result::ok).flatten().collect();
                 let reached: BTreeSet<&[u8]> = parts.iter().flat_map(|part| keys(part)).collect();
                 for (vip, address) in checked {

@@ -1,7 +1,6 @@
 //! The firewall tables that the guard only has to keep in the kernel: those for shared ports, the tunnel and spreading.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
@@ -14,8 +13,9 @@ use chinthe_core::guard::{Part, Report};
 pub(super) struct Tables {
     instance: TableName,
     reporter: Reporter,
-    /// Fails if the kernel has no `nf_tables`.
-    kernel: io::Result<(Requests, Changes)>,
+    pub(super) requests: Requests,
+    /// `None` if the kernel has no `nf_tables`.
+    changes: Option<Changes>,
     by_part: BTreeMap<Part, Table>,
 }
 
@@ -37,9 +37,14 @@ fn describe(part: Part) -> (Family, &'static str, &'static str) {
 impl Tables {
     /// Opens the connection to the kernel. Nothing is changed yet.
     pub(super) fn open(instance: u8, reporter: Reporter) -> Self {
-        let kernel =
-            Changes::open().and_then(|changes| Ok((Requests::start("tables", Some(NETFILTER))?, changes)));
-        Self { instance: TableName::of_instance(instance), reporter, kernel, by_part: BTreeMap::new() }
+        let (requests, changes) = (Requests::start("tables", Some(NETFILTER)), Changes::open().ok());
+        Self {
+            instance: TableName::of_instance(instance),
+            reporter,
+            requests,
+            changes,
+            by_part: BTreeMap::new(),
+        }
     }
 
     pub(super) fn name(&self, part: Part) -> TableName {
@@ -49,60 +54,43 @@ impl Tables {
     /// Installs a table if it has changed. `None` removes it, also one of an earlier guard.
     pub(super) fn set(&mut self, part: Part, content: Option<Batch>) {
         if self.by_part.get(&part).is_none_or(|table| table.content != content) {
-            self.by_part.insert(part, Table { content, installation: None });
-            self.install(part);
+            self.install(part, content);
         }
-    }
-
-    /// Sends a request after the installations so far.
-    pub(super) fn request(&self, request: Vec<u8>) -> Option<PendingAnswer> {
-        self.kernel.as_ref().ok().map(|(requests, _)| requests.send(request))
     }
 
     /// Reports refusals, and installs tables again that another program has changed. `rules_changed`: the kernel has reported changes
     /// of its firewall rules.
     pub(super) fn maintain(&mut self, rules_changed: bool) {
-        let parts: Vec<Part> = self.by_part.keys().copied().collect();
-        for part in &parts {
-            let Some(table) = self.by_part.get_mut(part) else { continue };
-            if let Some(answer) = table.installation.as_mut().and_then(PendingAnswer::take) {
-                table.installation = None;
-                self.report(*part, answer.err().as_ref());
+        for (part, table) in &mut self.by_part {
+            let Some(answer) = table.installation.as_mut().and_then(PendingAnswer::take) else { continue };
+            table.installation = None;
+            if table.content.is_some() {
+                let reason =
+                    answer.err().map(|error| format!("the rules for {}: {error}", describe(*part).2));
+                self.reporter.add(&Report::Rejected(*part, reason));
             }
         }
-        let Some((requests, changes)) = self.kernel.as_ref().ok().filter(|_| rules_changed) else { return };
+        let Some(changes) = self.changes.as_ref().filter(|_| rules_changed) else { return };
+        let parts: Vec<Part> = self.by_part.keys().copied().collect();
         let names: Vec<TableName> = parts.iter().map(|part| self.name(*part)).collect();
-        let families = changes.read(&names, &[requests.port()]);
+        let families = changes.read(&names, &[self.requests.port()]);
         for part in parts.into_iter().filter(|part| families.contains(&describe(*part).0)) {
-            self.install(part);
+            self.install(part, self.by_part[&part].content.clone());
         }
     }
 
     pub(super) async fn remove(&self) {
         for (part, _) in self.by_part.iter().filter(|(_, table)| table.content.is_some()) {
-            if let Some(removal) = self.request(self.removal(*part).encode()) {
-                let _ = removal.wait().await;
-            }
+            let _ = self.requests.send(self.removal(*part)).wait().await;
         }
     }
 
-    fn removal(&self, part: Part) -> Batch {
-        Batch::removal(describe(part).0, &self.name(part))
+    fn removal(&self, part: Part) -> Vec<u8> {
+        Batch::removal(describe(part).0, &self.name(part)).encode()
     }
 
-    fn install(&mut self, part: Part) {
-        if let Err(error) = &self.kernel {
-            return self.report(part, Some(error));
-        }
-        let content = self.by_part.get(&part).and_then(|table| table.content.as_ref());
-        let installation = self.request(content.map_or_else(|| self.removal(part).encode(), Batch::encode));
-        self.by_part.entry(part).and_modify(|table| table.installation = installation);
-    }
-
-    fn report(&self, part: Part, error: Option<&io::Error>) {
-        if self.by_part.get(&part).is_some_and(|table| table.content.is_some()) {
-            let reason = error.map(|error| format!("the rules for {}: {error}", describe(part).2));
-            self.reporter.add(&Report::Rejected(part, reason));
-        }
+    fn install(&mut self, part: Part, content: Option<Batch>) {
+        let request = content.as_ref().map_or_else(|| self.removal(part), Batch::encode);
+        self.by_part.insert(part, Table { content, installation: Some(self.requests.send(request)) });
     }
 }
