@@ -4,20 +4,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
 use rustix::net::netlink::NETFILTER;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
-use rustix::net::{RecvFlags, recv};
 use rustix::thread::CapabilitySet;
 
 use crate::launcher::channel::{Channel, Received, decode, encode, poll_for};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, Changes, TableName};
-use crate::netlink::{MAX_PACKET, adopt_socket, drops, messages, open_socket, port, request};
+use crate::netlink::{adopt_socket, drops, messages, open_socket, port, read_reports, request};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
@@ -99,7 +98,7 @@ struct Forwarder {
     /// The port of `requests`, which the kernel names in its reports.
     port: u32,
     /// The kernel's reports of connections.
-    reports: OwnedFd,
+    reports: Rc<OwnedFd>,
     /// The kernel's reports of changed firewall rules.
     rule_changes: Changes,
     task: Task,
@@ -149,7 +148,7 @@ impl Forwarder {
             channel,
             port: port(&requests)?,
             requests,
-            reports,
+            reports: Rc::new(reports),
             rule_changes: Changes::open()?,
             has_rules: false,
             spare_owner: None,
@@ -281,24 +280,16 @@ impl Forwarder {
     }
 
     fn read_reports(&mut self) -> io::Result<()> {
-        let (mut packet, now) = (vec![0; MAX_PACKET], Instant::now());
-        loop {
-            match recv(&self.reports, &mut *packet, RecvFlags::DONTWAIT) {
-                Ok((length, _)) => {
-                    // Not what this process has changed itself.
-                    let own_port = self.port;
-                    let foreign =
-                        messages(&packet[..length.min(MAX_PACKET)]).filter(|report| report.port != own_port);
-                    for entry in foreign.filter_map(|report| KernelEntry::of_report(&report)) {
-                        self.handle_report(&entry, now);
-                    }
-                }
-                Err(Errno::INTR) => {}
-                Err(Errno::AGAIN) => return Ok(()),
-                Err(Errno::NOBUFS) => self.findings.has_lost_reports = true,
-                Err(error) => return Err(error.into()),
+        let (socket, own_port, now) = (Rc::clone(&self.reports), self.port, Instant::now());
+        let has_lost = read_reports(&socket, |packet| {
+            // Not what this process has changed itself.
+            let foreign = messages(packet).filter(|report| report.port != own_port);
+            for entry in foreign.filter_map(|report| KernelEntry::of_report(&report)) {
+                self.handle_report(&entry, now);
             }
-        }
+        })?;
+        self.findings.has_lost_reports |= has_lost;
+        Ok(())
     }
 
     /// Whether the kernel has guessed other addresses than those of the known connection, whose entry will replace this one.

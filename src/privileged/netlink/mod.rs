@@ -34,7 +34,7 @@ const SOCKET_BUFFER: usize = 1 << 20;
 /// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`. The rules for 1000 addresses are one request.
 const REQUEST_BUFFER: usize = 4 << 20;
 /// The kernel never sends a larger packet.
-pub(crate) const MAX_PACKET: usize = 32 * 1024;
+const MAX_PACKET: usize = 32 * 1024;
 
 /// The length of the netlink header.
 const HEADER: usize = 16;
@@ -132,10 +132,19 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     // The other process may lack the privilege for this.
     let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
     // A killed process may have left an answer unread.
+    read_reports(&socket, |_| {})?;
+    Ok(socket)
+}
+
+/// Passes all packets that have arrived to `handle`. Returns whether the kernel has dropped some, because there were too many.
+pub(crate) fn read_reports(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io::Result<bool> {
+    let (mut packet, mut has_lost) = (vec![0; MAX_PACKET], false);
     loop {
-        match recv(&socket, &mut [0; 1], RecvFlags::DONTWAIT | RecvFlags::TRUNC) {
-            Ok(_) | Err(Errno::INTR | Errno::NOBUFS) => {}
-            Err(Errno::AGAIN) => return Ok(socket),
+        match recv(socket, &mut *packet, RecvFlags::DONTWAIT) {
+            Ok((length, _)) => handle(&packet[..length.min(MAX_PACKET)]),
+            Err(Errno::INTR) => {}
+            Err(Errno::NOBUFS) => has_lost = true,
+            Err(Errno::AGAIN) => return Ok(has_lost),
             Err(error) => return Err(error.into()),
         }
     }

@@ -11,15 +11,13 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-use rustix::io::Errno;
 use rustix::net::netlink::NETFILTER;
-use rustix::net::{RecvFlags, recv};
 use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
 use super::rule::{Rule, Verdict};
 use super::{
-    MAX_PACKET, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket, read_reports,
 };
 
 /// The upper byte of the type of each `nf_tables` message.
@@ -73,29 +71,22 @@ pub(crate) const DEPARTURE: u32 = 4;
 /// The number of elements per change. The attribute with all of them can have 64 KiB.
 const MAX_ELEMENTS: usize = 500;
 
-/// The packets that a table sees.
+/// The packets that a table sees, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Family {
     /// IPv4 and IPv6, on their way through the machine.
-    Inet,
-    Ipv4,
-    Ipv6,
+    Inet = 1,
+    Ipv4 = 2,
+    Ipv6 = 10,
     /// ARP from and to this machine.
-    Arp,
+    Arp = 3,
     /// All packets of some network interfaces.
-    Netdev,
+    Netdev = 5,
 }
 
 impl Family {
     const fn header(self) -> [u8; NETFILTER_HEADER] {
-        let family = match self {
-            Self::Inet => 1,
-            Self::Ipv4 => 2,
-            Self::Arp => 3,
-            Self::Netdev => 5,
-            Self::Ipv6 => 10,
-        };
-        [family, 0, 0, 0]
+        [self as u8, 0, 0, 0]
     }
 }
 
@@ -437,19 +428,12 @@ impl Changes {
     /// Reads all reports. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
     /// reports if there are too many.
     pub(crate) fn read(&self, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
-        let mut packet = vec![0; MAX_PACKET];
         let mut changed = BTreeSet::new();
-        loop {
-            match recv(&self.0, &mut *packet, RecvFlags::DONTWAIT) {
-                Ok((length, _)) => {
-                    let packet = &packet[..length.min(MAX_PACKET)];
-                    changed
-                        .extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
-                }
-                Err(Errno::INTR | Errno::NOBUFS) => {}
-                Err(_would_block) => return changed,
-            }
-        }
+        // After an error, the reports up to it still count.
+        let _ = read_reports(&self.0, |packet| {
+            changed.extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
+        });
+        changed
     }
 }
 
