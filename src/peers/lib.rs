@@ -314,28 +314,19 @@ impl Peers {
     /// Handles the next datagram. `None` if there is none.
     pub fn receive(&mut self, now: Time) -> Option<Received> {
         let mut length = 0;
-        let own = self.own_address.ip();
-        let age;
-        let (channel, opened, from) = if let Some((datagram, from, waited)) = self.unicast.receive() {
-            age = waited;
-            let route = Route { from: from.ip(), to: own };
+        let (channel, opened, from, age) = if let Some((datagram, from, age)) = self.unicast.receive() {
             length = datagram.len();
             // The third byte of an envelope is its channel.
-            match datagram.get(2) {
-                Some(code) if *code == Channel::Gossip.code() => {
-                    return Some(Received::Gossip(datagram.to_vec(), from));
-                }
-                Some(code) if *code == Channel::Guard.code() => {
-                    (Channel::Guard, self.guard_envelope.open(datagram, route, now), from)
-                }
-                Some(code) if *code == Channel::Connections.code() => {
-                    (Channel::Connections, self.connections_envelope.open(datagram, route, now), from)
-                }
-                _ => (Channel::Advertisement, self.envelope.open(datagram, route, now), from),
-            }
+            let (channel, envelope) = match datagram.get(2).copied().and_then(Channel::from_repr) {
+                Some(Channel::Gossip) => return Some(Received::Gossip(datagram.to_vec(), from)),
+                Some(Channel::Guard) => (Channel::Guard, &mut self.guard_envelope),
+                Some(Channel::Connections) => (Channel::Connections, &mut self.connections_envelope),
+                _ => (Channel::Advertisement, &mut self.envelope),
+            };
+            let route = Route { from: from.ip(), to: self.own_address.ip() };
+            (channel, envelope.open(datagram, route, now), from, age)
         } else {
-            let (datagram, from, waited) = self.beacons.receive()?;
-            age = waited;
+            let (datagram, from, age) = self.beacons.receive()?;
             let opened = match self.beacon_envelope.open(datagram, Route::BEACON, now) {
                 // The handshake takes place by unicast and holds for both.
                 Ok(Opened::Reply(_)) => {
@@ -344,7 +335,7 @@ impl Peers {
                 }
                 opened => opened,
             };
-            (Channel::Beacon, opened, from)
+            (Channel::Beacon, opened, from, age)
         };
         Some(match opened {
             Ok(Opened::Data { body, .. }) if channel == Channel::Connections => {
@@ -354,10 +345,7 @@ impl Peers {
                 if channel == Channel::Advertisement {
                     self.add([SocketAddr::new(from.ip(), PORT)]);
                 }
-                match self.input(channel, sender, incarnation, from.ip(), &body, now) {
-                    Ok(Input::Received { from, address, incarnation, message, .. }) => {
-                        Received::Input(channel, Input::Received { from, address, incarnation, message, age })
-                    }
+                match self.input(channel, (sender, incarnation), from.ip(), &body, age, now) {
                     Ok(input) => Received::Input(channel, input),
                     Err(reject) => Received::Rejected(channel, reject, from),
                 }
@@ -407,10 +395,10 @@ impl Peers {
     fn input(
         &mut self,
         channel: Channel,
-        sender: MemberId,
-        incarnation: Incarnation,
+        (sender, incarnation): (MemberId, Incarnation),
         address: IpAddr,
         body: &[u8],
+        age: Duration,
         now: Time,
     ) -> Result<Input, Reject> {
         let message = message::decode(body).map_err(|_| Reject::Malformed)?;
@@ -436,7 +424,7 @@ impl Peers {
             self.senders.insert(sender, address);
             address
         };
-        Ok(Input::Received { from: sender, address, incarnation, message, age: Duration::ZERO })
+        Ok(Input::Received { from: sender, address, incarnation, message, age })
     }
 }
 

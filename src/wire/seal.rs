@@ -48,7 +48,7 @@ use std::time::Duration;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use serde::{Deserialize, Serialize};
-use strum::IntoStaticStr;
+use strum::{FromRepr, IntoStaticStr};
 
 use chinthe_core::{Incarnation, MemberId, Time};
 
@@ -85,7 +85,8 @@ const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
 const WINDOW: u64 = 128;
 
 /// A kind of traffic between nodes. Each has its own keys, so a datagram of one can't be used in another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, IntoStaticStr, FromRepr)]
+#[repr(u8)]
 #[strum(serialize_all = "snake_case")]
 pub enum Channel {
     /// Messages between two daemons.
@@ -189,7 +190,8 @@ struct Sender {
     reassembly: Reassembly,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, FromRepr)]
+#[repr(u8)]
 enum DatagramKind {
     Data = 0,
     /// The body is a cookie, followed by the incarnation that has to repeat it.
@@ -285,13 +287,7 @@ impl Envelope {
         if header[2] != own[2] {
             return Err(Reject::Channel);
         }
-        let kind = match header[3] {
-            0 => DatagramKind::Data,
-            1 => DatagramKind::Challenge,
-            2 => DatagramKind::Proof,
-            3 => DatagramKind::Part,
-            _other => return Err(Reject::Version),
-        };
+        let kind = DatagramKind::from_repr(header[3]).ok_or(Reject::Version)?;
         let has_own_name = header[SENDER] == own[SENDER];
         if has_own_name && header[INCARNATION] == own[INCARNATION] {
             return Err(Reject::Replayed);
