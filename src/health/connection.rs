@@ -8,8 +8,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::{HealthCheckFailure, tls};
-use chinthe_config::{ProxyHeader, TlsOptions};
+use super::{HealthCheckFailure, http, tls};
+use chinthe_config::{HealthCheck, ProxyHeader};
 use chinthe_wire::proxy_header;
 
 /// A connection, encrypted or not.
@@ -38,16 +38,17 @@ pub(super) async fn handshake_with(socket: TcpSocket, address: SocketAddr) -> Re
     refuse_own_socket(connection, address).map(drop)
 }
 
-/// How a check reaches its server.
-pub(super) struct Connector<'c> {
+/// A check on a stream, and the server that it asks.
+pub(super) struct Session<'s> {
+    pub(super) check: &'s HealthCheck,
     pub(super) address: IpAddr,
-    pub(super) header: Option<ProxyHeader>,
-    pub(super) tls: &'c TlsOptions,
-    /// The name of the server (SNI), unless `tls` has one. An IP address is not sent.
-    pub(super) name: &'c str,
+    /// The `Host` header of HTTP. Without its port it is the server's name (SNI), unless the check has one. An IP address is not sent.
+    pub(super) host: &'s str,
+    /// The check's `drain_status`, unless the backend is down.
+    pub(super) drain_status: Option<u16>,
 }
 
-impl Connector<'_> {
+impl Session<'_> {
     /// Opens a stream. It begins with the PROXY header, if the backend expects one.
     pub(super) async fn open(
         &self,
@@ -56,7 +57,7 @@ impl Connector<'_> {
     ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
         let address = SocketAddr::new(self.address, port);
         let mut stream = open(address).await?;
-        let header = match self.header {
+        let header = match self.check.proxy_header {
             // Postfix refuses `PROXY UNKNOWN`.
             Some(ProxyHeader::V1) => proxy_header::version_1(Some((stream.local_addr()?, address))),
             Some(ProxyHeader::V2) => proxy_header::version_2(None),
@@ -71,9 +72,9 @@ impl Connector<'_> {
         &self,
         stream: Box<dyn Stream>,
     ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
-        let name = self.tls.server_name.as_deref().unwrap_or(self.name);
-        tls::connect(stream, self.tls, name.to_owned().try_into().unwrap_or_else(|_| self.address.into()))
-            .await
+        let name = self.check.tls.server_name.as_deref().unwrap_or(http::without_port(self.host));
+        let name = name.to_owned().try_into().unwrap_or_else(|_| self.address.into());
+        tls::connect(stream, &self.check.tls, name).await
     }
 }
 

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::HealthCheckFailure;
-use super::connection::{Connector, Stream, close_later};
+use super::connection::{Session, Stream, close_later};
 
 /// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
 pub(super) const LONGEST_ANSWER: usize = 16 * 1024;
@@ -32,9 +32,9 @@ impl Conversation {
     }
 
     /// Continues with TLS.
-    pub(super) async fn encrypt(&mut self, connector: &Connector<'_>) -> Result<(), HealthCheckFailure> {
+    pub(super) async fn encrypt(&mut self, session: &Session<'_>) -> Result<(), HealthCheckFailure> {
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
-        self.stream = connector.encrypt(plain).await?;
+        self.stream = session.encrypt(plain).await?;
         Ok(())
     }
 

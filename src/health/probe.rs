@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::connection::{self, Connector};
+use super::connection::{self, Session};
 use super::conversation::Conversation;
-use super::steps::{Outcome, Passed, Reading};
+use super::steps::{Outcome, Passed};
 use super::{HealthCheckFailure, datagrams, http, protocols};
 use chinthe_config::{HealthCheck, HealthCheckKind, HttpCheck, Protocol};
 
@@ -49,15 +49,16 @@ impl Probe<'_> {
             Protocol::Http(HttpCheck { host: Some(host), .. }) => host.clone(),
             _ => http::host(self.host, address.port(), tls),
         };
-        let (header, name) = (self.check.proxy_header, http::without_port(&host));
-        let connector = Connector { address: address.ip(), header, tls: &self.check.tls, name };
+        let session = Session {
+            check: self.check,
+            address: address.ip(),
+            host: &host,
+            drain_status: self.drain_status,
+        };
         let asks_for_tls = matches!(protocol, Protocol::Mysql { .. } | Protocol::Postgres { .. });
         let mut conversation =
-            Conversation::new(connector.open(address.port(), tls && !asks_for_tls).await?, deadline);
-        let HealthCheck { max_bytes, is_strict, .. } = *self.check;
-        let reading = Reading { drain_status: self.drain_status, max_bytes, is_strict };
-        let session = protocols::Session { connector: &connector, tls, host: &host, reading };
-        let outcome = session.check(protocol, &mut conversation).await;
+            Conversation::new(session.open(address.port(), tls && !asks_for_tls).await?, deadline);
+        let outcome = protocols::run(protocol, tls, &session, &mut conversation).await;
         conversation.close();
         outcome
     }

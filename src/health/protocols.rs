@@ -7,50 +7,44 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
 use super::agent::Agent;
-use super::connection::Connector;
+use super::connection::Session;
 use super::conversation::Conversation;
-use super::steps::{self, Passed, Reading};
+use super::steps::{self, Passed};
 use super::{HealthCheckFailure, http};
-use chinthe_config::{Expected, MysqlLogin, Pattern, Protocol, Step, TlsOptions};
+use chinthe_config::{Expected, HealthCheck, MysqlLogin, Pattern, Protocol, Step};
 
 type Outcome = Result<(), HealthCheckFailure>;
 
-/// What a protocol needs besides the connection.
-pub(super) struct Session<'s> {
-    pub(super) connector: &'s Connector<'s>,
-    /// Whether a database is asked for TLS.
-    pub(super) tls: bool,
-    /// The `Host` header of HTTP.
-    pub(super) host: &'s str,
-    pub(super) reading: Reading,
-}
-
-impl Session<'_> {
-    pub(super) async fn check(&self, protocol: &Protocol, conversation: &mut Conversation) -> steps::Outcome {
-        let tls = self.tls.then_some(self.connector);
-        match protocol {
-            Protocol::Steps(steps) => {
-                return steps::run(steps, self.reading, self.connector, conversation).await;
-            }
-            Protocol::Http(check) => {
-                let steps = [&[Step::Send(http::request(check, self.host))], &check.steps[..]].concat();
-                return steps::run(&steps, self.reading, self.connector, conversation).await;
-            }
-            Protocol::TlsHello => tls_hello(conversation).await?,
-            Protocol::Redis => redis(conversation).await?,
-            Protocol::Smtp => smtp(conversation).await?,
-            Protocol::Mysql { user, login: Some(login), .. } => {
-                mysql_as_haproxy(conversation, user.as_deref().unwrap_or(MYSQL_USER), *login).await?;
-            }
-            Protocol::Mysql { user, database, login: None } => {
-                mysql(conversation, user.as_deref(), database.as_deref(), tls).await?;
-            }
-            Protocol::Postgres { user, database } => {
-                postgres(conversation, user, database.as_deref(), tls).await?;
-            }
+/// Carries out the check of a protocol. `tls`: a database is asked for TLS.
+pub(super) async fn run(
+    protocol: &Protocol,
+    tls: bool,
+    session: &Session<'_>,
+    conversation: &mut Conversation,
+) -> steps::Outcome {
+    let tls = tls.then_some(session);
+    match protocol {
+        Protocol::Steps(steps) => {
+            return steps::run(steps, session, conversation).await;
         }
-        Ok(Passed::Up)
+        Protocol::Http(check) => {
+            let steps = [&[Step::Send(http::request(check, session.host))], &check.steps[..]].concat();
+            return steps::run(&steps, session, conversation).await;
+        }
+        Protocol::TlsHello => tls_hello(conversation).await?,
+        Protocol::Redis => redis(conversation).await?,
+        Protocol::Smtp => smtp(conversation).await?,
+        Protocol::Mysql { user, login: Some(login), .. } => {
+            mysql_as_haproxy(conversation, user.as_deref().unwrap_or(MYSQL_USER), *login).await?;
+        }
+        Protocol::Mysql { user, database, login: None } => {
+            mysql(conversation, user.as_deref(), database.as_deref(), tls).await?;
+        }
+        Protocol::Postgres { user, database } => {
+            postgres(conversation, user, database.as_deref(), tls).await?;
+        }
     }
+    Ok(Passed::Up)
 }
 
 /// Sends the hello of SSL 3.0 (RFC 6101 section 5.6.1.2), as haproxy's `ssl-hello-chk` does. Today's servers answer with an alert.
@@ -107,17 +101,17 @@ async fn postgres(
     conversation: &mut Conversation,
     user: &str,
     database: Option<&str>,
-    tls: Option<&Connector<'_>>,
+    tls: Option<&Session<'_>>,
 ) -> Outcome {
     const PROTOCOL: u32 = 3 << 16;
     const TLS_REQUEST: &[u8] = &[0, 0, 0, 8, 4, 210, 22, 47];
     const TERMINATE: &[u8] = b"X\0\0\0\x04";
-    if let Some(connector) = tls {
+    if let Some(session) = tls {
         conversation.send(TLS_REQUEST).await?;
         if conversation.receive(|_| true).await? != b"S" {
             return Err(HealthCheckFailure::Tls("the server does not offer it".into()));
         }
-        conversation.encrypt(connector).await?;
+        conversation.encrypt(session).await?;
     }
     let mut startup = PROTOCOL.to_be_bytes().to_vec();
     let named = database.into_iter().flat_map(|database| ["database", database]);
@@ -178,7 +172,7 @@ async fn mysql(
     conversation: &mut Conversation,
     user: Option<&str>,
     database: Option<&str>,
-    tls: Option<&Connector<'_>>,
+    tls: Option<&Session<'_>>,
 ) -> Outcome {
     const GREETING: u8 = 10;
     const ANOTHER_METHOD: u8 = 0xfe;
@@ -196,12 +190,12 @@ async fn mysql(
     let capabilities = MYSQL_41 | USUAL | database.map_or(0, |_| WITH_DATABASE) | tls.map_or(0, |_| WITH_TLS);
     let mut login = mysql_login_start(capabilities, LARGEST_PACKET);
     let mut number = 1;
-    if let Some(connector) = tls {
+    if let Some(session) = tls {
         if !offers_tls {
             return Err(HealthCheckFailure::Tls("the server does not offer it".into()));
         }
         conversation.send(&mysql_frame(number, &login)).await?;
-        conversation.encrypt(connector).await?;
+        conversation.encrypt(session).await?;
         number += 1;
     }
     // The empty text is the length of the password.
@@ -284,13 +278,8 @@ pub fn fuzz(answer: &[u8]) {
     Agent::default().apply(&String::from_utf8_lossy(answer));
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime starts");
-    let connector = Connector {
-        address: Ipv4Addr::LOCALHOST.into(),
-        header: None,
-        tls: &TlsOptions::default(),
-        name: "",
-    };
-    let session = Session { connector: &connector, tls: false, host: "", reading: Reading::default() };
+    let check = &HealthCheck::default();
+    let session = Session { check, address: Ipv4Addr::LOCALHOST.into(), host: "", drain_status: None };
     for protocol in [
         Protocol::Steps(vec![Expected::Body(Pattern::exactly(b"ready")).into()]),
         Protocol::TlsHello,
@@ -303,7 +292,7 @@ pub fn fuzz(answer: &[u8]) {
         let stream = tokio::io::join(Cursor::new(answer.to_vec()), tokio::io::sink());
         let mut conversation = Conversation::new(Box::new(stream), Instant::now() + Duration::from_secs(1));
         let _ = runtime
-            .block_on(session.check(&protocol, &mut conversation))
+            .block_on(run(&protocol, false, &session, &mut conversation))
             .map_err(|failure| failure.to_string());
     }
 }

@@ -3,7 +3,7 @@
 use std::task::{Poll, ready};
 
 use super::HealthCheckFailure;
-use super::connection::Connector;
+use super::connection::Session;
 use super::conversation::{self, Conversation};
 use super::http::{self, Answer};
 use chinthe_config::{Expect, Expected, Pattern, Step};
@@ -18,27 +18,14 @@ pub(super) enum Passed {
 
 pub(super) type Outcome = Result<Passed, HealthCheckFailure>;
 
-/// The options of a check that concern all its answers.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Reading {
-    pub(super) drain_status: Option<u16>,
-    pub(super) max_bytes: Option<usize>,
-    pub(super) is_strict: bool,
-}
-
 /// Carries out the steps. The last answer decides whether the backend is drained.
-pub(super) async fn run(
-    steps: &[Step],
-    reading: Reading,
-    connector: &Connector<'_>,
-    conversation: &mut Conversation,
-) -> Outcome {
+pub(super) async fn run(steps: &[Step], session: &Session<'_>, conversation: &mut Conversation) -> Outcome {
     let (mut outcome, mut is_head) = (Ok(Passed::Up), false);
     for group in steps.chunk_by(|one, next| matches!((one, next), (Step::Expect(_), Step::Expect(_)))) {
         outcome = match &group[0] {
             Step::Connect { port, tls } => {
                 outcome?;
-                conversation.replace(connector.open(*port, *tls).await?);
+                conversation.replace(session.open(*port, *tls).await?);
                 Ok(Passed::Up)
             }
             // A server that has answered early may have closed the connection. Its answer counts in the next step.
@@ -51,7 +38,7 @@ pub(super) async fn run(
                     Step::Expect(expect) => Some(expect),
                     Step::Connect { .. } | Step::Send(_) => None,
                 });
-                Ok(Rules { expects: expects.collect(), reading, is_head }.receive(conversation).await?)
+                Ok(Rules { expects: expects.collect(), session, is_head }.receive(conversation).await?)
             }
         };
     }
@@ -61,7 +48,7 @@ pub(super) async fn run(
 /// The expectations between two other steps. They are compared again whenever bytes arrive, until all hold together.
 struct Rules<'s> {
     expects: Vec<&'s Expect>,
-    reading: Reading,
+    session: &'s Session<'s>,
     is_head: bool,
 }
 
@@ -71,9 +58,9 @@ impl Rules<'_> {
     }
 
     async fn receive(&self, conversation: &mut Conversation) -> Outcome {
-        let is_long = self.is_http() && !self.reading.is_strict;
+        let is_long = self.is_http() && !self.session.check.is_strict;
         let usual = if is_long { http::LONGEST_ANSWER } else { conversation::LONGEST_ANSWER };
-        let limit = self.reading.max_bytes.unwrap_or(usual);
+        let limit = self.session.check.max_bytes.unwrap_or(usual);
         match conversation.judge(limit, |bytes, is_whole| self.judge(bytes, is_whole)).await {
             Ok(outcome) => outcome,
             Err(_) if conversation.answer().len() >= limit => {
@@ -93,11 +80,11 @@ impl Rules<'_> {
     fn judge(&self, bytes: &[u8], is_whole: bool) -> Poll<Outcome> {
         let answer = if self.is_http() { ready!(Answer::read(bytes, self.is_head)) } else { None };
         if let Some(part) =
-            answer.as_ref().and_then(|answer| answer.malformed).filter(|_| self.reading.is_strict)
+            answer.as_ref().and_then(|answer| answer.malformed).filter(|_| self.session.check.is_strict)
         {
             return Poll::Ready(Err(HealthCheckFailure::Answer(format!("HTTP with a malformed {part}"))));
         }
-        if answer.as_ref().is_some_and(|answer| Some(answer.status) == self.reading.drain_status) {
+        if answer.as_ref().is_some_and(|answer| Some(answer.status) == self.session.drain_status) {
             return Poll::Ready(Ok(Passed::Drained));
         }
         for expect in &self.expects {
