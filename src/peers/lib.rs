@@ -401,7 +401,7 @@ impl Peers {
         age: Duration,
         now: Time,
     ) -> Result<Input, Reject> {
-        let message = message::decode(body).map_err(|_| Reject::Malformed)?;
+        let message = message::decode(body)?;
         if channel == Channel::Guard {
             return match message {
                 Message::Resignation(resignation) => Ok(Input::GuardResigned { of: sender, resignation }),

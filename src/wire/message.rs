@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
+use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
     Advertisement, Cause, DelayedHandBack, Grant, Holder, Incarnation, LastSeen, Mac, MemberId, Message,
@@ -38,17 +39,6 @@ const RESIGNATION: u8 = 3;
 const ACKNOWLEDGEMENT: u8 = 4;
 const VOTE_REQUEST: u8 = 5;
 const GRANT: u8 = 6;
-
-/// Why a body is not a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// The body has another version.
-    #[error("unknown version {0}")]
-    Version(u8),
-    /// The body is too short, or a field is out of its range.
-    #[error("malformed message")]
-    Malformed,
-}
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
@@ -94,12 +84,11 @@ pub fn encode(message: &Message) -> Vec<u8> {
     out
 }
 
-/// Decodes a message.
-pub fn decode(body: &[u8]) -> Result<Message, DecodeError> {
+/// Decodes a message. It is [malformed](Reject::Malformed) if it has another version, is too short, or has a field out of its range.
+pub fn decode(body: &[u8]) -> Result<Message, Reject> {
     let mut input = Input(body);
-    let version = input.u8()?;
-    if version != VERSION {
-        return Err(DecodeError::Version(version));
+    if input.u8()? != VERSION {
+        return Err(Reject::Malformed);
     }
     Ok(match input.u8()? {
         ADVERTISEMENT => Message::Advertisement(take_advertisement(&mut input)?),
@@ -123,7 +112,7 @@ pub fn decode(body: &[u8]) -> Result<Message, DecodeError> {
             expected_nodes: input.u16()?,
             vips: input.list(|input| Ok(VipId(input.u64()?)))?,
         }),
-        _other => return Err(DecodeError::Malformed),
+        _other => return Err(Reject::Malformed),
     })
 }
 
@@ -152,7 +141,7 @@ fn put_advertisement(out: &mut Vec<u8>, advertisement: &Advertisement) {
     out.push(advertisement.default_routes);
 }
 
-fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeError> {
+fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, Reject> {
     let advertisement = Advertisement {
         sequence: input.u64()?,
         broadcast_sequence: Some(input.u64()?).filter(|sequence| *sequence != NO_BROADCAST),
@@ -183,7 +172,7 @@ fn take_advertisement(input: &mut Input<'_>) -> Result<Advertisement, DecodeErro
         default_routes: input.u8().unwrap_or(0),
     };
     let is_valid = (MIN_INTERVAL..=MAX_INTERVAL).contains(&advertisement.interval);
-    if is_valid { Ok(advertisement) } else { Err(DecodeError::Malformed) }
+    if is_valid { Ok(advertisement) } else { Err(Reject::Malformed) }
 }
 
 fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
@@ -228,12 +217,12 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
     }
 }
 
-fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, DecodeError> {
+fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
     let vip = VipId(input.u64()?);
-    let state = *VipState::VARIANTS.get(usize::from(input.u8()?)).ok_or(DecodeError::Malformed)?;
+    let state = *VipState::VARIANTS.get(usize::from(input.u8()?)).ok_or(Reject::Malformed)?;
     let effective_priority = input.u8()?;
     if effective_priority == 0 {
-        return Err(DecodeError::Malformed);
+        return Err(Reject::Malformed);
     }
     let flags = input.u8()?;
     let [preempt, is_held, acquiring, conflict, has_holder, address_answered, pinned, has_neighbour] =
@@ -319,60 +308,57 @@ fn put_duration(out: &mut Vec<u8>, duration: Duration) {
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
-    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or(DecodeError::Malformed)?;
+    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], Reject> {
+        let (bytes, rest) = self.0.split_first_chunk().ok_or(Reject::Malformed)?;
         self.0 = rest;
         Ok(*bytes)
     }
 
-    fn u8(&mut self) -> Result<u8, DecodeError> {
+    fn u8(&mut self) -> Result<u8, Reject> {
         self.bytes().map(u8::from_be_bytes)
     }
 
-    fn u16(&mut self) -> Result<u16, DecodeError> {
+    fn u16(&mut self) -> Result<u16, Reject> {
         self.bytes().map(u16::from_be_bytes)
     }
 
-    fn u32(&mut self) -> Result<u32, DecodeError> {
+    fn u32(&mut self) -> Result<u32, Reject> {
         self.bytes().map(u32::from_be_bytes)
     }
 
-    fn u64(&mut self) -> Result<u64, DecodeError> {
+    fn u64(&mut self) -> Result<u64, Reject> {
         self.bytes().map(u64::from_be_bytes)
     }
 
-    fn bool(&mut self) -> Result<bool, DecodeError> {
+    fn bool(&mut self) -> Result<bool, Reject> {
         self.u8().map(|byte| byte != 0)
     }
 
-    fn address(&mut self) -> Result<IpAddr, DecodeError> {
+    fn address(&mut self) -> Result<IpAddr, Reject> {
         match self.u8()? {
             4 => self.bytes::<4>().map(IpAddr::from),
             16 => self.bytes::<16>().map(IpAddr::from),
-            _other => Err(DecodeError::Malformed),
+            _other => Err(Reject::Malformed),
         }
     }
 
-    fn duration(&mut self) -> Result<Duration, DecodeError> {
+    fn duration(&mut self) -> Result<Duration, Reject> {
         self.u32().map(|microseconds| Duration::from_micros(microseconds.into()))
     }
 
-    fn text(&mut self) -> Result<String, DecodeError> {
+    fn text(&mut self) -> Result<String, Reject> {
         let length = usize::from(self.u8()?);
-        let (text, rest) = self.0.split_at_checked(length).ok_or(DecodeError::Malformed)?;
+        let (text, rest) = self.0.split_at_checked(length).ok_or(Reject::Malformed)?;
         self.0 = rest;
-        let text = std::str::from_utf8(text).map_err(|_| DecodeError::Malformed)?;
+        let text = std::str::from_utf8(text).map_err(|_| Reject::Malformed)?;
         let is_valid = length <= MAX_TEXT && !text.chars().any(char::is_control);
-        if is_valid { Ok(text.into()) } else { Err(DecodeError::Malformed) }
+        if is_valid { Ok(text.into()) } else { Err(Reject::Malformed) }
     }
 
-    fn list<T>(
-        &mut self,
-        take_item: impl Fn(&mut Self) -> Result<T, DecodeError>,
-    ) -> Result<Vec<T>, DecodeError> {
+    fn list<T>(&mut self, take_item: impl Fn(&mut Self) -> Result<T, Reject>) -> Result<Vec<T>, Reject> {
         let count = usize::from(self.u16()?);
         if count > MAX_ITEMS {
-            return Err(DecodeError::Malformed);
+            return Err(Reject::Malformed);
         }
         (0..count).map(|_| take_item(self)).collect()
     }
@@ -510,7 +496,7 @@ mod tests {
         for (message, optional_bytes) in [(Message::Advertisement(advertisement()), 1), (request(), 0)] {
             let bytes = encode(&message);
             for length in 0..bytes.len() - optional_bytes {
-                assert_eq!(decode(&bytes[..length]), Err(DecodeError::Malformed), "{length} bytes");
+                assert_eq!(decode(&bytes[..length]), Err(Reject::Malformed), "{length} bytes");
             }
         }
     }
@@ -537,16 +523,17 @@ mod tests {
 
     #[test]
     fn another_version_is_refused() {
-        assert_eq!(decode(&[2, 1, 1, 1]), Err(DecodeError::Version(2)));
+        assert_eq!(decode(&[VERSION, QUERY]), Ok(Message::Query));
+        assert_eq!(decode(&[2, QUERY]), Err(Reject::Malformed));
     }
 
     #[test]
     fn priority_0_and_an_interval_of_0_are_refused() {
         let mut none = advertisement();
         none.vips[0].effective_priority = 0;
-        assert_eq!(decode(&encode(&Message::Advertisement(none))), Err(DecodeError::Malformed));
+        assert_eq!(decode(&encode(&Message::Advertisement(none))), Err(Reject::Malformed));
         let zero = Advertisement { interval: Duration::ZERO, ..advertisement() };
-        assert_eq!(decode(&encode(&Message::Advertisement(zero))), Err(DecodeError::Malformed));
+        assert_eq!(decode(&encode(&Message::Advertisement(zero))), Err(Reject::Malformed));
     }
 
     proptest! {
