@@ -15,7 +15,7 @@ use rustix::thread::CapabilitySet;
 use crate::launcher::channel::{Channel, Received, decode, encode, poll_for};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
-use crate::netlink::nf_tables::{Batch, Changes, TableName};
+use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
 use crate::netlink::{adopt_socket, drops, messages, open_socket, port, read_reports, request};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
@@ -100,7 +100,7 @@ struct Forwarder {
     /// The kernel's reports of connections.
     reports: Rc<OwnedFd>,
     /// The kernel's reports of changed firewall rules.
-    rule_changes: Changes,
+    rule_changes: OwnedFd,
     task: Task,
     replica: Replica,
     has_rules: bool,
@@ -149,7 +149,7 @@ impl Forwarder {
             port: port(&requests)?,
             requests,
             reports: Rc::new(reports),
-            rule_changes: Changes::open()?,
+            rule_changes: watch_changes()?,
             has_rules: false,
             spare_owner: None,
             is_spare_due: false,
@@ -372,7 +372,7 @@ impl Forwarder {
 
     /// Whether another process has changed the table since the last call.
     fn has_foreign_change(&self) -> bool {
-        self.rule_changes.read(&[self.table()], &[self.port]).contains(&FAMILY)
+        read_changes(&self.rule_changes, &[self.table()], &[self.port]).contains(&FAMILY)
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused them.

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
@@ -417,36 +417,20 @@ pub(crate) fn keys(answer: &[u8]) -> impl Iterator<Item = &[u8]> {
     elements.flat_map(|element| attributes(element, 1)).flat_map(|key| attributes(key, 1))
 }
 
-/// The socket for the kernel's reports of changes.
-pub(crate) struct Changes(OwnedFd);
-
-impl Changes {
-    pub(crate) fn open() -> io::Result<Self> {
-        open_socket(Some(NETFILTER), NFNLGRP_NFTABLES).map(Self)
-    }
-
-    /// Reads all reports. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
-    /// reports if there are too many.
-    pub(crate) fn read(&self, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
-        let mut changed = BTreeSet::new();
-        // After an error, the reports up to it still count.
-        let _ = read_reports(&self.0, |packet| {
-            changed.extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
-        });
-        changed
-    }
+/// Opens a socket for the kernel's reports of changes.
+pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
+    open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
-impl AsFd for Changes {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
-    }
-}
-
-impl AsRawFd for Changes {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
-    }
+/// Reads all reports. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
+/// reports if there are too many.
+pub(crate) fn read_changes(reports: &OwnedFd, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
+    let mut changed = BTreeSet::new();
+    // After an error, the reports up to it still count.
+    let _ = read_reports(reports, |packet| {
+        changed.extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
+    });
+    changed
 }
 
 /// The families in which, according to a packet, a socket with none of these ports has changed the table.

@@ -17,7 +17,7 @@ use crate::guard::fence::{Fence, FencedVip, Table, numbers};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
 use crate::launcher::channel::async_socket;
-use crate::netlink::nf_tables::{Batch, Changes, Family, TableName};
+use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
 use chinthe_core::guard::{Event, Guard, GuardedVip, Report};
 use chinthe_wire::beacon;
 
@@ -31,7 +31,7 @@ pub(super) struct Firewall {
     pub(super) fence: Fence,
     last_fence_report: Option<Report>,
     pub(super) move_rules: MoveRules,
-    changes: Option<AsyncFd<Changes>>,
+    changes: Option<AsyncFd<OwnedFd>>,
     /// The daemon has reported that no service has `forward = "kernel"`.
     is_forwarding_unused: bool,
 }
@@ -46,7 +46,7 @@ impl Firewall {
             last_fence_report: None,
             move_rules: MoveRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner),
             table,
-            changes: Changes::open().and_then(async_socket).ok(),
+            changes: watch_changes().and_then(async_socket).ok(),
             is_forwarding_unused: false,
         }
     }
@@ -185,7 +185,7 @@ impl Firewall {
         let own_ports = [self.fence.port(), self.move_rules.port()];
         let changed = match &self.changes {
             Some(socket) if rules_changed => {
-                socket.get_ref().read(std::slice::from_ref(&self.table), &own_ports)
+                read_changes(socket.get_ref(), std::slice::from_ref(&self.table), &own_ports)
             }
             _ => BTreeSet::new(),
         };

@@ -1,12 +1,13 @@
 //! The firewall tables that the guard only has to keep in the kernel: those for shared ports, the tunnel and spreading.
 
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
 
 use rustix::net::netlink::NETFILTER;
 
 use super::reporter::Reporter;
 use crate::guard::requests::{PendingAnswer, Requests};
-use crate::netlink::nf_tables::{Batch, Changes, Family, TableName};
+use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
 use chinthe_core::guard::{Part, Report};
 
 /// One table for each part. No method waits for the kernel, except [`remove`](Self::remove).
@@ -14,8 +15,8 @@ pub(super) struct Tables {
     instance: TableName,
     reporter: Reporter,
     pub(super) requests: Requests,
-    /// `None` if the kernel has no `nf_tables`.
-    changes: Option<Changes>,
+    /// The kernel's reports of changed rules. `None` if it has no `nf_tables`.
+    changes: Option<OwnedFd>,
     by_part: BTreeMap<Part, Table>,
 }
 
@@ -37,7 +38,7 @@ fn describe(part: Part) -> (Family, &'static str, &'static str) {
 impl Tables {
     /// Opens the connection to the kernel. Nothing is changed yet.
     pub(super) fn open(instance: u8, reporter: Reporter) -> Self {
-        let (requests, changes) = (Requests::start("tables", Some(NETFILTER)), Changes::open().ok());
+        let (requests, changes) = (Requests::start("tables", Some(NETFILTER)), watch_changes().ok());
         Self {
             instance: TableName::of_instance(instance),
             reporter,
@@ -73,7 +74,7 @@ impl Tables {
         let Some(changes) = self.changes.as_ref().filter(|_| rules_changed) else { return };
         let parts: Vec<Part> = self.by_part.keys().copied().collect();
         let names: Vec<TableName> = parts.iter().map(|part| self.name(*part)).collect();
-        let families = changes.read(&names, &[self.requests.port()]);
+        let families = read_changes(changes, &names, &[self.requests.port()]);
         for part in parts.into_iter().filter(|part| families.contains(&describe(*part).0)) {
             self.install(part, self.by_part[&part].content.clone());
         }
