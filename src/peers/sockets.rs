@@ -1,5 +1,6 @@
 //! The sockets for datagrams between nodes. None of them blocks.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -77,16 +78,11 @@ impl UnicastSocket {
 
 /// Port 7781/udp in the multicast group, on each interface with a VIP.
 pub(super) struct BeaconSockets {
-    interfaces: Vec<BeaconInterface>,
+    /// By name: the kernel's number of the interface, and its socket. `None` while the interface is missing.
+    interfaces: BTreeMap<String, Option<(u32, UdpSocket)>>,
     buffer: Vec<u8>,
     /// When no socket had a datagram.
     empty_at: Instant,
-}
-
-struct BeaconInterface {
-    name: String,
-    /// The kernel's number of the interface, and its socket. `None` while the interface is missing.
-    open: Option<(u32, UdpSocket)>,
 }
 
 const GROUP: SocketAddrV4 = SocketAddrV4::new(beacon::GROUP, beacon::PORT);
@@ -94,18 +90,16 @@ const GROUP: SocketAddrV4 = SocketAddrV4::new(beacon::GROUP, beacon::PORT);
 impl BeaconSockets {
     pub(super) fn open(interfaces: &[String]) -> Result<Self, Failure> {
         let mut sockets =
-            Self { interfaces: Vec::new(), buffer: vec![0; MAX_DATAGRAM], empty_at: Instant::now() };
+            Self { interfaces: BTreeMap::new(), buffer: vec![0; MAX_DATAGRAM], empty_at: Instant::now() };
         sockets.set_interfaces(interfaces)?;
         Ok(sockets)
     }
 
     /// Replaces the list of interfaces. Those that stay keep their sockets.
     pub(super) fn set_interfaces(&mut self, names: &[String]) -> Result<(), Failure> {
-        self.interfaces.retain(|interface| names.contains(&interface.name));
+        self.interfaces.retain(|name, _| names.contains(name));
         for name in names {
-            if self.interfaces.iter().all(|interface| interface.name != *name) {
-                self.interfaces.push(BeaconInterface { name: name.clone(), open: None });
-            }
+            self.interfaces.entry(name.clone()).or_default();
         }
         self.follow_interfaces()
     }
@@ -113,10 +107,10 @@ impl BeaconSockets {
     /// Opens sockets on interfaces that are new, and closes those of interfaces that are gone. Returns the first error.
     pub(super) fn follow_interfaces(&mut self) -> Result<(), Failure> {
         let mut result = Ok(());
-        for interface in &mut self.interfaces {
-            let followed = interface.follow().map_err(|source| match source.kind() {
+        for (name, open) in &mut self.interfaces {
+            let followed = follow(name, open).map_err(|source| match source.kind() {
                 io::ErrorKind::AddrInUse => in_use(GROUP.into()),
-                _ => failure(&format!("can't receive beacons on `{}`", interface.name), &source),
+                _ => failure(&format!("can't receive beacons on `{name}`"), &source),
             });
             result = result.and(followed);
         }
@@ -129,8 +123,7 @@ impl BeaconSockets {
     }
 
     pub(super) fn receive(&mut self) -> Option<Datagram<'_>> {
-        let sockets = self.interfaces.iter().filter_map(|interface| interface.open.as_ref());
-        for (_, socket) in sockets {
+        for (_, socket) in self.interfaces.values().flatten() {
             if let Ok((length, from)) = socket.recv_from(&mut self.buffer) {
                 return Some((&self.buffer[..length], from, age_of_last(socket, self.empty_at)));
             }
@@ -144,26 +137,24 @@ impl BeaconSockets {
     }
 
     fn sockets(&self) -> impl Iterator<Item = &UdpSocket> {
-        self.interfaces.iter().filter_map(|interface| interface.open.as_ref()).map(|(_, socket)| socket)
+        self.interfaces.values().flatten().map(|(_, socket)| socket)
     }
 }
 
-impl BeaconInterface {
-    /// A socket belongs to one interface for good, so another interface with the same name needs a new one.
-    fn follow(&mut self) -> io::Result<()> {
-        let socket = socket(GROUP.into())?;
-        let index = match name_to_index(&socket, &self.name) {
-            Ok(index) => Some(index),
-            Err(Errno::NODEV) => None,
-            Err(error) => return Err(error.into()),
-        };
-        if self.open.as_ref().map(|(index, _)| *index) != index {
-            self.open = None;
-            let opened = index.map(|index| open_on(socket, &self.name, index)).transpose()?;
-            self.open = index.zip(opened);
-        }
-        Ok(())
+/// A socket belongs to one interface for good, so another interface with the same name needs a new one.
+fn follow(name: &str, open: &mut Option<(u32, UdpSocket)>) -> io::Result<()> {
+    let socket = socket(GROUP.into())?;
+    let index = match name_to_index(&socket, name) {
+        Ok(index) => Some(index),
+        Err(Errno::NODEV) => None,
+        Err(error) => return Err(error.into()),
+    };
+    if open.as_ref().map(|(index, _)| *index) != index {
+        *open = None;
+        let opened = index.map(|index| open_on(socket, name, index)).transpose()?;
+        *open = index.zip(opened);
     }
+    Ok(())
 }
 
 /// How long ago the datagram arrived that was read last. A daemon that has stalled must not take old advertisements for new ones.
