@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand};
+use strum::VariantNames;
 
 use chinthe_report::telemetry::log::Format;
 
@@ -459,7 +460,7 @@ pub(super) struct OverrideArguments {
 }
 
 fn log_format() -> impl TypedValueParser<Value = Format> {
-    PossibleValuesParser::new(Format::WORDS).try_map(|word| word.parse::<Format>())
+    PossibleValuesParser::new(Format::VARIANTS).try_map(|word| word.parse::<Format>())
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::stream;
 use tokio::sync::Semaphore;
-use tracing::level_filters::LevelFilter;
 
 use self::prepare::{Prepared, prepare, privileges_error};
 use crate::background::admin_daemon::AdminDaemon;
@@ -84,8 +83,8 @@ fn run_daemon(
     let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
     let (config, files) = (&valid.node.config, valid.files);
     let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
-    let log = user.run(|| log::start(options.log, LevelFilter::INFO));
-    let mut log = log.map_err(|error| privileges_error(&error))??;
+    let log = user.run(|| log::start(options.log));
+    let (log, events) = log.map_err(|error| privileges_error(&error))??;
     valid.log_warnings();
     if let Some(path) = user.owned_part_of(&options.config) {
         let path = path.display();
@@ -122,8 +121,8 @@ fn run_daemon(
     // The workers of a new daemon get their listeners when it takes over.
     let listeners = old_daemon.is_some().then(|| std::mem::take(&mut prepared.opened));
     let restored = has_crashed.then_some(files);
-    let (driver, background) =
-        assemble(prepared, options, &mut log, launcher, restored).map_err(|error| thread_error(&error))?;
+    let (driver, background) = assemble(prepared, options, &log, events, launcher, restored)
+        .map_err(|error| thread_error(&error))?;
     let proxy = Arc::clone(&driver.services.proxy);
     if old_daemon.is_none() {
         driver.launcher.keep_files(files);
@@ -189,7 +188,8 @@ fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
 fn assemble(
     prepared: Prepared,
     options: &RunOptions,
-    log: &mut log::Log,
+    log: &log::Log,
+    events: log::Events,
     launcher: Arc<Launcher>,
     restored: Option<FilesDigest>,
 ) -> io::Result<(Driver, Background)> {
@@ -200,7 +200,8 @@ fn assemble(
 
     let sender = inbox_sender.clone();
     let report = move |report| sender.send(Notification::Proxy(report));
-    let connections = connection_log::start(config.syslog, config.facility, &identity.name, log.lines())?;
+    let connections =
+        connection_log::start(config.syslog, config.facility, &identity.name, log.lines.clone())?;
     let log_connection = move |record| connections.add(record);
     let mut listeners = ProxyListeners::new(config, failures);
     let sockets = listeners.reconcile(opened, count_workers(&config.proxy), |_| false).opened;
@@ -218,8 +219,8 @@ fn assemble(
     let report = Arc::new(move |report| sender.send(Notification::Health(report)));
     let health = Health::new(HealthChecks::start(report)?, config);
 
-    let (history, events) = EventHistory::new(stream::unfold(log.take_events(), |mut events| async {
-        Some((events.as_mut()?.recv().await?, events))
+    let (history, events) = EventHistory::new(stream::unfold(events, |mut events| async {
+        Some((events.recv().await?, events))
     }));
     let report =
         Reporter::start(&node, Metrics::new(config, &config::hex(&digest)), history, tracing.clone())?;
@@ -233,7 +234,7 @@ fn assemble(
         reload_requests: reload_requests.0.clone(),
         forecasts: Arc::new(Semaphore::new(1)),
         tracing,
-        dropped: log.dropped(),
+        dropped: log.dropped.clone(),
     };
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);

@@ -40,7 +40,7 @@ const QUEUE_LINES: usize = 8192;
 const QUEUE_EVENTS: usize = 1024;
 
 /// The format of the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::EnumString)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "lowercase", parse_err_ty = Failure, parse_err_fn = unknown_format)]
 pub enum Format {
     /// The format in `CHINTHE_LOG_FORMAT`, else text.
@@ -54,11 +54,6 @@ pub enum Format {
     Journald,
 }
 
-impl Format {
-    /// The names of all formats.
-    pub const WORDS: [&'static str; 4] = ["auto", "text", "json", "journald"];
-}
-
 fn unknown_format(name: &str) -> Failure {
     Failure::new(format!("`{name}` is not a log format"), "use `auto`, `text`, `json` or `journald`")
 }
@@ -66,9 +61,10 @@ fn unknown_format(name: &str) -> Failure {
 /// The log of this process. Dropping it writes the waiting lines, for about a second at most.
 #[must_use = "the log ends when it is dropped"]
 pub struct Log {
-    lines: LineWriter,
-    dropped: Dropped,
-    events: Option<Events>,
+    /// For lines that don't depend on the levels in `CHINTHE_LOG`.
+    pub lines: LineWriter,
+    /// Counters of dropped lines and events.
+    pub dropped: Dropped,
     spans: reload::Handle<SpanLayer, LogSubscriber>,
     _writer: WorkerGuard,
 }
@@ -83,26 +79,11 @@ type SpanLayer = Option<OpenTelemetryLayer<LogSubscriber, SdkTracer>>;
 pub type Events = mpsc::Receiver<Record>;
 
 impl Log {
-    /// For lines that don't depend on the levels in `CHINTHE_LOG`.
-    pub fn lines(&self) -> LineWriter {
-        self.lines.clone()
-    }
-
-    /// Counters of dropped lines and events.
-    pub fn dropped(&self) -> Dropped {
-        self.dropped.clone()
-    }
-
     /// Sends spans that begin from now on to the collector.
     pub fn export_spans(&self, tracing: &Tracing) {
         if let Err(error) = self.spans.modify(|spans| *spans = Some(tracing.layer())) {
             tracing::warn!(%error, "only failovers are traced");
         }
-    }
-
-    /// The event stream. `None` after the first call.
-    pub fn take_events(&mut self) -> Option<Events> {
-        self.events.take()
     }
 }
 
@@ -125,8 +106,8 @@ impl Dropped {
     }
 }
 
-/// Starts the log of this process. `level` is used where `CHINTHE_LOG` sets no other one.
-pub fn start(format: Format, level: LevelFilter) -> Result<Log, Failure> {
+/// Starts the log and the event stream of this process. The level is `INFO` where `CHINTHE_LOG` sets no other one.
+pub fn start(format: Format) -> Result<(Log, Events), Failure> {
     let format = match (format, variable(FORMAT_VARIABLE)) {
         (Format::Auto, Some(name)) => name.parse().map_err(|failure: Failure| Failure {
             message: format!("`{FORMAT_VARIABLE}`: {failure}"),
@@ -135,7 +116,7 @@ pub fn start(format: Format, level: LevelFilter) -> Result<Log, Failure> {
         (Format::Auto | Format::Text | Format::Json | Format::Journald, _) => format,
     };
     let filter = EnvFilter::builder()
-        .with_default_directive(level.into())
+        .with_default_directive(LevelFilter::INFO.into())
         .parse(with_crate_names(&variable(FILTER_VARIABLE).unwrap_or_default()))
         .map_err(|error| {
             let hint = "for example `CHINTHE_LOG=debug` or `CHINTHE_LOG=info,chinthe::peers=trace`";
@@ -160,7 +141,7 @@ pub fn start(format: Format, level: LevelFilter) -> Result<Log, Failure> {
     tracing::subscriber::set_global_default(subscriber).map_err(|_| {
         Failure::new("the log was started twice", "this is an error in chinthe, please report it")
     })?;
-    Ok(Log { lines, dropped, events: Some(events), spans, _writer: writer })
+    Ok((Log { lines, dropped, spans, _writer: writer }, events))
 }
 
 /// The log together with the layer for a collector.

@@ -183,7 +183,7 @@ fn every_event_has_a_unique_name_of_noun_and_verb() {
 fn every_format_is_parsed_from_its_name() {
     assert_eq!("json".parse(), Ok(Format::Json));
     assert_eq!("xml".parse::<Format>().unwrap_err().message, "`xml` is not a log format");
-    for word in Format::WORDS {
+    for word in <Format as strum::VariantNames>::VARIANTS {
         assert!(word.parse::<Format>().is_ok(), "{word}");
     }
 }
