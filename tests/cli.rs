@@ -8,13 +8,12 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use chinthe_report::admin::{
-    Daemon, ForecastResult, HostNames, Listeners, Operator, OverrideEntry, OverrideList, OverrideRefused,
-    OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
-    parse_backend, serve,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, Operator, OverrideEntry, OverrideList,
+    OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources,
+    bind_socket, parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
-use futures_util::stream;
 use serde_json::json;
 use tokio::sync::oneshot;
 
@@ -49,8 +48,7 @@ impl Node {
             node: None,
         };
         let names = HostNames::new(&[], "");
-        let sources =
-            Sources { daemon: Box::new(daemon), events: Box::pin(stream::pending()), token: None, names };
+        let sources = Sources { daemon: Box::new(daemon), events: EventLog::default(), token: None, names };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
-    Daemon, ForecastResult, HostNames, Listeners, NewEvent, Operator, OverrideList, OverrideRequest,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, Operator, OverrideList, OverrideRequest,
     OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
 use chinthe_report::status::Status;
-use chinthe_report::telemetry::MetricsFormat;
-use futures_util::stream::{self, StreamExt};
+use chinthe_report::telemetry::{MetricsFormat, Record};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -117,9 +116,13 @@ fn token(path: &Path) -> Result<Token, Box<dyn Error>> {
 
 /// Serves the admin interface of a node of that cluster.
 fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
+    let events = EventLog::default();
+    for number in 0..500 {
+        events.push(&event(number));
+    }
     let sources = Sources {
         daemon: Box::new(LargeCluster { holder, requests: AtomicUsize::new(0) }),
-        events: Box::pin(stream::iter((0..500).map(event)).chain(stream::pending())),
+        events,
         token: Some(token),
         names: HostNames::new(&[], ""),
     };
@@ -183,13 +186,13 @@ impl Daemon for LargeCluster {
     }
 }
 
-fn event(number: usize) -> NewEvent {
+fn event(number: usize) -> Record {
     let document = json!({
         "timestamp": "2026-11-22T10:00:00Z", "level": "INFO", "event": "member.joined",
         "member": format!("node{number:03}"), "address": "192.0.2.1", "state": "alive",
     });
     let Value::Object(fields) = document else { unreachable!("an object was written") };
-    NewEvent { time: "2026-11-22T10:00:00Z".parse().expect("a valid timestamp"), fields }
+    Record::read(fields).expect("an event")
 }
 
 /// A status that differs a little for each request.

@@ -9,6 +9,7 @@ pub(super) mod reload;
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -70,6 +71,7 @@ pub(super) struct Tasks {
     pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
+    pub(super) store_events: Pin<Box<dyn Future<Output = ()> + Send>>,
     pub(super) seed_names: watch::Receiver<Vec<SeedName>>,
     pub(super) reload_requests: (ReloadRequests, Receiver<ReloadRequest>),
     pub(super) cluster_requests: watch::Receiver<Requests>,
@@ -93,6 +95,7 @@ impl Background {
                 let cluster_reload = ClusterReload::new(&reloads);
                 let all = async {
                     tokio::join!(
+                        tasks.store_events,
                         serve_admin(tasks.admin, tasks.sources),
                         resolve_seeds(tasks.seed_names, inbox),
                         read_configuration(reload_requests, tasks.restored, &reloads, &cluster_reload),

@@ -822,7 +822,7 @@ impl Driver {
             return Ok(true);
         } else {
             new.totals = self.report.status.latest().totals(&self.services.proxy.counters());
-            let (totals, events) = (new.totals.clone(), self.report.events.save());
+            let (totals, events) = (new.totals.clone(), self.report.events.log.save());
             let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
             // The time of the offer begins after this work.
             let now = clock::now();

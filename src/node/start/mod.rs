@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use futures_util::stream;
 use tokio::sync::Semaphore;
 
 use self::prepare::{Prepared, prepare, privileges_error};
@@ -219,9 +218,7 @@ fn assemble(
     let report = Arc::new(move |report| sender.send(Notification::Health(report)));
     let health = Health::new(HealthChecks::start(report)?, config);
 
-    let (history, events) = EventHistory::new(stream::unfold(events, |mut events| async {
-        Some((events.recv().await?, events))
-    }));
+    let (history, store_events) = EventHistory::new(events);
     let report =
         Reporter::start(&node, Metrics::new(config, &config::hex(&digest)), history, tracing.clone())?;
     let reload_requests = background::reload_requests();
@@ -241,7 +238,8 @@ fn assemble(
     let background = Background::start(Tasks {
         restored,
         admin: admin_listeners,
-        sources: admin::Sources { daemon: Box::new(daemon), events: Box::pin(events), token, names },
+        sources: admin::Sources { daemon: Box::new(daemon), events: report.events.log.clone(), token, names },
+        store_events: Box::pin(store_events),
         seed_names: network.seed_names.subscribe(),
         reload_requests,
         cluster_requests: network.reload_requests.subscribe(),

@@ -3,9 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::access::{Token, Transport};
@@ -19,7 +21,7 @@ pub(super) struct Context {
     pub(super) daemon: Box<dyn Daemon>,
     pub(super) token: Option<Token>,
     pub(super) names: HostNames,
-    pub(super) events: Rc<EventLog>,
+    pub(super) events: EventLog,
     pub(super) requests: RequestCounter,
 }
 
@@ -28,8 +30,8 @@ pub(super) struct Context {
 pub(super) struct Client {
     pub(super) transport: Transport,
     pub(super) access: Access,
-    /// How many clients of the same listener follow the events.
-    pub(super) subscribers: Rc<Cell<usize>>,
+    /// Limits the clients of the same listener that follow the events.
+    pub(super) subscribers: Arc<Semaphore>,
     /// When the client last sent a request or took an event.
     pub(super) last_active: Rc<Cell<Instant>>,
     /// After this time without activity the connection is closed.

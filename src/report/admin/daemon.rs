@@ -1,14 +1,12 @@
 //! The interface between the server and the daemon: what the server shows, and what it passes on.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 
-use futures_util::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use super::access::{Operator, Token};
-use super::events::NewEvent;
+use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
 use crate::status::{Status, Vip};
@@ -49,8 +47,8 @@ pub trait Daemon {
 pub struct Sources {
     /// The daemon.
     pub daemon: Box<dyn Daemon + Send>,
-    /// Every event from the start on.
-    pub events: Pin<Box<dyn Stream<Item = NewEvent> + Send>>,
+    /// The latest events.
+    pub events: EventLog,
     /// Required for changes over TCP. Without a token, TCP clients can only read.
     pub token: Option<Token>,
     /// Requests over TCP for other names are refused.

@@ -3,44 +3,37 @@
 //! All events are in one ring buffer, with ascending ids. Each subscriber reads on from its last id at its own pace. A
 //! subscriber that is too slow misses events and delays nothing else.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use hyper::body::{Bytes, Frame};
-use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tokio::sync::Notify;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
+use crate::telemetry::Record;
+
 /// A node stores this many events.
-pub const MAX_EVENTS: usize = 1000;
+const MAX_EVENTS: usize = 1000;
 /// The limit for each listener.
-const MAX_SUBSCRIBERS: usize = 32;
+pub(super) const MAX_SUBSCRIBERS: usize = 32;
 /// After this time a browser connects again, in milliseconds.
 const RETRY_MS: u32 = 1000;
-
-/// An event before it has an id.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NewEvent {
-    /// When the event was logged.
-    pub time: Timestamp,
-    /// `timestamp`, `level`, `event`, and the fields of this kind of event.
-    pub fields: Map<String, Value>,
-}
 
 /// An event in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// Microseconds of the Unix epoch, or more if that id is taken. So ids ascend even across restarts.
     pub id: u64,
-    /// The fields of the [`NewEvent`].
+    /// `timestamp`, `level`, `event`, and the fields of this kind of event.
     #[serde(flatten)]
     pub fields: Map<String, Value>,
 }
@@ -56,58 +49,51 @@ pub struct EventList {
     pub events: Vec<Event>,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct EventLog {
-    events: RefCell<VecDeque<Rc<Event>>>,
-    added: Notify,
-}
+/// The latest events. Clones share them. Each also has its fields as a line of JSON, so that [`save`](Self::save) takes little time.
+#[derive(Debug, Clone, Default)]
+pub struct EventLog(watch::Sender<VecDeque<(Arc<Event>, String)>>);
 
 impl EventLog {
-    pub(super) fn push(&self, event: NewEvent) {
-        let microseconds = u64::try_from(event.time.as_microsecond()).unwrap_or_default();
-        let mut events = self.events.borrow_mut();
-        let last_id = events.back().map_or(0, |last| last.id);
-        let id = microseconds.max(last_id + 1);
-        if events.len() == MAX_EVENTS {
-            events.pop_front();
-        }
-        events.push_back(Rc::new(Event { id, fields: event.fields }));
-        self.added.notify_waiters();
+    /// Adds an event, and wakes the subscribers.
+    pub fn push(&self, record: &Record) {
+        let microseconds = u64::try_from(record.at.as_microsecond()).unwrap_or_default();
+        let fields = record.document();
+        let line = serde_json::to_string(&fields).expect("text and numbers can be written as JSON") + "\n";
+        self.0.send_modify(|events| {
+            let last_id = events.back().map_or(0, |(last, _)| last.id);
+            let id = microseconds.max(last_id + 1);
+            if events.len() == MAX_EVENTS {
+                events.pop_front();
+            }
+            events.push_back((Arc::new(Event { id, fields }), line));
+        });
+    }
+
+    /// The events for a new daemon, one on each line.
+    pub fn save(&self) -> String {
+        self.0.borrow().iter().map(|(_, line)| line.as_str()).collect()
     }
 
     /// The events with a higher id.
-    pub(super) fn after(&self, id: u64) -> Vec<Rc<Event>> {
-        let events = self.events.borrow();
-        let first = events.partition_point(|event| event.id <= id);
-        events.range(first..).cloned().collect()
+    pub(super) fn after(&self, id: u64) -> Vec<Arc<Event>> {
+        let events = self.0.borrow();
+        let first = events.partition_point(|(event, _)| event.id <= id);
+        events.range(first..).map(|(event, _)| Arc::clone(event)).collect()
     }
 
     /// Subscribes to the events with a higher id. `None` if there are too many `subscribers`.
-    pub(super) fn subscribe(
-        self: &Rc<Self>,
-        after: u64,
-        subscribers: &Rc<Cell<usize>>,
-    ) -> Option<Subscription> {
-        let count = subscribers.get();
-        (count < MAX_SUBSCRIBERS).then(|| {
-            subscribers.set(count + 1);
-            Subscription { log: Rc::clone(self), last_id: after, subscribers: Rc::clone(subscribers) }
-        })
+    pub(super) fn subscribe(&self, after: u64, subscribers: &Arc<Semaphore>) -> Option<Subscription> {
+        let permit = Arc::clone(subscribers).try_acquire_owned().ok()?;
+        Some(Subscription { log: self.clone(), last_id: after, _permit: permit })
     }
 }
 
 /// One subscriber's position in the log.
 #[derive(Debug)]
 pub(super) struct Subscription {
-    log: Rc<EventLog>,
+    log: EventLog,
     last_id: u64,
-    subscribers: Rc<Cell<usize>>,
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        self.subscribers.set(self.subscribers.get() - 1);
-    }
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Subscription {
@@ -136,16 +122,10 @@ impl Subscription {
 
     /// Waits for at least one event.
     async fn next(&mut self) -> String {
-        let log = Rc::clone(&self.log);
-        loop {
-            // Before reading, so that no event is missed in between.
-            let added = log.added.notified();
-            let text = self.read();
-            if !text.is_empty() {
-                return text;
-            }
-            added.await;
-        }
+        let mut events = self.log.0.subscribe();
+        // Can't fail, because this subscription has a sender.
+        let _ = events.wait_for(|events| events.back().is_some_and(|(last, _)| last.id > self.last_id)).await;
+        self.read()
     }
 
     /// The events since the last call; empty if there are none.
@@ -164,9 +144,9 @@ impl Subscription {
 mod tests {
     use super::*;
 
-    fn event(microsecond: i64) -> NewEvent {
-        let time = Timestamp::from_microsecond(microsecond).expect("a valid timestamp");
-        NewEvent { time, fields: Map::from_iter([("event".to_owned(), "vip.moved".into())]) }
+    fn event(microsecond: i64) -> Record {
+        let at = jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp");
+        Record { at, ..Record::message("vip.moved", Map::new()) }
     }
 
     fn ids(log: &EventLog, after: u64) -> Vec<u64> {
@@ -177,7 +157,7 @@ mod tests {
     fn ids_ascend_even_if_the_clock_is_set_back() {
         let log = EventLog::default();
         for microsecond in [100, 100, 90, 200] {
-            log.push(event(microsecond));
+            log.push(&event(microsecond));
         }
         assert_eq!(ids(&log, 0), [100, 101, 102, 200]);
         assert_eq!(ids(&log, 101), [102, 200]);
@@ -189,14 +169,14 @@ mod tests {
     fn a_full_log_drops_its_oldest_events() {
         let log = EventLog::default();
         for microsecond in 0..MAX_EVENTS as i64 + 5 {
-            log.push(event(microsecond + 1));
+            log.push(&event(microsecond + 1));
         }
         assert_eq!((ids(&log, 0).len(), ids(&log, 0)[0]), (MAX_EVENTS, 6));
     }
 
     #[test]
     fn the_number_of_subscribers_is_limited_until_one_leaves() {
-        let (log, subscribers) = (Rc::new(EventLog::default()), Rc::default());
+        let (log, subscribers) = (EventLog::default(), Arc::new(Semaphore::new(MAX_SUBSCRIBERS)));
         let subscribe = || log.subscribe(0, &subscribers);
         let mut all: Vec<_> = (0..MAX_SUBSCRIBERS).map(|_| subscribe().expect("a free place")).collect();
         assert!(subscribe().is_none());

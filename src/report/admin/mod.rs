@@ -36,7 +36,7 @@ pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadResult,
     Reloaded, RequestCounts, Sources,
 };
-pub use events::{Event, EventList, MAX_EVENTS, NewEvent};
+pub use events::{Event, EventList, EventLog};
 pub use host_names::HostNames;
 pub use overrides::{
     InvalidOverride, OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend,

@@ -7,7 +7,7 @@
 mod controls;
 mod tables;
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use hyper::StatusCode;
 use hyper::body::Bytes;
@@ -82,7 +82,7 @@ struct Page<'a> {
     /// Whether this node accepts changes from the page.
     has_token: bool,
     /// The latest first.
-    events: &'a [Rc<Event>],
+    events: &'a [Arc<Event>],
     /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
     now: Timestamp,
@@ -218,7 +218,7 @@ fn node(status: &Status) -> Markup {
     }
 }
 
-fn events(events: &[Rc<Event>]) -> Markup {
+fn events(events: &[Arc<Event>]) -> Markup {
     html! {
         section #events aria-labelledby="events-title" {
             h2 #events-title { "Events " small { "(UTC)" } }

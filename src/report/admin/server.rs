@@ -16,14 +16,13 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -31,7 +30,7 @@ use super::access::Transport;
 use super::bind::{SocketListener, bind_tcp};
 use super::context::{Client, Context, RequestCounter};
 use super::daemon::Sources;
-use super::events::EventLog;
+use super::events::MAX_SUBSCRIBERS;
 use super::routes;
 use super::tls::Certificate;
 use chinthe_config::{Access, Admin};
@@ -100,16 +99,9 @@ async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limit
     let tcp = listeners.tcp.map(TcpListener::from_std).transpose()?;
     let (socket, _removal) = listeners.socket.map(|socket| (socket.listener, socket.removal)).unzip();
     let socket = socket.map(UnixListener::from_std).transpose()?;
-    let Sources { daemon, token, names, events: mut new_events } = sources;
-    let events = Rc::new(EventLog::default());
+    let Sources { daemon, token, names, events } = sources;
     let requests = RequestCounter::new(routes::PATHS.into_iter());
-    let context = Rc::new(Context { daemon, token, names, events: Rc::clone(&events), requests });
-    let store_events = async {
-        while let Some(event) = new_events.next().await {
-            events.push(event);
-        }
-        pending().await
-    };
+    let context = Rc::new(Context { daemon, token, names, events, requests });
     let serve_tcp = async {
         let Some(tcp) = tcp else { return pending().await };
         accept(async || accept_tcp(&tcp, limits).await, Access::Write, || None, &context, limits).await
@@ -130,7 +122,6 @@ async fn serve_with_limits(listeners: Listeners, sources: Sources, limits: Limit
                 never = serve_tcp => never,
                 never = serve_node(listeners.node, &context, limits) => never,
                 never = serve_socket => never,
-                never = store_events => never,
             }
         })
         .await
@@ -211,7 +202,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     let mut tasks = JoinSet::new();
-    let subscribers = Rc::default();
+    let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
     let mut connections: Vec<Connection> = Vec::with_capacity(limits.connections);
     // Closed for a client when the process has no other descriptor left: the status tells the operator so.
     let mut spare_descriptor = UnixDatagram::unbound().ok();
@@ -256,7 +247,7 @@ where
         let client = Client {
             transport,
             access,
-            subscribers: Rc::clone(&subscribers),
+            subscribers: Arc::clone(&subscribers),
             last_active: Rc::clone(&last_active),
             idle_timeout: limits.idle_timeout,
         };

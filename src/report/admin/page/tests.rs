@@ -19,7 +19,7 @@ fn render(status: &Status) -> String {
     render_with(status, &OverrideList::default(), &[])
 }
 
-fn render_with(status: &Status, overrides: &OverrideList, events: &[Rc<Event>]) -> String {
+fn render_with(status: &Status, overrides: &OverrideList, events: &[Arc<Event>]) -> String {
     let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
     document(&Page { status, overrides, has_token: true, events, last_event: 7, now }).into_string()
 }
@@ -87,7 +87,7 @@ fn names_and_values_from_other_nodes_are_escaped() {
         [("event", EVIL), ("member", EVIL), ("timestamp", EVIL), ("level", EVIL)]
             .map(|(key, value)| (key.to_owned(), value.into())),
     );
-    let page = render_with(&status, &OverrideList::default(), &[Rc::new(Event { id: 7, fields })]);
+    let page = render_with(&status, &OverrideList::default(), &[Arc::new(Event { id: 7, fields })]);
     assert!(!page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""), "{page}");
     assert!(page.contains("&lt;img src=x onerror=alert(1)&gt;&quot;"), "{page}");
 }

@@ -14,7 +14,6 @@ use std::sync::LazyLock;
 use std::thread;
 use std::time::Instant as Clock;
 
-use futures_util::stream;
 use tokio::sync::oneshot;
 
 use super::*;
@@ -141,7 +140,7 @@ impl Server {
             socket: Some(bind_socket(&socket, None).expect("the path is free")),
             node: None,
         };
-        let events = Box::pin(stream::iter(events::three()).chain(stream::pending()));
+        let events = events::three();
         let sources = Sources { daemon: Box::new(daemon), events, token, names: HostNames::new(&["x"], "") };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {

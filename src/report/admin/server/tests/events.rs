@@ -4,15 +4,22 @@ use std::io::{BufRead, BufReader};
 use std::ops::ControlFlow;
 
 use super::*;
-use crate::admin::{EventList, NewEvent, fetch_events, follow_events};
+use crate::admin::{EventList, EventLog, fetch_events, follow_events};
+use crate::telemetry::Record;
+use crate::telemetry::record::Text;
 
 /// Three events with the ids 101 to 103.
-pub(super) fn three() -> Vec<NewEvent> {
-    let event = |microsecond| NewEvent {
-        time: jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp"),
-        fields: serde_json::Map::from_iter([("event".to_owned(), "vip.moved".into())]),
-    };
-    (101..=103).map(event).collect()
+pub(super) fn three() -> EventLog {
+    let log = EventLog::default();
+    for microsecond in 101..=103 {
+        log.push(&Record {
+            at: jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp"),
+            level: tracing::Level::INFO,
+            text: Text::Event("vip.moved".into()),
+            fields: serde_json::Map::new(),
+        });
+    }
+    log
 }
 
 fn ids(events: &EventList) -> Vec<u64> {
