@@ -8,9 +8,9 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use chinthe_report::admin::{
-    Daemon, EventLog, ForecastResult, HostNames, Listeners, Operator, OverrideEntry, OverrideList,
-    OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources,
-    bind_socket, parse_backend, serve,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideEntry, OverrideList, OverrideRefused,
+    OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
+    parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
@@ -111,11 +111,7 @@ impl Daemon for TestDaemon {
         OverrideList::default()
     }
 
-    fn set_override(
-        &self,
-        request: OverrideRequest,
-        _operator: Operator,
-    ) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(&self, request: OverrideRequest, _operator: String) -> oneshot::Receiver<OverrideResult> {
         let entry = |setting| OverrideEntry {
             target: request.target.clone(),
             setting,
@@ -130,11 +126,11 @@ impl Daemon for TestDaemon {
         })
     }
 
-    fn upgrade(&self, operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+    fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
         self.reload(operator, false)
     }
 
-    fn reload(&self, _operator: Operator, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
             Ok(Reloaded { config: "5f2c00ab12345678".into(), ..Reloaded::default() })
         } else {
@@ -145,7 +141,7 @@ impl Daemon for TestDaemon {
     fn adopt(
         &self,
         _: chinthe_report::admin::AdoptRequest,
-        _: Operator,
+        _: String,
     ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
         oneshot::channel().1
     }

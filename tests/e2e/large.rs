@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
-    Daemon, EventLog, ForecastResult, HostNames, Listeners, Operator, OverrideList, OverrideRequest,
-    OverrideResult, ReloadResult, RequestCounts, Sources, Token, read_token, serve,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideList, OverrideRequest, OverrideResult,
+    ReloadResult, RequestCounts, Sources, Token, read_token, serve,
 };
 use chinthe_report::status::Status;
 use chinthe_report::telemetry::{MetricsFormat, Record};
@@ -157,22 +157,22 @@ impl Daemon for LargeCluster {
         OverrideList::default()
     }
 
-    fn set_override(&self, _: OverrideRequest, _: Operator) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(&self, _: OverrideRequest, _: String) -> oneshot::Receiver<OverrideResult> {
         oneshot::channel().1
     }
 
-    fn reload(&self, _operator: Operator, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         oneshot::channel().1
     }
 
-    fn upgrade(&self, _operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+    fn upgrade(&self, _operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
         oneshot::channel().1
     }
 
     fn adopt(
         &self,
         _: chinthe_report::admin::AdoptRequest,
-        _: Operator,
+        _: String,
     ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
         oneshot::channel().1
     }

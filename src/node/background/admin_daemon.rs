@@ -13,8 +13,8 @@ use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::Proxy;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, ForecastResult, Operator, OverrideList, OverrideRequest,
-    OverrideResult, ReloadResult, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideList, OverrideRequest, OverrideResult,
+    ReloadResult, RequestCounts,
 };
 use chinthe_report::status::{DaemonCounters, Service, Status};
 use chinthe_report::telemetry::{Event, MetricsFormat, Tracing, log};
@@ -85,27 +85,23 @@ impl Daemon for AdminDaemon {
         self.snapshot().overrides.clone()
     }
 
-    fn set_override(
-        &self,
-        request: OverrideRequest,
-        operator: Operator,
-    ) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(&self, request: OverrideRequest, operator: String) -> oneshot::Receiver<OverrideResult> {
         let span = tracing::Span::current();
         self.driver.ask(|answer| Notification::SetOverride { request, operator, answer, span })
     }
 
-    fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
-        self.reload_requests.send(Requester { by: operator.to_string(), answer: Some(answer) }, cluster);
+        self.reload_requests.send(Requester { by: operator, answer: Some(answer) }, cluster);
         result
     }
 
-    fn upgrade(&self, operator: Operator, if_new: bool) -> oneshot::Receiver<ReloadResult> {
+    fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
         let (launcher, driver, reload_requests) =
             (Arc::clone(&self.launcher), self.driver.clone(), self.reload_requests.clone());
         tokio::task::spawn_blocking(move || {
-            let requester = Requester { by: operator.to_string(), answer: Some(answer) };
+            let requester = Requester { by: operator, answer: Some(answer) };
             if if_new && !launcher.has_new_program() {
                 reload_requests.send(requester, false);
             } else {
@@ -134,8 +130,8 @@ impl Daemon for AdminDaemon {
         result
     }
 
-    fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult> {
-        Event::OperatorAdopt { vip: &request.vip, undo: request.undo, by: &operator.to_string() }.emit();
+    fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult> {
+        Event::OperatorAdopt { vip: &request.vip, undo: request.undo, by: &operator }.emit();
         self.driver.ask(|answer| Notification::Adopt(request, answer))
     }
 

@@ -18,7 +18,7 @@ use chinthe_config::ErrorReport;
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
-use chinthe_report::admin::{AdoptRequest, AdoptResult, Operator, OverrideRequest, OverrideResult};
+use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
 /// Notifications that do not fit are dropped. The driver handles this many within a few milliseconds.
 const CAPACITY: usize = 4096;
@@ -40,7 +40,7 @@ pub(crate) enum Notification {
     /// An operator sets an override.
     SetOverride {
         request: OverrideRequest,
-        operator: Operator,
+        operator: String,
         /// Dropped if the inbox is full, which tells the client that nothing has changed.
         answer: oneshot::Sender<OverrideResult>,
         /// The span of the request.
@@ -167,7 +167,7 @@ mod tests {
             let request = OverrideRequest { target, settings: Vec::new(), duration: None };
             let (answer, answered) = oneshot::channel();
             let span = tracing::Span::none();
-            let operator = Operator::Socket { uid: None };
+            let operator = "unknown user over the socket".to_owned();
             sender.send(Notification::SetOverride { request, operator, answer, span });
             answered
         };

@@ -54,7 +54,7 @@ use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::Forwarded;
 use chinthe_report::admin::{
-    Operator, OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
+    OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
 };
 use chinthe_report::telemetry::{Event, VERSION, milliseconds};
 use chinthe_wire::seal::Channel;
@@ -388,7 +388,7 @@ impl Driver {
                 Notification::SetOverride { request, operator, answer, span } => {
                     // By reference: this may be the last handle of the parent, if the client has closed its connection.
                     let _span = tracing::info_span!(parent: &span, "driver.said").entered();
-                    let outcome = self.set_override(&request, operator);
+                    let outcome = self.set_override(&request, &operator);
                     self.answer(Some(answer), outcome);
                 }
                 Notification::BeginReload { is_signal: true, .. } if self.postpone_reload() => {}
@@ -471,7 +471,7 @@ impl Driver {
     }
 
     /// Returns all overrides of the same target that are then in force.
-    fn set_override(&mut self, request: &OverrideRequest, operator: Operator) -> OverrideResult {
+    fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
         let (target, now) = (overrides::check(&self.core, &self.node, request)?, clock::now());
         for setting in &request.settings {
             let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
@@ -480,7 +480,7 @@ impl Driver {
                 return Err(OverrideRefused::TooMany);
             }
             let lasting = &request.duration.map_or_else(|| "until changed".into(), duration_text);
-            let (of, says, by) = (&target_text(&target), &setting.to_string(), &operator.to_string());
+            let (of, says) = (&target_text(&target), &setting.to_string());
             Event::OperatorSaid { of, says, lasting, by }.emit();
         }
         let mut overrides = snapshot::overrides(&self.core, &self.node.identity, now);

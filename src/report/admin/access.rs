@@ -1,6 +1,5 @@
 //! The clients that may change something: every user of the Unix socket, and TCP clients with the token.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
@@ -89,31 +88,6 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// The client that asks for a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operator {
-    /// A local user, over the Unix socket.
-    Socket {
-        /// The user id, if the kernel reports it.
-        uid: Option<u32>,
-    },
-    /// A TCP client with the token.
-    Token {
-        /// The client's address.
-        from: SocketAddr,
-    },
-}
-
-impl fmt::Display for Operator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Socket { uid: Some(uid) } => write!(f, "user {uid} over the socket"),
-            Self::Socket { uid: None } => f.write_str("unknown user over the socket"),
-            Self::Token { from } => write!(f, "token from {}", from.ip()),
-        }
-    }
-}
-
 /// Why a client may not change anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AccessDenied {
@@ -143,12 +117,12 @@ impl AccessDenied {
     }
 }
 
-/// Checks whether the client may change something.
+/// Checks whether the client may change something. Returns the operator, as the log names it.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
-) -> Result<Operator, AccessDenied> {
+) -> Result<String, AccessDenied> {
     // Browsers send the origin of the page that makes the request. Other programs do not.
     let page = request.headers().get(header::ORIGIN);
     if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
@@ -157,13 +131,14 @@ pub(super) fn authorize<B>(
     let from = match transport {
         // A browser behind a proxy to the socket could send a request of any page with its user's rights.
         Transport::Socket(_) if page.is_some() => return Err(AccessDenied::ForeignPage),
-        Transport::Socket(uid) => return Ok(Operator::Socket { uid }),
+        Transport::Socket(Some(uid)) => return Ok(format!("user {uid} over the socket")),
+        Transport::Socket(None) => return Ok("unknown user over the socket".to_owned()),
         Transport::Tcp(from) | Transport::Tls(from) => from,
     };
     let token = token.ok_or(AccessDenied::TcpDisabled)?;
     let presented = request.headers().get(header::AUTHORIZATION).ok_or(AccessDenied::NoToken)?;
     if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
-        Ok(Operator::Token { from })
+        Ok(format!("token from {}", from.ip()))
     } else {
         tracing::debug!(%from, "a request for a change had a wrong token");
         Err(AccessDenied::WrongToken)

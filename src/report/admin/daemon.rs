@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
-use super::access::{Operator, Token};
+use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
@@ -14,7 +14,7 @@ use crate::telemetry::MetricsFormat;
 use chinthe_config::ErrorReport;
 
 /// The daemon as this server uses it. The methods run on the server's thread and must not block. If the daemon is too
-/// busy for a change, it drops the sender of the result.
+/// busy for a change, it drops the sender of the result. `operator` names the client for the log.
 pub trait Daemon {
     /// The cluster as this node sees it.
     fn status(&self) -> Status;
@@ -25,12 +25,11 @@ pub trait Daemon {
     /// The operator overrides in force.
     fn overrides(&self) -> OverrideList;
     /// Sets an override.
-    fn set_override(&self, request: OverrideRequest, operator: Operator)
-    -> oneshot::Receiver<OverrideResult>;
+    fn set_override(&self, request: OverrideRequest, operator: String) -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on all nodes if `cluster` is set.
-    fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult>;
+    fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult>;
     /// Replaces the daemon by the installed program. With `if_new` it only reloads if that is the running one.
-    fn upgrade(&self, operator: Operator, if_new: bool) -> oneshot::Receiver<ReloadResult>;
+    fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult>;
     /// Set while another daemon accepts the clients of the same listeners.
     fn pause(&self) -> watch::Receiver<bool> {
         watch::channel(false).1
@@ -38,7 +37,7 @@ pub trait Daemon {
     /// Which node would hold a VIP after changes such as `ha1 down`. The result is dropped if another forecast is running.
     fn forecast(&self, vip: String, changes: String) -> oneshot::Receiver<ForecastResult>;
     /// Takes a VIP from keepalived, or gives it back.
-    fn adopt(&self, request: AdoptRequest, operator: Operator) -> oneshot::Receiver<AdoptResult>;
+    fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult>;
     /// How many events were lost since the start because they came too fast.
     fn dropped_events(&self) -> u64;
 }

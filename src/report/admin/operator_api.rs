@@ -8,7 +8,6 @@ use hyper::{Request, StatusCode, header};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::access::Operator;
 use super::daemon::{AdoptRequest, Daemon, OverrideRefused, ReloadResult};
 use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem};
 use super::overrides::OverrideRequest;
@@ -26,11 +25,7 @@ const FORECAST_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a connection.
 pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
 
-pub(super) async fn set_override(
-    request: Request<Incoming>,
-    operator: Operator,
-    daemon: &dyn Daemon,
-) -> Reply {
+pub(super) async fn set_override(request: Request<Incoming>, operator: String, daemon: &dyn Daemon) -> Reply {
     if !is_json(&request) {
         return closing(problem(StatusCode::UNSUPPORTED_MEDIA_TYPE, "the body must be `application/json`"));
     }
@@ -56,7 +51,7 @@ pub(super) async fn set_override(
 }
 
 /// Takes a VIP from keepalived; with `?undo` gives it back.
-pub(super) async fn adopt(request: &Request<Incoming>, operator: Operator, daemon: &dyn Daemon) -> Reply {
+pub(super) async fn adopt(request: &Request<Incoming>, operator: String, daemon: &dyn Daemon) -> Reply {
     let query = request.uri().query().unwrap_or_default();
     let Some(vip) = parameter(query, "vip").filter(|vip| is_name(vip) && request.body().is_end_stream())
     else {

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::admin::{
-    Daemon, ForecastResult, HostNames, Operator, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
+    Daemon, ForecastResult, HostNames, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
     RequestCounts, Target, bind_socket, bind_tcp, fetch_status,
 };
 use crate::status::{self, Status};
@@ -81,26 +81,22 @@ impl Daemon for TestDaemon {
         overrides::drained("ha1")
     }
 
-    fn set_override(
-        &self,
-        request: OverrideRequest,
-        _operator: Operator,
-    ) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(&self, request: OverrideRequest, _operator: String) -> oneshot::Receiver<OverrideResult> {
         overrides::set(&request)
     }
 
-    fn upgrade(&self, operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+    fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
         self.reload(operator, false)
     }
 
-    fn reload(&self, operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult> {
-        reload::reload(operator, cluster)
+    fn reload(&self, operator: String, cluster: bool) -> oneshot::Receiver<ReloadResult> {
+        reload::reload(&operator, cluster)
     }
 
     fn adopt(
         &self,
         _: crate::admin::AdoptRequest,
-        _: Operator,
+        _: String,
     ) -> oneshot::Receiver<crate::admin::AdoptResult> {
         oneshot::channel().1
     }

@@ -7,12 +7,12 @@ const PATH: &str = "/api/v1/reload";
 const REPORT: &str = "error: a.toml:1:2: unknown key\nhint: remove it\n";
 
 /// A daemon that accepts reloads over the socket, and refuses the configuration file for others.
-pub(super) fn reload(operator: Operator, cluster: bool) -> oneshot::Receiver<ReloadResult> {
+pub(super) fn reload(operator: &str, cluster: bool) -> oneshot::Receiver<ReloadResult> {
     let (sender, receiver) = oneshot::channel();
-    let _ = sender.send(match operator {
-        Operator::Socket { .. } if cluster => Ok(reloaded()),
-        Operator::Socket { .. } => Ok(Reloaded { others: [].into(), ..reloaded() }),
-        Operator::Token { .. } => Err(chinthe_config::ErrorReport::from_lines(REPORT)),
+    let _ = sender.send(match (operator.ends_with(" over the socket"), cluster) {
+        (true, true) => Ok(reloaded()),
+        (true, false) => Ok(Reloaded { others: [].into(), ..reloaded() }),
+        (false, _) => Err(chinthe_config::ErrorReport::from_lines(REPORT)),
     });
     receiver
 }
