@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::arguments::{ChangeArguments, TargetArguments};
 use chinthe_config::{self as config, Admin, Config, Failure};
-use chinthe_report::admin::{Target, read_token_text};
+use chinthe_report::admin::{Target, read_token};
 
 /// The socket of a node without a readable configuration.
 const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
@@ -36,7 +36,7 @@ pub(super) fn target_with_token(arguments: &ChangeArguments) -> Result<(Target, 
         Target::Tcp(..) | Target::Tls(..) => load_config(&arguments.target.config)?.admin.token_file,
         Target::Socket(_) => None,
     });
-    Ok((target, file.as_deref().map(read_token_text).transpose()?))
+    Ok((target, file.as_deref().map(|path| read_token(path, config::files::open(path))).transpose()?))
 }
 
 fn load_config(file: &Path) -> Option<Config> {

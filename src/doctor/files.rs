@@ -13,7 +13,7 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = vec![check_configuration(case), check_secret(case)];
     if let Some(file) = &case.config.admin.token_file {
-        findings.push(match read_token(file) {
+        findings.push(match read_token(file, chinthe_config::files::open(file)) {
             Ok(_) => Finding::ok(format!("token `{}`: valid", file.display())),
             Err(error) => error.into(),
         });

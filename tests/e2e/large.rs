@@ -111,7 +111,7 @@ fn updates_fast_enough(sandbox: Sandbox) -> Outcome {
 fn token(path: &Path) -> Result<Token, Box<dyn Error>> {
     fs::write(path, TOKEN)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-    Ok(read_token(path)?)
+    Ok(Token::new(&read_token(path, fs::File::open(path))?))
 }
 
 /// Serves the admin interface of a node of that cluster.

@@ -88,8 +88,8 @@ pub(crate) fn validate(
     let (digest, identity) = (config::digest(&config), find_node(&config)?);
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
-    let token = config.admin.token_file.as_deref().map(|path| admin::read_opened_token(path, open(path)));
-    let token = token.transpose()?;
+    let token = config.admin.token_file.as_deref().map(|path| admin::read_token(path, open(path)));
+    let token = token.transpose()?.as_deref().map(Token::new);
     let certificate = Certificate::read(&config.admin, open)?;
     let interfaces = if config.cluster.witness.contains(&identity.name) {
         reduce_to_witness(&mut config);

@@ -24,28 +24,18 @@ const FORBIDDEN_MODE: u32 = 0o027;
 pub struct Token(blake3::Hash);
 
 impl Token {
+    /// The token for a server, from the text of [`read_token`].
+    pub fn new(text: &str) -> Self {
+        Self(blake3::hash(text.as_bytes()))
+    }
+
     fn matches(&self, presented: &[u8]) -> bool {
         blake3::hash(presented) == self.0
     }
 }
 
-/// Reads the token for a server.
-pub fn read_token(path: &Path) -> Result<Token, Failure> {
-    read_opened_token(path, chinthe_config::files::open(path))
-}
-
-/// Reads the token from `file`. Errors name `path`.
-pub fn read_opened_token(path: &Path, file: io::Result<File>) -> Result<Token, Failure> {
-    let text = read_opened_text(path, file)?;
-    Ok(Token(blake3::hash(text.as_bytes())))
-}
-
-/// Reads the token for a client, without the white space around it.
-pub fn read_token_text(path: &Path) -> Result<String, Failure> {
-    read_opened_text(path, chinthe_config::files::open(path))
-}
-
-fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, Failure> {
+/// Reads a token from `file`, without the white space around it. Errors name `path`.
+pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure> {
     let path = path.display();
     let unreadable = |error| {
         let hint = "check the path and its permissions; without `admin.token_file`, changes are possible over the Unix socket only";
@@ -172,7 +162,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("a temporary file can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the file is ours");
-        let token = read_token(&path);
+        let token = read_token(&path, chinthe_config::files::open(&path)).map(|text| Token::new(&text));
         fs::remove_file(&path).expect("the file exists");
         token
     }
@@ -207,7 +197,8 @@ mod tests {
             let error = read("unfit", text, 0o600).expect_err("the token is invalid");
             assert!(error.message.contains("must contain"), "{text:?}: {error}");
         }
-        let missing = read_token(Path::new("/nonexistent/token")).expect_err("there is no such file");
+        let path = Path::new("/nonexistent/token");
+        let missing = read_token(path, chinthe_config::files::open(path)).expect_err("there is no such file");
         assert!(missing.hint.as_ref().is_some_and(|hint| hint.contains("admin.token_file")), "{missing}");
     }
 

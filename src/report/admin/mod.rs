@@ -25,8 +25,7 @@ mod routes;
 mod server;
 mod tls;
 
-pub use access::read_opened_token;
-pub use access::{Token, read_token, read_token_text};
+pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     ClientError, Target, adopt, fetch_events, fetch_forecast, fetch_status, follow_events, reload,

@@ -51,7 +51,7 @@ fn token(name: &str) -> Token {
     let path = std::env::temp_dir().join(format!("chinthe-admin-token-{name}-{}", std::process::id()));
     fs::write(&path, format!("{TOKEN}\n")).expect("a temporary file can be written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file is ours");
-    let token = read_token(&path).expect("a valid token");
+    let token = Token::new(&read_token(&path, fs::File::open(&path)).expect("a valid token"));
     fs::remove_file(&path).expect("the file exists");
     token
 }
