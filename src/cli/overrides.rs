@@ -7,7 +7,7 @@ use super::vip_move::Goal;
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
-    self, InvalidOverride, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
+    self, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
     parse_override_duration, parse_vip, target_text,
 };
 
@@ -40,7 +40,7 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
 }
 
 fn set(
-    target: Result<OverrideTarget, InvalidOverride>,
+    target: Result<OverrideTarget, String>,
     setting: OverrideSetting,
     default_duration: Option<&str>,
     arguments: &OverrideArguments,

@@ -38,8 +38,8 @@ pub use daemon::{
 pub use events::{Event, EventList, EventLog};
 pub use host_names::HostNames;
 pub use overrides::{
-    InvalidOverride, OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend,
-    parse_node, parse_override_duration, parse_vip, target_text,
+    OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend, parse_node,
+    parse_override_duration, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;

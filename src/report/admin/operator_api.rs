@@ -40,7 +40,7 @@ pub(super) async fn set_override(request: Request<Incoming>, operator: String, d
     };
     let request = match OverrideRequest::parse(&body) {
         Ok(request) => request,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, &error.to_string()),
+        Err(error) => return problem(StatusCode::BAD_REQUEST, &error),
     };
     match result_within(OVERRIDE_TIMEOUT, daemon.set_override(request, operator)).await {
         Some(Ok(overrides)) => json(&overrides),

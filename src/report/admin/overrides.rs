@@ -45,11 +45,6 @@ pub enum OverrideSetting {
     Holder(Option<String>),
 }
 
-/// A request that cannot be carried out on any node, and why.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidOverride(String);
-
 /// The overrides in force.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideList {
@@ -76,10 +71,9 @@ pub struct OverrideEntry {
 }
 
 impl OverrideRequest {
-    /// Reads the body of a `POST`.
-    pub fn parse(body: &[u8]) -> Result<Self, InvalidOverride> {
-        let json: RequestJson =
-            serde_json::from_slice(body).map_err(|error| InvalidOverride(error.to_string()))?;
+    /// Reads the body of a `POST`. The error is the reason why no node can carry the request out.
+    pub fn parse(body: &[u8]) -> Result<Self, String> {
+        let json: RequestJson = serde_json::from_slice(body).map_err(|error| error.to_string())?;
         let duration = json.duration.as_deref().map(parse_override_duration).transpose();
         let state = json.state.map(OverrideSetting::State);
         let weight = json.weight.map(OverrideSetting::Weight);
@@ -87,14 +81,14 @@ impl OverrideRequest {
         let request = Self {
             target: json.target,
             settings: [state, weight, holder].into_iter().flatten().collect(),
-            duration: duration.map_err(|error| InvalidOverride(format!("`for`: {error}")))?,
+            duration: duration.map_err(|error| format!("`for`: {error}"))?,
         };
         request.validate()?;
         Ok(request)
     }
 
-    fn validate(&self) -> Result<(), InvalidOverride> {
-        let invalid = |why: &str| Err(InvalidOverride(why.to_owned()));
+    fn validate(&self) -> Result<(), String> {
+        let invalid = |why: &str| Err(why.to_owned());
         if self.settings.is_empty() {
             return match self.target {
                 OverrideTarget::Vip { .. } => invalid("a VIP needs a `holder`"),
@@ -142,8 +136,8 @@ impl OverrideRequest {
 }
 
 /// Reads the duration of an override, such as `30m`.
-pub fn parse_override_duration(text: &str) -> Result<Duration, InvalidOverride> {
-    parse_duration(text, MIN_DURATION, MAX_DURATION).map_err(InvalidOverride)
+pub fn parse_override_duration(text: &str) -> Result<Duration, String> {
+    parse_duration(text, MIN_DURATION, MAX_DURATION)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -168,7 +162,7 @@ fn some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Optio
 }
 
 /// Reads `SERVICE/BACKEND`, or `*/BACKEND` for the backends of this name in all services.
-pub fn parse_backend(text: &str) -> Result<OverrideTarget, InvalidOverride> {
+pub fn parse_backend(text: &str) -> Result<OverrideTarget, String> {
     match text.split_once('/') {
         Some((ALL_SERVICES, backend)) if is_name(backend) => {
             Ok(OverrideTarget::Everywhere { backend: backend.into() })
@@ -176,24 +170,24 @@ pub fn parse_backend(text: &str) -> Result<OverrideTarget, InvalidOverride> {
         Some((service, backend)) if is_name(service) && is_name(backend) => {
             Ok(OverrideTarget::Backend { service: service.into(), backend: backend.into() })
         }
-        _ => Err(InvalidOverride(format!("`{text}` is not `SERVICE/BACKEND` or `*/BACKEND`"))),
+        _ => Err(format!("`{text}` is not `SERVICE/BACKEND` or `*/BACKEND`")),
     }
 }
 
 /// A node as the target.
-pub fn parse_node(name: &str) -> Result<OverrideTarget, InvalidOverride> {
+pub fn parse_node(name: &str) -> Result<OverrideTarget, String> {
     check_name("node", name)?;
     Ok(OverrideTarget::Node { node: name.into() })
 }
 
 /// A VIP as the target.
-pub fn parse_vip(name: &str) -> Result<OverrideTarget, InvalidOverride> {
+pub fn parse_vip(name: &str) -> Result<OverrideTarget, String> {
     check_name("VIP", name)?;
     Ok(OverrideTarget::Vip { vip: name.into() })
 }
 
-fn check_name(kind: &str, name: &str) -> Result<(), InvalidOverride> {
-    if is_name(name) { Ok(()) } else { Err(InvalidOverride(format!("`{name}` is not a valid {kind} name"))) }
+fn check_name(kind: &str, name: &str) -> Result<(), String> {
+    if is_name(name) { Ok(()) } else { Err(format!("`{name}` is not a valid {kind} name")) }
 }
 
 /// An [`OverrideTarget`] in JSON, such as `{"backend": "myweb/web1"}`.
@@ -266,7 +260,7 @@ mod tests {
     }
 
     fn parse(text: &str) -> Result<OverrideRequest, String> {
-        OverrideRequest::parse(text.as_bytes()).map_err(|error| error.to_string())
+        OverrideRequest::parse(text.as_bytes())
     }
 
     #[test]
