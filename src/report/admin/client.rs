@@ -25,8 +25,7 @@ use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
 use super::{operator_api, tls};
 use crate::status::{Status, Vip};
-use chinthe_config::ErrorReport;
-use chinthe_config::Failure;
+use chinthe_config::{ErrorReport, Failure};
 
 /// For one request with its complete reply. A healthy node needs milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +41,8 @@ const MAX_EVENT: usize = 8 << 20;
 const DEFAULT_PORT: u16 = 7781;
 /// The certificate authorities that this host trusts.
 const SYSTEM_CA_FILE: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// The hint if a node has accepted the connection, and does not answer.
+const SEE_LOG: &str = "see the log of that node";
 
 /// Where a node's admin server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,18 +105,6 @@ fn url_host(host: &str) -> String {
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No connection.
-    #[error("cannot connect to `{0}`: {reason}", reason = connect_error(.1))]
-    Unreachable(Target, #[source] io::Error),
-    /// A connection, but no complete reply in time.
-    #[error("the node at `{0}` does not answer")]
-    Timeout(Target),
-    /// The daemon closed its socket before it replied.
-    #[error("the daemon at `{0}` has ended before it answered")]
-    Closed(Target),
-    /// The reply is not from a chinthe node, or is too large.
-    #[error("the server at `{0}` is not a chinthe node: {1}")]
-    NotANode(Target, String),
     /// The node replied with an error.
     #[error("the node at `{target}` {}", refusal(*.status, .detail))]
     Refused {
@@ -129,56 +118,27 @@ pub enum ClientError {
     /// The node has not reloaded, upgraded or adopted, and reports why.
     #[error(transparent)]
     Declined(ErrorReport),
-    /// The event stream ended.
-    #[error("the node at `{0}` ended the event stream")]
-    StreamEnded(Target),
-    /// This process cannot send requests.
-    #[error("cannot start the client: {0}")]
-    Local(#[from] io::Error),
+    /// There is no complete reply of a node.
+    #[error(transparent)]
+    Failed(#[from] Failure),
 }
 
-impl ClientError {
-    /// What the operator can do.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            Self::Unreachable(_, error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                "run this command as root or as a member of the daemon's group, or use `--admin http://HOST:7781`"
-            }
-            Self::Unreachable(Target::Socket(_), _) => {
-                "check that chinthe runs on this host, or ask another node with `--admin http://HOST:7781`"
-            }
-            Self::Unreachable(Target::Tcp(..), _) => {
-                "check that chinthe runs there, and that its `admin.listen` is reachable from this host"
-            }
-            Self::Unreachable(Target::Tls(..), _) => {
-                "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
-            }
-            Self::Declined(_) => "the node's report has the hints",
-            Self::StreamEnded(_) => "the node may be restarting",
-            Self::Timeout(_) | Self::Closed(_) => "see the log of that node",
-            Self::NotANode(..) => {
-                "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate"
-            }
-            Self::Refused { detail, .. } if detail.is_empty() => {
+impl From<ClientError> for ErrorReport {
+    fn from(error: ClientError) -> Self {
+        let hint = match error {
+            ClientError::Declined(report) => return report,
+            ClientError::Failed(failure) => return failure.into(),
+            ClientError::Refused { ref detail, .. } if detail.is_empty() => {
                 "the node may run another version of chinthe"
             }
-            Self::Refused { status, .. } => match *status {
+            ClientError::Refused { status, .. } => match status {
                 StatusCode::UNAUTHORIZED => "give the file with the token: `--token-file FILE`",
                 StatusCode::FORBIDDEN => "run this command on the node itself: no token is needed there",
                 StatusCode::SERVICE_UNAVAILABLE => "see `chinthe status` and the log of that node",
                 _ => "`chinthe status` lists services, backends and nodes",
             },
-            Self::Local(_) => "this host may have no free file descriptors or memory",
-        }
-    }
-}
-
-impl From<ClientError> for ErrorReport {
-    fn from(error: ClientError) -> Self {
-        match error {
-            ClientError::Declined(report) => report,
-            error => Failure::new(&error, error.hint()).into(),
-        }
+        };
+        Failure::new(error, hint).into()
     }
 }
 
@@ -206,7 +166,7 @@ pub fn fetch_events(target: &Target) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)
 }
 
-/// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. After [`ClientError::Timeout`] the
+/// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. Without an answer the
 /// override may be set or not.
 pub fn set_override(
     target: &Target,
@@ -217,8 +177,8 @@ pub fn set_override(
     parse(target, &request(REQUEST_TIMEOUT, target, with_token(post, token), order.to_json())?)
 }
 
-/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. After
-/// [`ClientError::Timeout`] the node may have reloaded or not.
+/// Reloads the configuration of a node, or of all nodes if `cluster` is set. Blocks for up to 33 s. Without an
+/// answer the node may have reloaded or not.
 pub fn reload(target: &Target, token: Option<&str>, cluster: bool) -> Result<Reloaded, ClientError> {
     let path = if cluster { "/api/v1/reload?cluster" } else { "/api/v1/reload" };
     request_change(RELOAD_TIMEOUT, target, token, path)
@@ -253,13 +213,16 @@ pub fn follow_events(
     let get = Request::get("/api/v1/events")
         .header(header::ACCEPT, "text/event-stream")
         .header("last-event-id", after);
-    let timed_out = |_| ClientError::Timeout(target.clone());
+    let timed_out = |_| no_answer(target);
     run(async {
         let reply = timeout(REQUEST_TIMEOUT, send(target, get, String::new())).await.map_err(timed_out)??;
         let (mut body, mut parser) = (reply.into_body(), EventParser::default());
         loop {
             let frame = timeout(STREAM_TIMEOUT, body.frame()).await.map_err(timed_out)?;
-            let Some(Ok(frame)) = frame else { return Err(ClientError::StreamEnded(target.clone())) };
+            let Some(Ok(frame)) = frame else {
+                let message = format!("the node at `{target}` ended the event stream");
+                return Err(Failure::new(message, "the node may be restarting").into());
+            };
             let Ok(data) = frame.into_data() else { continue };
             for event in parser.push(&data) {
                 if handle(event).is_break() {
@@ -282,12 +245,20 @@ fn parse<T: DeserializeOwned>(target: &Target, json: &str) -> Result<T, ClientEr
 }
 
 fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
-    ClientError::NotANode(target.clone(), error.to_string())
+    let hint =
+        "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
+    Failure::new(format!("the server at `{target}` is not a chinthe node: {error}"), hint).into()
+}
+
+fn no_answer(target: &Target) -> ClientError {
+    Failure::new(format!("the node at `{target}` does not answer"), SEE_LOG).into()
 }
 
 /// Runs a future in a runtime of its own.
 fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let hint = "this host may have no free file descriptors or memory";
+    let runtime = runtime.map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?;
     let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
     // Does not wait for a name that is still being resolved.
     runtime.shutdown_background();
@@ -309,9 +280,7 @@ fn request(
         let bytes = read_body(target, send(target, request, body).await?).await?;
         String::from_utf8(bytes.into()).map_err(|error| not_a_node(target, &error))
     };
-    run(async {
-        timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(target.clone())))
-    })
+    run(async { timeout(limit, exchange).await.map_err(|_| no_answer(target))? })
 }
 
 async fn read_body(target: &Target, reply: Response<Incoming>) -> Result<Bytes, ClientError> {
@@ -328,7 +297,7 @@ async fn send(
     request: request::Builder,
     body: String,
 ) -> Result<Response<Incoming>, ClientError> {
-    let unreachable = |error| ClientError::Unreachable(target.clone(), error);
+    let unreachable = |error| connect_error(target, &error);
     let (host, stream): (&str, Box<dyn Connection>) = match target {
         Target::Socket(path) => {
             let socket = chinthe_config::files::Handle::of(path).map_err(unreachable)?;
@@ -349,7 +318,9 @@ async fn send(
     // The connection transfers the data. The reply reports its errors.
     tokio::task::spawn_local(connection);
     let reply = sender.send_request(request).await.map_err(|error| match target {
-        Target::Socket(_) if !error.is_parse() => ClientError::Closed(target.clone()),
+        Target::Socket(_) if !error.is_parse() => {
+            Failure::new(format!("the daemon at `{target}` has ended before it answered"), SEE_LOG).into()
+        }
         _ => not_a_node(target, &error),
     })?;
     let status = reply.status();
@@ -365,13 +336,28 @@ fn refusal(status: StatusCode, detail: &str) -> String {
     if detail.is_empty() { format!("answers {status}") } else { format!("refuses: {detail}") }
 }
 
-fn connect_error(error: &io::Error) -> String {
-    match error.kind() {
+fn connect_error(target: &Target, error: &io::Error) -> Failure {
+    let reason = match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::PermissionDenied if error.raw_os_error().is_some() => "permission denied".to_owned(),
         _ => error.to_string(),
-    }
+    };
+    let hint = match target {
+        _ if error.kind() == io::ErrorKind::PermissionDenied => {
+            "run this command as root or as a member of the daemon's group, or use `--admin http://HOST:7781`"
+        }
+        Target::Socket(_) => {
+            "check that chinthe runs on this host, or ask another node with `--admin http://HOST:7781`"
+        }
+        Target::Tcp(..) => {
+            "check that chinthe runs there, and that its `admin.listen` is reachable from this host"
+        }
+        Target::Tls(..) => {
+            "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
+        }
+    };
+    Failure::new(format!("cannot connect to `{target}`: {reason}"), hint)
 }
 
 /// Finds the events in parts of an event stream.
@@ -482,8 +468,9 @@ mod tests {
     fn a_missing_socket_is_an_error_with_a_hint() {
         let missing = std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
         let error = fetch_status(&Target::Socket(missing)).expect_err("there is no socket");
-        assert!(matches!(error, ClientError::Unreachable(..)), "{error}");
-        assert!(error.hint().contains("--admin"));
+        let ClientError::Failed(Failure { message, hint }) = error else { panic!("{error}") };
+        assert!(message.starts_with("cannot connect to "), "{message}");
+        assert!(hint.is_some_and(|hint| hint.contains("--admin")));
     }
 
     #[test]

@@ -213,7 +213,8 @@ fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     assert_eq!(set_override(&tcp, Some(TOKEN), &drain("ha1")).expect("it is set"), drained("ha1"));
     let refused = set_override(&tcp, None, &drain("ha1")).expect_err("the token is missing");
     assert!(refused.to_string().contains("refuses: a token is required"), "{refused}");
-    assert!(refused.hint().contains("--token-file"), "{}", refused.hint());
+    let report = chinthe_config::ErrorReport::from(refused).to_string();
+    assert!(report.contains("\nhint: give the file with the token: `--token-file"), "{report}");
     let unknown = set_override(&socket, None, &drain("ha9")).expect_err("there is no such node");
     assert!(unknown.to_string().ends_with("refuses: there is no node `ha9`"), "{unknown}");
 }
