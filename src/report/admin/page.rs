@@ -56,16 +56,14 @@ pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     secured("text/html; charset=utf-8", document(&page).into_string())
 }
 
-pub(super) fn style() -> Reply {
-    secured("text/css; charset=utf-8", include_str!("page/page.css"))
-}
-
-pub(super) fn script() -> Reply {
-    secured("text/javascript; charset=utf-8", include_str!("page/page.js"))
-}
-
-pub(super) fn icon() -> Reply {
-    secured("image/svg+xml", include_str!("page/page.svg"))
+/// The file of the page with this path, if there is one.
+pub(super) fn file(path: &str) -> Option<Reply> {
+    match path {
+        STYLE => Some(secured("text/css; charset=utf-8", include_str!("page/page.css"))),
+        SCRIPT => Some(secured("text/javascript; charset=utf-8", include_str!("page/page.js"))),
+        ICON => Some(secured("image/svg+xml", include_str!("page/page.svg"))),
+        _ => None,
+    }
 }
 
 fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {

@@ -127,9 +127,6 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
     let query = request.uri().query().unwrap_or_default();
     match path {
         "/" => page::page(context, client.access == Access::Write),
-        page::STYLE => page::style(),
-        page::SCRIPT => page::script(),
-        page::ICON => page::icon(),
         "/livez" => monitoring_api::livez(context),
         "/readyz" => monitoring_api::readyz(query, context),
         "/active" => monitoring_api::active(query, context),
@@ -142,7 +139,7 @@ fn read(path: &str, request: &Request<Incoming>, client: &Client, context: &Cont
         }
         EVENTS => events_api::list(query, context),
         ADMINISTRATION => json(&context.daemon.overrides()),
-        _ => not_found(),
+        _ => page::file(path).unwrap_or_else(not_found),
     }
 }
 
