@@ -8,7 +8,7 @@ use chinthe_config::Config;
 use chinthe_core::{Backend, BackendId, CheckId, Core, Endpoint, Mac, ServiceId, Time, VipId, VipInstance};
 use chinthe_health::{CommandFailure, HealthCheckFailure, NotifyFailure};
 use chinthe_proxy::{Counters, Source};
-use chinthe_report::status::{Mismatch, Peer, Problem};
+use chinthe_report::status::{Peer, Problem};
 use chinthe_wire::seal::Reject;
 
 /// An incident without an end counts for this long after it was last seen.
@@ -66,8 +66,7 @@ pub(crate) struct Incidents {
 
 #[derive(Debug, Clone, Copy)]
 struct Refused {
-    /// `None` if the peer has the name of this node.
-    mismatch: Option<Mismatch>,
+    reject: Reject,
     since: Time,
     last: Time,
 }
@@ -75,9 +74,9 @@ struct Refused {
 impl Incidents {
     /// The problems of the node as a whole. `peer_at` names the node at an address.
     pub(crate) fn problems(&self, peer_at: impl Fn(IpAddr) -> Peer, now: Time) -> Vec<Problem<'_>> {
-        let refused = self.refused(now).map(|(address, mismatch)| match mismatch {
-            Some(mismatch) => Problem::PeerRefused { peer: peer_at(address), mismatch },
-            None => Problem::NameTaken { peer: peer_at(address) },
+        let refused = self.refused(now).map(|(address, reject)| match reject {
+            Reject::Own => Problem::NameTaken { peer: peer_at(address) },
+            _ => Problem::PeerRefused { peer: peer_at(address), reject },
         });
         let drops_copies = self.copies_dropped_at.is_some_and(|at| now.since(at) < STALLED);
         refused
@@ -169,28 +168,22 @@ impl Incidents {
 
     /// Records a datagram that was refused. Only reasons that an operator can remove count.
     pub(crate) fn record_rejected(&mut self, from: SocketAddr, reject: Reject, now: Time) {
-        let mismatch = match reject {
-            // Secrets are told apart by a single byte. If that is the same, the message seems forged.
-            Reject::Key | Reject::Forged => Some(Mismatch::Secret),
-            Reject::Cluster => Some(Mismatch::Cluster),
-            Reject::Version => Some(Mismatch::Version),
-            Reject::Own => None,
-            _ => return,
-        };
+        if !matches!(reject, Reject::Key | Reject::Forged | Reject::Cluster | Reject::Version | Reject::Own) {
+            return;
+        }
         self.refused.retain(|_, refused| now.since(refused.last) < RECENT);
         if self.refused.len() < MAX_REFUSED || self.refused.contains_key(&from.ip()) {
-            let refused =
-                self.refused.entry(from.ip()).or_insert(Refused { mismatch, since: now, last: now });
-            (refused.mismatch, refused.last) = (mismatch, now);
+            let refused = self.refused.entry(from.ip()).or_insert(Refused { reject, since: now, last: now });
+            (refused.reject, refused.last) = (reject, now);
         }
     }
 
     /// The addresses whose messages have been refused for a while, with the reason.
-    fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Option<Mismatch>)> {
+    fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Reject)> {
         let recent = self.refused.iter().filter(move |(_, refused)| {
             now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
         });
-        recent.map(|(address, refused)| (*address, refused.mismatch))
+        recent.map(|(address, refused)| (*address, refused.reject))
     }
 
     /// Records the link-layer addresses that the members advertise now.
@@ -262,7 +255,7 @@ mod tests {
         incidents.record_rejected(peer, Reject::Unproven, at(3));
         assert_eq!(incidents.refused(at(3)).count(), 0, "a first contact is no refusal");
         incidents.record_rejected(peer, Reject::Key, at(4));
-        assert_eq!(incidents.refused(at(4)).collect::<Vec<_>>(), [(peer.ip(), Some(Mismatch::Secret))]);
+        assert_eq!(incidents.refused(at(4)).collect::<Vec<_>>(), [(peer.ip(), Reject::Key)]);
         assert_eq!(incidents.refused(at(14)).count(), 0, "it has stopped");
     }
 

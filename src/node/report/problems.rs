@@ -333,7 +333,8 @@ fn of_service<'a>(
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_report::status::{Candidate, Check, Explanation, Majority, Mismatch, ProblemKind};
+    use chinthe_report::status::{Candidate, Check, Explanation, Majority, ProblemKind};
+    use chinthe_wire::seal::Reject;
 
     /// Two healthy nodes.
     fn pair() -> Status {
@@ -541,11 +542,11 @@ mod tests {
         assert_eq!(missing, ["`ha3` (192.168.56.23) is missing: nothing arrives from it"]);
         for (refused, expected) in [
             (
-                Problem::PeerRefused { peer: peer(), mismatch: Mismatch::Secret },
+                Problem::PeerRefused { peer: peer(), reject: Reject::Key },
                 "`ha1` refuses the messages of `ha3` (192.168.56.23): it has another secret",
             ),
             (
-                Problem::PeerRefused { peer: peer(), mismatch: Mismatch::Cluster },
+                Problem::PeerRefused { peer: peer(), reject: Reject::Cluster },
                 "`ha1` refuses the messages of `ha3` (192.168.56.23): its `cluster.name` differs",
             ),
             (

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use chinthe_config::{CheckKind, interface_setting};
+use chinthe_wire::seal::Reject;
 
 use super::{AdminState, Backend, Check, Majority, Peer, Service, Verdict, Vip};
 
@@ -28,17 +29,6 @@ pub struct ProblemText {
     pub message: String,
     /// What to do.
     pub hint: String,
-}
-
-/// The difference between two nodes that refuse each other's messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mismatch {
-    /// The nodes have different secrets.
-    Secret,
-    /// The nodes have different cluster names.
-    Cluster,
-    /// The nodes use incompatible versions of the protocol.
-    Version,
 }
 
 /// What is wrong with the interface of a VIP.
@@ -180,7 +170,7 @@ problems! {
         "Too few nodes are present to hold a VIP.";
     NameTaken(peer: Peer) "name_taken" Degraded Node after 0 s:
         "Two nodes have the same name.";
-    PeerRefused(peer: Peer, mismatch: Mismatch) "peer_refused" Degraded Node after 0 s:
+    PeerRefused(peer: Peer, reject: Reject) "peer_refused" Degraded Node after 0 s:
         "A node has another secret, another cluster name or an incompatible version.";
     MemberLost(member: &'a str) "member_lost" Degraded Node after 1 s:
         "A member is silent.";
@@ -349,19 +339,20 @@ impl Problem<'_> {
                     hint,
                 )
             }
-            Self::PeerRefused { peer, mismatch } => {
-                let (reason, hint) = match mismatch {
-                    Mismatch::Secret => (
-                        "it has another secret",
-                        "copy the cluster's secret file to the node that has another one, and restart that node",
-                    ),
-                    Mismatch::Cluster => (
+            Self::PeerRefused { peer, reject } => {
+                let (reason, hint) = match reject {
+                    Reject::Cluster => (
                         "its `cluster.name` differs",
                         "use the same name in the files of both nodes, or remove the other cluster's node from `seeds`",
                     ),
-                    Mismatch::Version => {
+                    Reject::Version => {
                         ("its version of chinthe is incompatible", "install the same version on both nodes")
                     }
+                    // Secrets are told apart by a single byte. If that is the same, the message seems forged.
+                    _ => (
+                        "it has another secret",
+                        "copy the cluster's secret file to the node that has another one, and restart that node",
+                    ),
                 };
                 text(&peer.name, format!("`{node}` refuses the messages of {peer}: {reason}"), hint)
             }
