@@ -12,9 +12,7 @@ use chinthe_core::{
     Weight,
 };
 use chinthe_proxy::Counters;
-use chinthe_report::status::{
-    Backend, Hindrance, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip,
-};
+use chinthe_report::status::{Backend, InterfaceFault, Peer, Problem, ProblemText, Service, Status, Vip};
 use chinthe_wire::{check_id, member_id, vip_id};
 
 /// After this time the status no longer says that the node is starting, even if a VIP still has no holder.
@@ -311,19 +309,9 @@ fn of_service<'a>(
             counted.full_workers > 0 || is_at_limit(counted.active, service.connections_limit.unwrap_or(0))
         });
     let main_source = source.incidents.main_source(id).map(|source| source.to_string());
-    let hindrance = |backend: &chinthe_core::Backend| {
-        if backend.last_checks_failed() {
-            Hindrance::FailedCheck
-        } else if source.incidents.was_full(backend.id()) {
-            Hindrance::Full
-        } else {
-            Hindrance::Unknown
-        }
-    };
-    let hindrances = health.backends().iter().map(hindrance).collect();
     let is_own_limit = service.connections_limit.is_some() && !is_node_full;
     let found = [
-        is_unserved.then_some(Problem::ServiceWithoutBackend { service, hindrances }),
+        is_unserved.then_some(Problem::ServiceWithoutBackend { service }),
         is_full.then_some(Problem::ConnectionLimit { service: &service.name, main_source, is_own_limit }),
     ];
     found.into_iter().flatten()
@@ -503,14 +491,14 @@ mod tests {
         })
         .into();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service, hindrances: vec![Hindrance::Unknown; 3] })],
+            [message(Problem::ServiceWithoutBackend { service })],
             [
                 "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance, `web3` has the weight 0"
             ]
         );
         service.backends.clear();
         assert_eq!(
-            [message(Problem::ServiceWithoutBackend { service, hindrances: Vec::new() })],
+            [message(Problem::ServiceWithoutBackend { service })],
             ["no backend of `myweb` is usable: it has none"]
         );
     }

@@ -330,6 +330,8 @@ impl StatusSource<'_> {
                 views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
                 weight: health.weight().unwrap_or(configured.weight),
                 usable: health.is_usable(),
+                has_failed_check: health.last_checks_failed(),
+                was_full: self.incidents.was_full(health.id()),
                 connections_elsewhere: elsewhere(configured.id.0).0,
                 ..status::Backend::default()
             }

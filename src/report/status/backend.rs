@@ -44,6 +44,12 @@ pub struct Backend {
     /// Whether the backend gets new connections.
     #[serde(skip)]
     pub usable: bool,
+    /// Whether the backend has failed its last health check. It may still be up.
+    #[serde(skip)]
+    pub has_failed_check: bool,
+    /// Whether the backend has lately had as many connections as it may have.
+    #[serde(skip)]
+    pub was_full: bool,
     /// The backend's traffic through this node.
     #[serde(skip)]
     pub traffic: BackendTraffic,

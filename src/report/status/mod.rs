@@ -30,7 +30,7 @@ pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 pub use self::backend::{Backend, Endpoint};
 pub use self::counters::{BackendTraffic, DaemonCounters, Durations, ProxyTraffic, ServiceTraffic};
 pub use self::problems::{
-    Hindrance, InterfaceFault, PathFault, Problem, ProblemKind, ProblemText, describe_silent_network, list,
+    InterfaceFault, PathFault, Problem, ProblemKind, ProblemText, describe_silent_network, list,
 };
 
 /// A node's view of the cluster.

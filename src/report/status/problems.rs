@@ -164,7 +164,7 @@ problems! {
         "A node can't connect to a service as a client does: through a VIP, at another node, or from a VIP to a backend.";
     VipAddressAdded(vip: &'a str, address: &'a str) "vip_address_added" Degraded Node after 0 s:
         "Another program adds the address of a VIP to a node.";
-    ServiceWithoutBackend(service: &'a Service, hindrances: Vec<Hindrance>) "service_without_backend" Degraded Node after 0 s:
+    ServiceWithoutBackend(service: &'a Service) "service_without_backend" Degraded Node after 0 s:
         "No backend of a service is usable, or none has passed its last health check.";
     NoMajority(cluster: &'a str, majority: &'a Majority) "no_majority" Degraded Cluster after 0 s:
         "Too few nodes are present to hold a VIP.";
@@ -309,10 +309,10 @@ impl Problem<'_> {
                     hint,
                 )
             }
-            Self::ServiceWithoutBackend { service: Service { name, backends, .. }, hindrances } => {
+            Self::ServiceWithoutBackend { service: Service { name, backends, .. } } => {
                 let (mut reasons, mut hints) = (Vec::new(), Vec::new());
-                for (backend, hindrance) in backends.iter().zip(hindrances) {
-                    let (reason, hint) = reason_against_use(backend, hindrance);
+                for backend in backends {
+                    let (reason, hint) = reason_against_use(backend);
                     reasons.push(format!("`{}` {reason}", backend.name));
                     hints.extend((!hints.contains(&hint)).then_some(hint));
                 }
@@ -615,19 +615,8 @@ fn describe_backend(backend: &Backend, has_command: bool, is_reached: bool) -> (
     (Some(reason), hint.to_owned())
 }
 
-/// Why a backend may serve no client although it is up.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hindrance {
-    /// It has failed its last health check.
-    FailedCheck,
-    /// It has lately had as many connections as it may have.
-    Full,
-    /// Nothing is known against it.
-    Unknown,
-}
-
 /// Why a backend gets no new connections, and what to do.
-fn reason_against_use(backend: &Backend, hindrance: Hindrance) -> (String, &'static str) {
+fn reason_against_use(backend: &Backend) -> (String, &'static str) {
     const END_OVERRIDE: &str = "`chinthe ready SERVICE/BACKEND` ends a drain or maint";
     let (reason, hint) = match (backend.admin, backend.health, &backend.reason) {
         (AdminState::Drain, ..) => ("is drained", END_OVERRIDE),
@@ -644,10 +633,10 @@ fn reason_against_use(backend: &Backend, hindrance: Hindrance) -> (String, &'sta
         (AdminState::Ready, Verdict::Up, Some(drained)) => {
             return (format!("is {drained}"), "the backend asks for this drain; end it there");
         }
-        (AdminState::Ready, Verdict::Up, None) if hindrance == Hindrance::FailedCheck => {
+        (AdminState::Ready, Verdict::Up, None) if backend.has_failed_check => {
             ("has failed its last health check", "look at the backend, and at the firewalls on the way to it")
         }
-        (AdminState::Ready, Verdict::Up, None) if hindrance == Hindrance::Full => (
+        (AdminState::Ready, Verdict::Up, None) if backend.was_full => (
             "has as many connections as its `max_connections` allows",
             "raise the backend's `max_connections`, or add a backend",
         ),
@@ -752,15 +741,10 @@ mod tests {
         let hint = |problem: Problem<'_>| problem.describe("ha1").hint;
         let mut status = pair();
         let service = &mut status.services[0];
-        assert!(
-            hint(Problem::ServiceWithoutBackend { service, hindrances: vec![Hindrance::Full] })
-                .contains("`max_connections`")
-        );
+        service.backends[0].was_full = true;
+        assert!(hint(Problem::ServiceWithoutBackend { service }).contains("`max_connections`"));
         (service.backends[0].health, service.backends[0].reason) = (Verdict::Down, Some("refused".into()));
-        assert!(
-            hint(Problem::ServiceWithoutBackend { service, hindrances: vec![Hindrance::Unknown] })
-                .starts_with("repair")
-        );
+        assert!(hint(Problem::ServiceWithoutBackend { service }).starts_with("repair"));
         let backend = &mut service.backends[0];
         assert!(
             hint(Problem::BackendDown { service: "myweb", backend, has_command: false }).contains("routes")
