@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::cluster::gossip_keys::ADMIN_ADDRESS;
+use crate::setup::Node;
 use chinthe_core::Time;
 use chinthe_peers::gossip::Directory;
 
@@ -14,14 +15,20 @@ const KEEP_DEAD: Duration = Duration::from_secs(24 * 3600);
 /// Twice the largest number of members.
 const MAX_NODES: usize = 128;
 
+/// The address of this node's admin server, if other nodes can reach it.
+pub(crate) fn own_address(Node { config, identity, .. }: &Node) -> Option<SocketAddr> {
+    let on_node = config.admin.node_port.as_ref().map(|node| SocketAddr::new(identity.address, node.port));
+    reachable_address(on_node.or(config.admin.listen), identity.address)
+}
+
 /// The address at which other nodes reach an admin server that listens on `listen`. `None` if they can't.
-pub(crate) fn reachable_address(listen: Option<SocketAddr>, node: IpAddr) -> Option<SocketAddr> {
+fn reachable_address(listen: Option<SocketAddr>, node: IpAddr) -> Option<SocketAddr> {
     let listen = listen?;
     let ip = if listen.ip().is_unspecified() { node } else { listen.ip() };
     (!ip.is_loopback() && !ip.is_unspecified()).then(|| SocketAddr::new(ip, listen.port()))
 }
 
-/// The nodes that can be scraped, by name.
+/// The other nodes that can be scraped, by name.
 #[derive(Debug, Default)]
 pub(crate) struct ScrapeTargets {
     nodes: BTreeMap<String, Target>,
@@ -30,20 +37,12 @@ pub(crate) struct ScrapeTargets {
 #[derive(Debug)]
 struct Target {
     address: SocketAddr,
-    /// The node's address in the cluster; `None` for this node.
-    node: Option<IpAddr>,
+    /// The node's address in the cluster.
+    node: IpAddr,
     last_seen: Time,
 }
 
 impl ScrapeTargets {
-    /// Sets the address of this node's admin server. This node always stays listed.
-    pub(crate) fn set_own(&mut self, name: &str, address: Option<SocketAddr>) {
-        self.nodes.remove(name);
-        let last_seen = Time::from_nanos(u64::MAX);
-        let target = |address| (name.to_owned(), Target { address, node: None, last_seen });
-        self.nodes.extend(address.map(target));
-    }
-
     /// Adds, changes and removes nodes. True if the list has changed.
     pub(crate) fn update(&mut self, directory: &Directory, now: Time) -> bool {
         let before = self.addresses(|_| false);
@@ -55,8 +54,7 @@ impl ScrapeTargets {
             let address = entry.values.get(ADMIN_ADDRESS).and_then(|value| value.parse().ok());
             let Some(address) = address.filter(|address: &SocketAddr| address.port() != 0) else { continue };
             if entry.live || !self.nodes.contains_key(name) {
-                self.nodes
-                    .insert(name.clone(), Target { address, node: Some(entry.address.ip()), last_seen: now });
+                self.nodes.insert(name.clone(), Target { address, node: entry.address.ip(), last_seen: now });
             }
         }
         self.nodes.retain(|_, target| now.since(target.last_seen) < KEEP_DEAD);
@@ -70,7 +68,7 @@ impl ScrapeTargets {
 
     /// Each node's address as text, by name, without the removed nodes.
     pub(crate) fn addresses(&self, is_removed: impl Fn(IpAddr) -> bool) -> BTreeMap<String, String> {
-        let listed = self.nodes.iter().filter(|(_, target)| !target.node.is_some_and(&is_removed));
+        let listed = self.nodes.iter().filter(|(_, target)| !is_removed(target.node));
         listed.map(|(name, target)| (name.clone(), target.address.to_string())).collect()
     }
 }
@@ -117,30 +115,27 @@ mod tests {
 
     #[test]
     fn a_dead_node_stays_listed_for_a_day_and_a_node_that_left_does_not() {
-        let own = "192.0.2.1:7781".parse().ok();
         let mut targets = ScrapeTargets::default();
-        targets.set_own("ha1", own);
         let running = [(STATE, "up"), (ADMIN_ADDRESS, "192.0.2.2:7781")];
         let now = Time::ZERO + HOUR;
         let both = directory(&[("ha2", entry(true, &running)), ("ha3", entry(true, &running))]);
         assert!(targets.update(&both, now));
         assert!(!targets.update(&both, now));
-        assert_eq!(names(&targets).len(), 3);
+        assert_eq!(names(&targets).len(), 2);
 
         let left = entry(false, &[(STATE, "left"), (ADMIN_ADDRESS, "192.0.2.2:7781")]);
         targets.update(&directory(&[("ha2", entry(false, &running)), ("ha3", left)]), now + HOUR);
-        assert_eq!(names(&targets), ["ha1 192.0.2.1:7781", "ha2 192.0.2.2:7781"]);
+        assert_eq!(names(&targets), ["ha2 192.0.2.2:7781"]);
         // Gossip removes dead nodes earlier.
         targets.update(&Directory::default(), now + 23 * HOUR);
-        assert_eq!(names(&targets).len(), 2);
+        assert_eq!(names(&targets).len(), 1);
         targets.update(&Directory::default(), now + 25 * HOUR);
-        assert_eq!(names(&targets), ["ha1 192.0.2.1:7781"]);
+        assert_eq!(names(&targets), [""; 0]);
     }
 
     #[test]
     fn invalid_addresses_are_ignored_and_the_number_of_nodes_is_limited() {
         let mut targets = ScrapeTargets::default();
-        targets.set_own("ha1", None);
         for address in ["", "x", "192.0.2.2", "192.0.2.2:0", "192.0.2.2:99999"] {
             targets.update(&directory(&[("ha2", entry(true, &[(ADMIN_ADDRESS, address)]))]), Time::ZERO);
         }

@@ -10,9 +10,8 @@ use crate::cluster::connections::{self, Connections};
 use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::gossip_keys::{self, Clocks, Failover};
 use crate::cluster::reload_messages::{Member, Requests, View};
-use crate::cluster::scrape_targets::{ScrapeTargets, reachable_address};
+use crate::cluster::scrape_targets::{ScrapeTargets, own_address};
 use crate::setup::Node;
-use chinthe_config::{Config, Identity};
 use chinthe_core::{CheckResult, Core, Input, MemberId, MemberState, ServiceId, Time, Verdict, VipId};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
 use chinthe_report::status::ProblemText;
@@ -21,15 +20,13 @@ use chinthe_wire::member_id;
 /// What this node published, and what it made of the others' values.
 #[derive(Default)]
 pub(crate) struct ClusterState {
-    /// This node's admin server, if other nodes can reach it.
-    admin_address: Option<SocketAddr>,
     published: BTreeMap<String, String>,
     /// The values of the others as they last arrived.
     directory: Directory,
     health_views: BTreeMap<(MemberId, ServiceId), Vec<Verdict>>,
     pub(crate) others: MemberValues,
     is_synced: bool,
-    pub(crate) scrape_targets: ScrapeTargets,
+    scrape_targets: ScrapeTargets,
     pub(crate) expected_nodes: ExpectedNodes,
 }
 
@@ -62,18 +59,12 @@ pub(crate) struct Changes {
 }
 
 impl ClusterState {
-    pub(crate) fn new(config: &Config, identity: &Identity) -> Self {
-        let mut state = Self::default();
-        state.set_address(config, identity);
-        state
-    }
-
-    /// This node or its admin server has another address.
-    pub(crate) fn set_address(&mut self, config: &Config, identity: &Identity) {
-        let on_node =
-            config.admin.node_port.as_ref().map(|node| SocketAddr::new(identity.address, node.port));
-        self.admin_address = reachable_address(on_node.or(config.admin.listen), identity.address);
-        self.scrape_targets.set_own(&identity.name, self.admin_address);
+    /// The address of each node's admin server as text, by name. This node always stays listed.
+    pub(crate) fn scrape_targets(&self, node: &Node) -> BTreeMap<String, String> {
+        let mut targets =
+            self.scrape_targets.addresses(|address| self.expected_nodes.edits.is_removed(address));
+        targets.extend(own_address(node).map(|address| (node.identity.name.clone(), address.to_string())));
+        targets
     }
 
     /// Stores the values of the other members.
@@ -189,7 +180,7 @@ impl ClusterState {
         node: &Node,
         further: Vec<(String, String)>,
     ) -> Vec<(String, String)> {
-        let mut values = gossip_keys::node_values(core, node, self.admin_address);
+        let mut values = gossip_keys::node_values(core, node, own_address(node));
         values.extend(further);
         // An empty value only has to replace an earlier one.
         values.retain(|key, value| !value.is_empty() || self.published.contains_key(key));
@@ -246,19 +237,32 @@ mod tests {
     #[test]
     fn a_node_publishes_a_value_again_only_after_it_has_changed() {
         let (config, identity, core) = example::node();
-        let mut state = ClusterState::new(&config, &identity);
-        let node = Node { config, identity, digest: DIGEST.into() };
-        let publish = |state: &mut ClusterState| state.values_to_publish(&core, &node, Vec::new());
-        assert!(publish(&mut state).contains(&("cfg".to_owned(), DIGEST.to_owned())));
-        assert_eq!(publish(&mut state), []);
-        state.admin_address = "192.0.2.1:7781".parse().ok();
-        assert_eq!(publish(&mut state), [("addr".to_owned(), "192.0.2.1:7781".to_owned())]);
+        let mut state = ClusterState::default();
+        let mut node = Node { config, identity, digest: DIGEST.into() };
+        let mut publish = |node: &Node| state.values_to_publish(&core, node, Vec::new());
+        assert!(publish(&node).contains(&("cfg".to_owned(), DIGEST.to_owned())));
+        assert_eq!(publish(&node), []);
+        (node.config.admin.listen, node.config.admin.node_port) = ("192.0.2.1:7781".parse().ok(), None);
+        assert_eq!(publish(&node), [("addr".to_owned(), "192.0.2.1:7781".to_owned())]);
+    }
+
+    #[test]
+    fn this_node_stays_a_scrape_target_while_other_nodes_can_reach_it() {
+        let (config, identity, _) = example::node();
+        let (mut state, mut node) =
+            (ClusterState::default(), Node { config, identity, digest: DIGEST.into() });
+        (node.config.admin.listen, node.config.admin.node_port) = ("192.0.2.1:7781".parse().ok(), None);
+        let now = Time::ZERO + std::time::Duration::from_secs(25 * 3600);
+        state.update(Directory::default(), &node, Clocks { now, ..CLOCKS });
+        assert_eq!(state.scrape_targets(&node), [("ha1".into(), "192.0.2.1:7781".into())].into());
+        node.config.admin.listen = None;
+        assert_eq!(state.scrape_targets(&node), [].into());
     }
 
     #[test]
     fn health_views_are_valid_only_for_the_same_configuration() {
         let (config, identity, core) = example::node();
-        let mut state = ClusterState::new(&config, &identity);
+        let mut state = ClusterState::default();
         let node = Node { config, identity, digest: DIGEST.into() };
         let values = state.values_to_publish(&core, &node, Vec::new());
         let (key, letters) = values.into_iter().find(|(key, _)| key.starts_with("h/")).expect("a view");

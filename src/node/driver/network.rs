@@ -51,7 +51,7 @@ impl Network {
         Self {
             peers,
             gossip,
-            cluster: ClusterState::new(&node.config, &node.identity),
+            cluster: ClusterState::default(),
             seed_names: watch::Sender::new(seed_names(&node.config)),
             reload_requests: watch::Sender::default(),
             has_other_peers: true,
@@ -189,7 +189,6 @@ impl Network {
         }
         self.seed_names.send_replace(seed_names(&node.config));
         self.has_other_peers |= self.peers.add_configured(known_addresses(&node.config));
-        self.cluster.set_address(&node.config, &node.identity);
         let changes = with_clocks(core, |clocks| self.cluster.reload(node, clocks));
         self.apply(changes, report)
     }
@@ -254,7 +253,6 @@ impl Network {
             .emit();
         (self.check_address_at, self.has_other_peers) = (None, true);
         self.gossip.set_address(SocketAddr::new(address, peers::PORT));
-        self.cluster.set_address(&node.config, &node.identity);
         Some(address)
     }
 }

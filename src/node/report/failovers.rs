@@ -300,7 +300,7 @@ mod tests {
         let metrics = Metrics::new(&config, "");
         let proxy = Proxy::start(Plan::new(&[]), Vec::new(), config.proxy.clone(), |_| {}, |_| {});
         let proxy = proxy.expect("a proxy");
-        let cluster = ClusterState::new(&config, &node);
+        let cluster = ClusterState::default();
         let mut report = FailoverReport::new(&config, &node, None);
         let phase = Duration::from_millis(1);
         let vip = &core.vips()[0];

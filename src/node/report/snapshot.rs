@@ -58,8 +58,7 @@ impl StatusSource<'_> {
     /// A snapshot without problems.
     pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
         let overrides = overrides(self.core, &self.node.identity, self.now);
-        let edits = &self.cluster.expected_nodes.edits;
-        let targets = self.cluster.scrape_targets.addresses(|address| edits.is_removed(address));
+        let targets = self.cluster.scrape_targets(self.node);
         let mut status = self.status(&overrides);
         status.nodes_up = self.nodes_up(&status, targets.keys());
         Snapshot { status, overrides, targets, metrics: Arc::clone(metrics) }
