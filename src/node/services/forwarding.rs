@@ -373,14 +373,7 @@ fn timeout(service: &Service) -> Option<Duration> {
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
 fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
-    let vips = vip_addresses(config);
-    let expand = |listen: &SocketAddr| -> Vec<SocketAddr> {
-        let is_meant = |vip: &&IpAddr| {
-            listen.ip() == **vip || (listen.ip().is_unspecified() && listen.is_ipv4() == vip.is_ipv4())
-        };
-        vips.iter().filter(is_meant).map(|vip| SocketAddr::new(*vip, listen.port())).collect()
-    };
-    service.listen.iter().flat_map(expand).collect()
+    vip_addresses(config).into_iter().flat_map(|vip| super::addresses_at(vip, &service.listen)).collect()
 }
 
 #[cfg(test)]

@@ -187,6 +187,13 @@ impl Services {
     }
 }
 
+/// The ports at which `listeners` accept clients of `ip`.
+fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
+    let has_ip =
+        move |at: &&SocketAddr| at.ip() == ip || at.ip().is_unspecified() && at.is_ipv4() == ip.is_ipv4();
+    listeners.iter().filter(has_ip).map(move |at| SocketAddr::new(ip, at.port()))
+}
+
 fn has_agent(node: &Node, id: BackendId) -> bool {
     let mut backends = node.config.services.iter().flat_map(|service| &service.backends);
     backends.any(|backend| backend.id == id && backend.check.agent.is_some())

@@ -423,7 +423,7 @@ fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
 fn to_next_node(core: &Core, config: &Config, round: u64, now: Time) -> Vec<(Path, PathCheck)> {
     let Some((member, ip)) = core.ports_to_check(now) else { return Vec::new() };
     let checks = checked_services(config).flat_map(|service| {
-        addresses_at(ip, service.listeners()).into_iter().map(move |address| {
+        checked_addresses(ip, service.listeners()).into_iter().map(move |address| {
             (Path { way: Way::Node { member, round }, service: service.id, address }, check(service, address))
         })
     });
@@ -468,14 +468,15 @@ fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<Socke
 fn frontends(service: &config::Service, vip: &config::Vip) -> impl Iterator<Item = SocketAddr> {
     [true, false].into_iter().flat_map(move |is_ipv4| {
         let ips = vip.addresses.iter().map(|address| address.ip).filter(|ip| ip.is_ipv4() == is_ipv4);
-        ips.map(|ip| addresses_at(ip, &service.listen)).find(|found| !found.is_empty()).unwrap_or_default()
+        ips.map(|ip| checked_addresses(ip, &service.listen))
+            .find(|found| !found.is_empty())
+            .unwrap_or_default()
     })
 }
 
-/// The ports at which `listeners` accept clients of `ip`.
-fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> Vec<SocketAddr> {
-    let has_ip = |at: &&SocketAddr| at.ip() == ip || at.ip().is_unspecified() && at.is_ipv4() == ip.is_ipv4();
-    listeners.iter().filter(has_ip).take(PORTS_PER_SERVICE).map(|at| SocketAddr::new(ip, at.port())).collect()
+/// The checked ones of the ports at which `listeners` accept clients of `ip`.
+fn checked_addresses(ip: IpAddr, listeners: &[SocketAddr]) -> Vec<SocketAddr> {
+    super::addresses_at(ip, listeners).take(PORTS_PER_SERVICE).collect()
 }
 
 fn check(service: &config::Service, address: SocketAddr) -> PathCheck {
