@@ -49,23 +49,12 @@ pub(crate) struct ForecastInput {
 /// One assumed change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Change {
-    Node {
-        name: String,
-        to: NodeChange,
-    },
+    /// A node starts or fails.
+    Node { name: String, runs: bool },
+    /// An operator drains this node.
+    Drained(String),
     /// On one node, or on all.
-    Tracked {
-        what: Tracked,
-        works: bool,
-        node: Option<String>,
-    },
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NodeChange {
-    Down,
-    Up,
-    Drained,
+    Tracked { what: Tracked, works: bool, node: Option<String> },
 }
 
 /// The assumed state of one node.
@@ -223,14 +212,17 @@ impl ForecastInput {
     ) -> Result<Change, String> {
         let list = |names: Vec<&str>| format!("`{}`", names.join("`, `"));
         let all_nodes = || list(nodes.keys().map(String::as_str).collect());
+        let works = match state {
+            "down" | "fails" => Some(false),
+            "up" | "works" => Some(true),
+            _ => None,
+        };
         if node.is_none() && nodes.contains_key(name) {
-            let to = match state {
-                "down" | "fails" => NodeChange::Down,
-                "up" | "works" => NodeChange::Up,
-                "drained" => NodeChange::Drained,
-                _ => return Err(format!("a node is `down`, `up` or `drained`, not `{state}`")),
+            return match works {
+                Some(runs) => Ok(Change::Node { name: name.to_owned(), runs }),
+                None if state == "drained" => Ok(Change::Drained(name.to_owned())),
+                None => Err(format!("a node is `down`, `up` or `drained`, not `{state}`")),
             };
-            return Ok(Change::Node { name: name.to_owned(), to });
         }
         let Config { services, checks, .. } = &self.config;
         let service =
@@ -243,11 +235,7 @@ impl ForecastInput {
             let known = list(known.into_iter().collect());
             return Err(format!("there is no node, service or check `{name}`; known are {known}"));
         };
-        let works = match state {
-            "down" | "fails" => false,
-            "up" | "works" => true,
-            _ => return Err(format!("a service or check `fails` or `works`, not `{state}`")),
-        };
+        let works = works.ok_or_else(|| format!("a service or check `fails` or `works`, not `{state}`"))?;
         match node.filter(|node| !nodes.contains_key(*node)) {
             Some(unknown) => Err(format!("there is no node `{unknown}`; known are {}", all_nodes())),
             None => Ok(Change::Tracked { what, works, node: node.map(str::to_owned) }),
@@ -256,13 +244,13 @@ impl ForecastInput {
 
     fn change(&self, rehearsal: &mut Rehearsal, nodes: &mut Nodes, change: &Change) {
         match change {
-            Change::Node { name, to: NodeChange::Drained } => {
+            Change::Drained(name) => {
                 let target = OverrideTarget::Node { node: name.clone() };
                 self.set(rehearsal, &target, OverrideValue::State(AdminState::Drain), 2);
             }
-            Change::Node { name, to } => {
+            Change::Node { name, runs } => {
                 let Some(node) = nodes.get_mut(name) else { return };
-                let was_running = std::mem::replace(&mut node.is_running, *to == NodeChange::Up);
+                let was_running = std::mem::replace(&mut node.is_running, *runs);
                 node.obstacles.clear();
                 match (was_running, node.is_running) {
                     (true, false) => rehearsal.kill(member_id(name)),
