@@ -54,8 +54,8 @@ struct Timeline {
     acquired: Option<Acquired>,
     /// When the guard got the order to remove the address.
     release_ordered_at: Option<Time>,
-    /// The term of this node's latest complete takeover.
-    completed_term: Option<u32>,
+    /// This node's latest complete takeover.
+    completed: Option<Failover>,
     /// This node has taken over, and no client has connected yet.
     awaited_client: Option<AwaitedClient>,
 }
@@ -177,7 +177,7 @@ impl FailoverReport {
         metrics.failover_phase(&timeline.name, "total", total, trace);
         let watch = ConnectWatch::new(proxy);
         self.connects = Some(ConnectsAfterTakeover { trace, until: now + AFTER_TAKEOVER, watch });
-        timeline.completed_term = Some(term);
+        timeline.completed = Some(Failover { term, trace });
         let trace_id = &trace.trace.to_string();
         Event::of_takeover(&timeline.name, &transition, phases, announce, trace_id).emit();
         if let Some(tracing) = &self.tracing {
@@ -256,7 +256,7 @@ impl FailoverReport {
 
     /// This node's latest complete takeovers, by the VIP's name.
     pub(crate) fn own_takeovers(&self) -> impl Iterator<Item = (&str, Failover)> {
-        self.vips.values().filter_map(|vip| Some((vip.name.as_str(), self.own_takeover(vip)?)))
+        self.vips.values().filter_map(|vip| Some((vip.name.as_str(), vip.completed?)))
     }
 
     /// The trace of a VIP's latest takeover. `None` until the holder has published it.
@@ -269,16 +269,11 @@ impl FailoverReport {
     ) -> Option<FailoverTrace> {
         let holder = core.holder(vip.id(), now)?;
         let failover = if holder == member_id(&self.node.name) {
-            self.own_takeover(&self.vips[&vip.id()])?
+            self.vips[&vip.id()].completed?
         } else {
             *cluster.others.failovers.get(&(holder, vip.id()))?
         };
         (failover.term == vip.term()).then_some(failover.trace)
-    }
-
-    fn own_takeover(&self, vip: &Timeline) -> Option<Failover> {
-        let term = vip.completed_term?;
-        Some(Failover { term, trace: FailoverTrace::of(&self.cluster, &vip.name, term) })
     }
 }
 
