@@ -41,15 +41,7 @@ pub fn main() -> ExitCode {
     let _ = rustix::thread::set_name(PROCESS_NAME);
     #[cfg(target_env = "gnu")]
     use_built_in_lookups_if_static();
-    let arguments = match Arguments::try_parse() {
-        Ok(arguments) => arguments,
-        Err(message) => {
-            // Also for `--help` and `--version`. The reader of a pipe may have closed it.
-            let _ = message.print();
-            return ExitCode::from(u8::try_from(message.exit_code()).unwrap_or(2));
-        }
-    };
-    run(arguments.command).unwrap_or_else(|report| fail(FAILED, report))
+    run(Arguments::parse().command).unwrap_or_else(|report| fail(FAILED, report))
 }
 
 /// The commands with their options and help texts. The tests compare the documentation with them.
