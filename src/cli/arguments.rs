@@ -41,7 +41,11 @@ Exit status: 0 valid, 1 there are mistakes.
 
 Examples:
   chinthe check /etc/chinthe/chinthe.toml")]
-    Check(CheckArguments),
+    Check {
+        /// Configuration file
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
     /// Compare this host and the cluster with the configuration, before the first start or later
     #[command(after_help = "\
 It changes nothing. As root it can check more.
@@ -50,7 +54,7 @@ Exit status: 0 no errors, 1 there are errors.
 Examples:
   sudo chinthe doctor
   sudo chinthe doctor --config ./chinthe.toml --node ha2")]
-    Doctor(DoctorArguments),
+    Doctor(HostArguments),
     /// Convert configuration files of keepalived and haproxy
     #[command(after_help = "\
 A report on standard error lists all lines that were repaired or left out.
@@ -158,14 +162,26 @@ It copies no file: each node reads its own. If a file has mistakes, nothing chan
 Examples:
   chinthe reload                # this node
   chinthe reload --cluster      # all nodes, or none")]
-    Reload(ReloadArguments),
+    Reload {
+        /// Check the file on every node, then reload all nodes or none
+        #[arg(long)]
+        cluster: bool,
+        #[command(flatten)]
+        node: ChangeArguments,
+    },
     /// Switch to the installed program, without closing connections or moving VIPs
     #[command(after_help = "\
 Install the new program in the place of the old one first. Upgrade one node after the other.
 
 Examples:
   sudo install -m 755 chinthe /usr/local/bin/ && sudo chinthe upgrade")]
-    Upgrade(UpgradeArguments),
+    Upgrade {
+        /// Only reload if the installed program is the running one
+        #[arg(long)]
+        if_new: bool,
+        #[command(flatten)]
+        node: ChangeArguments,
+    },
     /// Print a new secret for the nodes of a cluster, or change to it
     #[command(after_help = "\
 Examples:
@@ -181,7 +197,11 @@ The nodes need `admin.node_port` in their configuration. Add the output to the c
 
 Examples:
   chinthe prometheus-config >> prometheus.yml")]
-    PrometheusConfig(PrometheusArguments),
+    PrometheusConfig {
+        /// Configuration file
+        #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
+        config: PathBuf,
+    },
     /// Print the completions for a shell
     #[command(after_help = "\
 Examples:
@@ -220,26 +240,15 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(super) struct RunArguments {
-    /// Configuration file
-    #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
-    pub(super) config: PathBuf,
-    /// Name of this node; by default from `[cluster.nodes]`, or else the hostname
-    #[arg(long, value_name = "NAME")]
-    pub(super) node: Option<String>,
+    #[command(flatten)]
+    pub(super) host: HostArguments,
     /// Format of the log; `auto` uses the variable `CHINTHE_LOG_FORMAT`, or else text
     #[arg(long, value_name = "FORMAT", default_value = "auto", value_parser = log_format())]
     pub(super) log: Format,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct CheckArguments {
-    /// Configuration file
-    #[arg(value_name = "FILE")]
-    pub(super) file: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct DoctorArguments {
+pub(super) struct HostArguments {
     /// Configuration file
     #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
     pub(super) config: PathBuf,
@@ -320,13 +329,6 @@ pub(super) struct EventsArguments {
     pub(super) target: TargetArguments,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct PrometheusArguments {
-    /// Configuration file
-    #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
-    pub(super) config: PathBuf,
-}
-
 /// The node that a client command asks.
 #[derive(Debug, Args)]
 pub(super) struct TargetArguments {
@@ -395,15 +397,6 @@ pub(super) struct MoveArguments {
     pub(super) common: OverrideArguments,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct ReloadArguments {
-    /// Check the file on every node, then reload all nodes or none
-    #[arg(long)]
-    pub(super) cluster: bool,
-    #[command(flatten)]
-    pub(super) node: ChangeArguments,
-}
-
 #[derive(Debug, Subcommand)]
 pub(super) enum SecretCommand {
     /// Change the cluster's secret without an interruption
@@ -424,15 +417,6 @@ pub(super) struct RotateArguments {
     /// Configuration file
     #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
     pub(super) config: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct UpgradeArguments {
-    /// Only reload if the installed program is the running one
-    #[arg(long)]
-    pub(super) if_new: bool,
-    #[command(flatten)]
-    pub(super) node: ChangeArguments,
 }
 
 /// A weight; `None` is the one in the configuration.
@@ -482,8 +466,8 @@ mod tests {
     #[test]
     fn run_has_defaults() {
         let Ok(Command::Run(run)) = parse("chinthe run") else { panic!("a valid command") };
-        assert_eq!(run.config, PathBuf::from("/etc/chinthe/chinthe.toml"));
-        assert_eq!((run.node, run.log), (None, Format::Auto));
+        assert_eq!(run.host.config, PathBuf::from("/etc/chinthe/chinthe.toml"));
+        assert_eq!((run.host.node, run.log), (None, Format::Auto));
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! `chinthe check FILE`: reports all errors of a configuration file.
 
-use super::arguments::CheckArguments;
+use std::path::Path;
+
 use super::output::{print, print_error};
 use chinthe_config::{self as config, ErrorReport};
 
-pub(super) fn run(arguments: &CheckArguments) -> Result<(), ErrorReport> {
-    let name = arguments.file.display().to_string();
-    let (_, lints) = config::load(&arguments.file)?;
+pub(super) fn run(file: &Path) -> Result<(), ErrorReport> {
+    let name = file.display().to_string();
+    let (_, lints) = config::load(file)?;
     print_error(&config::warnings(&name, &lints));
     print(&format!("ok: `{name}` is valid\n"))
 }

@@ -2,12 +2,12 @@
 
 use std::process::ExitCode;
 
-use super::arguments::DoctorArguments;
+use super::arguments::HostArguments;
 use super::output::{FAILED, print_error, print_report};
 use crate::doctor::{self, Finding, Level};
 use chinthe_config::{self as config, ErrorReport};
 
-pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, ErrorReport> {
+pub(super) fn run(arguments: &HostArguments) -> Result<ExitCode, ErrorReport> {
     let (config, lints) = config::load(&arguments.config)?;
     print_error(&config::warnings(&arguments.config.display().to_string(), &lints));
     let findings = doctor::examine(&arguments.config, config, arguments.node.as_deref())?;

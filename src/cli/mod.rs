@@ -22,7 +22,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 
-use self::arguments::{Arguments, Command, LabArguments, RunArguments, SecretCommand};
+use self::arguments::{Arguments, Command, HostArguments, LabArguments, RunArguments, SecretCommand};
 use self::output::{FAILED, fail};
 use chinthe_config::ErrorReport;
 use chinthe_core::AdminState;
@@ -75,9 +75,9 @@ fn use_built_in_lookups_if_static() {
 
 fn run(command: Command) -> Result<ExitCode, ErrorReport> {
     match command {
-        Command::Run(arguments) => return Ok(launcher::main(arguments.config)),
+        Command::Run(arguments) => return Ok(launcher::main(arguments.host.config)),
         Command::Daemon(arguments) => return Ok(run_daemon(arguments)),
-        Command::Check(arguments) => check::run(&arguments)?,
+        Command::Check { file } => check::run(&file)?,
         Command::Doctor(arguments) => return doctor::run(&arguments),
         Command::Import(arguments) => return Ok(import::run(&arguments)),
         Command::Adopt(arguments) => adopt::run(arguments)?,
@@ -90,11 +90,11 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Ready(arguments) => overrides::set_state(AdminState::Ready, &arguments)?,
         Command::Weight(arguments) => overrides::set_weight(&arguments)?,
         Command::Move(arguments) => overrides::move_vip(&arguments)?,
-        Command::Upgrade(arguments) => reload::upgrade(&arguments)?,
-        Command::Reload(arguments) => reload::run(&arguments)?,
+        Command::Upgrade { if_new, node } => reload::upgrade(&node, if_new)?,
+        Command::Reload { cluster, node } => reload::run(&node, cluster)?,
         Command::Secret { command: None } => secret::print_new()?,
         Command::Secret { command: Some(SecretCommand::Rotate(arguments)) } => secret::rotate(&arguments)?,
-        Command::PrometheusConfig(arguments) => prometheus_config::run(&arguments)?,
+        Command::PrometheusConfig { config } => prometheus_config::run(&config)?,
         Command::Completions { shell } => reference::print_completions(shell)?,
         Command::Man { folder } => reference::write_manual(&folder)?,
         Command::Schema => reference::print_schema()?,
@@ -105,7 +105,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
 }
 
 fn run_daemon(arguments: RunArguments) -> ExitCode {
-    let RunArguments { config, node, log } = arguments;
+    let RunArguments { host: HostArguments { config, node }, log } = arguments;
     match node::run(&RunOptions { config, node, log }) {
         Ok(()) => ExitCode::SUCCESS,
         Err(RunError::Config(report)) => fail(FAILED, report),

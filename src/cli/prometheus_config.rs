@@ -7,16 +7,16 @@ use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::net::IpAddr;
+use std::path::Path;
 
-use super::arguments::PrometheusArguments;
 use super::output::print;
 use chinthe_config::{self as config, Config, Endpoint, ErrorReport, Failure};
 
 /// Each node lists all others, so Prometheus needs only one that answers.
 const MAX_URLS: usize = 5;
 
-pub(super) fn run(arguments: &PrometheusArguments) -> Result<(), ErrorReport> {
-    let (config, _) = config::load(&arguments.config)?;
+pub(super) fn run(file: &Path) -> Result<(), ErrorReport> {
+    let (config, _) = config::load(file)?;
     let before = text_before().map_err(|error| {
         Failure::new(
             format!("cannot read the file that is standard output: {error}"),

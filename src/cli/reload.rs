@@ -1,19 +1,19 @@
 //! `chinthe reload`: a node reads its configuration file again. `chinthe upgrade`: a new daemon does.
 
 use super::admin_target;
-use super::arguments::{ReloadArguments, UpgradeArguments};
+use super::arguments::ChangeArguments;
 use super::output::print;
 use chinthe_config::ErrorReport;
 use chinthe_report::admin::{self, Reloaded};
 
-pub(super) fn run(arguments: &ReloadArguments) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(&arguments.node)?;
-    print(&summary(&admin::reload(&target, token.as_deref(), arguments.cluster)?))
+pub(super) fn run(node: &ChangeArguments, cluster: bool) -> Result<(), ErrorReport> {
+    let (target, token) = admin_target::target_with_token(node)?;
+    print(&summary(&admin::reload(&target, token.as_deref(), cluster)?))
 }
 
-pub(super) fn upgrade(arguments: &UpgradeArguments) -> Result<(), ErrorReport> {
-    let (target, token) = admin_target::target_with_token(&arguments.node)?;
-    print(&summary(&admin::upgrade(&target, token.as_deref(), arguments.if_new)?))
+pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorReport> {
+    let (target, token) = admin_target::target_with_token(node)?;
+    print(&summary(&admin::upgrade(&target, token.as_deref(), if_new)?))
 }
 
 fn summary(Reloaded { config, changed, others, other_admin_listeners }: &Reloaded) -> String {
