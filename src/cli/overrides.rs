@@ -25,7 +25,9 @@ pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result
         }
         (backend, None) => parse_backend(backend.as_deref().unwrap_or_default()),
     };
-    set(target, OverrideSetting::State(state), None, &arguments.common)
+    let goal =
+        arguments.node.clone().map(if state == AdminState::Ready { Goal::Ready } else { Goal::Drained });
+    set(target, OverrideSetting::State(state), goal, &arguments.common)
 }
 
 pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport> {
@@ -34,25 +36,29 @@ pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport>
 }
 
 pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
-    let default_duration = arguments.node.is_some().then_some(MOVE_DURATION);
+    let goal = match arguments.node.clone() {
+        Some(node) => Goal::Moved { vip: arguments.vip.clone(), node },
+        None => Goal::Home(arguments.vip.clone()),
+    };
     let setting = OverrideSetting::Holder(arguments.node.clone());
-    set(parse_vip(&arguments.vip), setting, default_duration, &arguments.common)
+    set(parse_vip(&arguments.vip), setting, Some(goal), &arguments.common)
 }
 
+/// Sets an override, and waits for its `goal` if it moves VIPs.
 fn set(
     target: Result<OverrideTarget, String>,
     setting: OverrideSetting,
-    default_duration: Option<&str>,
+    goal: Option<Goal>,
     arguments: &OverrideArguments,
 ) -> Result<(), ErrorReport> {
     let target = target
         .map_err(|error| Failure::new(error, "`chinthe status` lists services, backends, nodes and VIPs"))?;
+    let default_duration = matches!(goal, Some(Goal::Moved { .. })).then_some(MOVE_DURATION);
     let duration = arguments.duration.as_deref().or(default_duration);
     let duration = duration
         .map(parse_override_duration)
         .transpose()
         .map_err(|error| Failure::new(format!("`--for`: {error}"), "use a duration such as `30m` or `2h`"))?;
-    let goal = Goal::of(&target, &setting);
     let request = OverrideRequest { target, settings: vec![setting], duration };
 
     let (node, token) = admin_target::target_with_token(&arguments.node)?;

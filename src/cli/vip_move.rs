@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::output::{print, print_report};
 use chinthe_config::{ErrorReport, Failure};
-use chinthe_core::{AdminState, OverrideTarget};
-use chinthe_report::admin::{self, OverrideSetting, Target};
+use chinthe_report::admin::{self, Target};
 use chinthe_report::status::{Candidate, Status, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest interval is 40 s.
@@ -42,21 +41,6 @@ struct Delay {
 }
 
 impl Goal {
-    /// `None` for an override that moves no VIP.
-    pub(super) fn of(target: &OverrideTarget, setting: &OverrideSetting) -> Option<Self> {
-        match (target.clone(), setting.clone()) {
-            (OverrideTarget::Node { node }, OverrideSetting::State(AdminState::Ready)) => {
-                Some(Self::Ready(node))
-            }
-            (OverrideTarget::Node { node }, _) => Some(Self::Drained(node)),
-            (OverrideTarget::Vip { vip }, OverrideSetting::Holder(Some(node))) => {
-                Some(Self::Moved { vip, node })
-            }
-            (OverrideTarget::Vip { vip }, _) => Some(Self::Home(vip)),
-            (OverrideTarget::Backend { .. } | OverrideTarget::Everywhere { .. }, _) => None,
-        }
-    }
-
     /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is from before the override.
     pub(super) fn wait(&self, target: &Target, before: &Status) -> Result<(), ErrorReport> {
         let began = Instant::now();
