@@ -78,67 +78,52 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// Why a client may not change anything.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum AccessDenied {
-    #[error("web pages of other origins cannot change anything here")]
-    ForeignPage,
-    #[error(
-        "changes over TCP are disabled: set `admin.token_file` on this node and restart it, or use the Unix socket \
-         on the node itself"
-    )]
-    TcpDisabled,
-    #[error("a token is required: send `Authorization: Bearer TOKEN`")]
-    NoToken,
-    #[error("the token is wrong")]
-    WrongToken,
-}
-
-impl AccessDenied {
-    pub(super) fn reply(self) -> Reply {
-        match self {
-            Self::ForeignPage | Self::TcpDisabled => problem(StatusCode::FORBIDDEN, &self.to_string()),
-            Self::NoToken | Self::WrongToken => {
-                let mut reply = problem(StatusCode::UNAUTHORIZED, &self.to_string());
-                reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-                reply
-            }
-        }
-    }
-}
-
-/// Checks whether the client may change something. Returns the operator, as the log names it.
+/// Checks whether the client may change something. Returns the operator, as the log names it, or the refusal.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
-) -> Result<String, AccessDenied> {
+) -> Result<String, Box<Reply>> {
+    let forbidden = |detail| Box::new(problem(StatusCode::FORBIDDEN, detail));
     // Browsers send the origin of the page that makes the request. Other programs do not.
     let page = request.headers().get(header::ORIGIN);
     if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
-        return Err(AccessDenied::ForeignPage);
+        return Err(forbidden("web pages of other origins cannot change anything here"));
     }
     let from = match transport {
-        // A browser behind a proxy to the socket could send a request of any page with its user's rights.
-        Transport::Socket(_) if page.is_some() => return Err(AccessDenied::ForeignPage),
         Transport::Socket(Some(uid)) => return Ok(format!("user {uid} over the socket")),
         Transport::Socket(None) => return Ok("unknown user over the socket".to_owned()),
         Transport::Tcp(from) | Transport::Tls(from) => from,
     };
-    let token = token.ok_or(AccessDenied::TcpDisabled)?;
-    let presented = request.headers().get(header::AUTHORIZATION).ok_or(AccessDenied::NoToken)?;
+    let disabled = "changes over TCP are disabled: set `admin.token_file` on this node and restart it, or use the Unix socket \
+                    on the node itself";
+    let token = token.ok_or_else(|| forbidden(disabled))?;
+    let Some(presented) = request.headers().get(header::AUTHORIZATION) else {
+        return Err(Box::new(unauthorized("a token is required: send `Authorization: Bearer TOKEN`")));
+    };
     if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
         Ok(format!("token from {}", from.ip()))
     } else {
         tracing::debug!(%from, "a request for a change had a wrong token");
-        Err(AccessDenied::WrongToken)
+        Err(Box::new(unauthorized("the token is wrong")))
     }
+}
+
+fn unauthorized(detail: &str) -> Reply {
+    let mut reply = problem(StatusCode::UNAUTHORIZED, detail);
+    reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    reply
 }
 
 /// Whether the page came from this server. This is no proof, because a foreign name can resolve to this address. The
 /// token is the proof.
 fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
-    let scheme = if matches!(transport, Transport::Tls(_)) { "https://" } else { "http://" };
+    let scheme = match transport {
+        Transport::Tcp(_) => "http://",
+        Transport::Tls(_) => "https://",
+        // A browser behind a proxy to the socket could send a request of any page with its user's rights.
+        Transport::Socket(_) => return false,
+    };
     let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());
     origin.is_some() && origin == host.map(HeaderValue::as_bytes)
 }

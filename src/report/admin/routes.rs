@@ -107,7 +107,7 @@ async fn answer_path(
 async fn change(path: &str, request: Request<Incoming>, client: &Client, context: &Context) -> Reply {
     let operator = match authorize(&request, client.transport, context.token.as_ref()) {
         Ok(operator) => operator,
-        Err(denied) => return closing(denied.reply()),
+        Err(denied) => return closing(*denied),
     };
     let daemon = &*context.daemon;
     let has = |name| parameter(request.uri().query().unwrap_or_default(), name).is_some();
