@@ -3,7 +3,7 @@
 //! A service is both a frontend and a backend there; one of its backends is a server. Metrics without a true value here
 //! are left out: highest rates, queue times, anything of HTTP or TLS.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use jiff::Timestamp;
 
 use super::families::Families;
 use crate::status::{Backend, Service, Status};
@@ -31,7 +31,7 @@ fn add_process(families: &mut Families, status: &Status) {
     families.add("haproxy_process_nbproc", &[], 1, "Number of processes; always 1.");
     families.add("haproxy_process_nbthread", &[], status.proxy.workers, "Threads that relay connections.");
     families.add("haproxy_process_start_time_seconds", &[], started, "Start time since the epoch.");
-    families.add("haproxy_process_uptime_seconds", &[], (now().as_secs_f64() - started).max(0.0), "Time since the start.");
+    families.add("haproxy_process_uptime_seconds", &[], (Timestamp::now().as_duration().as_secs_f64() - started).max(0.0), "Time since the start.");
     families.add("haproxy_process_max_fds", &[], max_fds, "Descriptors that may be open.");
     families.add("haproxy_process_max_connections", &[], limit, "Connections that may be open.");
     families.add("haproxy_process_hard_max_connections", &[], limit, "Connections that may be open, as at the start.");
@@ -119,7 +119,7 @@ fn add_server(families: &mut Families, service: &str, server: &Backend) {
     let failed_checks = families.sum("chinthe_backend_checks_total", &names) - successful_checks;
     let check_duration = families.sum("chinthe_backend_check_duration_seconds", &names);
     let downs = families.sum("chinthe_backend_transitions_total", &[names[0], names[1], ("to", "down")]);
-    let last_change = now().as_secs_f64() - families.sum("chinthe_backend_last_transition_timestamp_seconds", &names);
+    let last_change = Timestamp::now().as_duration().as_secs_f64() - families.sum("chinthe_backend_last_transition_timestamp_seconds", &names);
     let traffic = &server.traffic;
     let connected = server.connections_total.unwrap_or(0);
 
@@ -143,10 +143,6 @@ fn add_server(families: &mut Families, service: &str, server: &Backend) {
     families.add("haproxy_server_check_up_down_total", &labels, downs, "Times that the server went down.");
     families.add("haproxy_server_bytes_in_total", &labels, traffic.bytes_in, "Bytes to the server.");
     families.add("haproxy_server_bytes_out_total", &labels, traffic.bytes_out, "Bytes from the server.");
-}
-
-fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 fn failures(server: &Backend) -> u64 {
