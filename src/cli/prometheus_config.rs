@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use super::output::print;
@@ -85,7 +85,7 @@ fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
             "set `node_port = 7781` in `[admin]`: it serves only the metrics, and not on the VIPs",
         ));
     };
-    let hosts = hosts(config);
+    let hosts = hosts(config, port);
     if hosts.is_empty() {
         return Err(Failure::new(
             "neither `cluster.nodes` nor `cluster.seeds` names a node",
@@ -105,24 +105,21 @@ fn scrape_config(config: &Config, before: &str) -> Result<String, Failure> {
         config.cluster.name
     );
     for host in hosts.iter().take(MAX_URLS) {
-        write!(text, "{indent}    - url: {scheme}://{host}:{port}/api/v1/prometheus/targets\n{url_tls}")
+        write!(text, "{indent}    - url: {scheme}://{host}/api/v1/prometheus/targets\n{url_tls}")
             .expect("writing to a String cannot fail");
     }
     Ok(text)
 }
 
-/// The hosts of `cluster.nodes`, or of the seeds if no node is named.
-fn hosts(config: &Config) -> Vec<String> {
-    let url_host = |ip: IpAddr| match ip {
-        IpAddr::V4(ip) => ip.to_string(),
-        IpAddr::V6(ip) => format!("[{ip}]"),
-    };
+/// The hosts of `cluster.nodes`, or of the seeds if no node is named. Each is followed by `port`.
+fn hosts(config: &Config, port: u16) -> Vec<String> {
+    let url_host = |ip| SocketAddr::new(ip, port).to_string();
     if !config.cluster.nodes.is_empty() {
         return config.cluster.nodes.values().copied().map(url_host).collect();
     }
     let seed_host = |seed: &Endpoint| match seed {
         Endpoint::Address(address) => url_host(address.ip()),
-        Endpoint::Name(name, _) | Endpoint::Service(name) => name.clone(),
+        Endpoint::Name(name, _) | Endpoint::Service(name) => format!("{name}:{port}"),
     };
     config.cluster.seeds.iter().map(seed_host).collect()
 }
