@@ -8,13 +8,12 @@ use std::process::{Command, Output, Stdio};
 use std::thread;
 
 use chinthe_report::admin::{
-    Daemon, ForecastResult, HostNames, Listeners, Operator, OverrideEntry, OverrideList, OverrideRefused,
+    Daemon, EventLog, ForecastResult, HostNames, Listeners, OverrideEntry, OverrideList, OverrideRefused,
     OverrideRequest, OverrideResult, ReloadResult, Reloaded, RequestCounts, Sources, bind_socket,
     parse_backend, serve,
 };
 use chinthe_report::status::{Problem, Status};
 use chinthe_report::telemetry::MetricsFormat;
-use futures_util::stream;
 use serde_json::json;
 use tokio::sync::oneshot;
 
@@ -49,8 +48,7 @@ impl Node {
             node: None,
         };
         let names = HostNames::new(&[], "");
-        let sources =
-            Sources { daemon: Box::new(daemon), events: Box::pin(stream::pending()), token: None, names };
+        let sources = Sources { daemon: Box::new(daemon), events: EventLog::default(), token: None, names };
         let (stop, stopped) = oneshot::channel();
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -113,11 +111,7 @@ impl Daemon for TestDaemon {
         OverrideList::default()
     }
 
-    fn set_override(
-        &self,
-        request: OverrideRequest,
-        _operator: Operator,
-    ) -> oneshot::Receiver<OverrideResult> {
+    fn set_override(&self, request: OverrideRequest, _operator: String) -> oneshot::Receiver<OverrideResult> {
         let entry = |setting| OverrideEntry {
             target: request.target.clone(),
             setting,
@@ -132,11 +126,11 @@ impl Daemon for TestDaemon {
         })
     }
 
-    fn upgrade(&self, operator: Operator, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
+    fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
         self.reload(operator, false)
     }
 
-    fn reload(&self, _operator: Operator, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
+    fn reload(&self, _operator: String, _cluster: bool) -> oneshot::Receiver<ReloadResult> {
         answer(if self.ready {
             Ok(Reloaded { config: "5f2c00ab12345678".into(), ..Reloaded::default() })
         } else {
@@ -147,7 +141,7 @@ impl Daemon for TestDaemon {
     fn adopt(
         &self,
         _: chinthe_report::admin::AdoptRequest,
-        _: Operator,
+        _: String,
     ) -> oneshot::Receiver<chinthe_report::admin::AdoptResult> {
         oneshot::channel().1
     }

@@ -58,8 +58,7 @@ impl StatusSource<'_> {
     /// A snapshot without problems.
     pub(crate) fn snapshot(&self, metrics: &Arc<Metrics>) -> Snapshot {
         let overrides = overrides(self.core, &self.node.identity, self.now);
-        let edits = &self.cluster.expected_nodes.edits;
-        let targets = self.cluster.scrape_targets.addresses(|address| edits.is_removed(address));
+        let targets = self.cluster.scrape_targets(self.node);
         let mut status = self.status(&overrides);
         status.nodes_up = self.nodes_up(&status, targets.keys());
         Snapshot { status, overrides, targets, metrics: Arc::clone(metrics) }
@@ -330,6 +329,8 @@ impl StatusSource<'_> {
                 views: views.iter().map(|(id, verdict)| (self.member_name(id), verdict)).collect(),
                 weight: health.weight().unwrap_or(configured.weight),
                 usable: health.is_usable(),
+                has_failed_check: health.last_checks_failed(),
+                was_full: self.incidents.was_full(health.id()),
                 connections_elsewhere: elsewhere(configured.id.0).0,
                 ..status::Backend::default()
             }

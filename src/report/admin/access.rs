@@ -1,6 +1,5 @@
 //! The clients that may change something: every user of the Unix socket, and TCP clients with the token.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::SocketAddr;
@@ -25,28 +24,18 @@ const FORBIDDEN_MODE: u32 = 0o027;
 pub struct Token(blake3::Hash);
 
 impl Token {
+    /// The token for a server, from the text of [`read_token`].
+    pub fn new(text: &str) -> Self {
+        Self(blake3::hash(text.as_bytes()))
+    }
+
     fn matches(&self, presented: &[u8]) -> bool {
         blake3::hash(presented) == self.0
     }
 }
 
-/// Reads the token for a server.
-pub fn read_token(path: &Path) -> Result<Token, Failure> {
-    read_opened_token(path, chinthe_config::files::open(path))
-}
-
-/// Reads the token from `file`. Errors name `path`.
-pub fn read_opened_token(path: &Path, file: io::Result<File>) -> Result<Token, Failure> {
-    let text = read_opened_text(path, file)?;
-    Ok(Token(blake3::hash(text.as_bytes())))
-}
-
-/// Reads the token for a client, without the white space around it.
-pub fn read_token_text(path: &Path) -> Result<String, Failure> {
-    read_opened_text(path, chinthe_config::files::open(path))
-}
-
-fn read_opened_text(path: &Path, file: io::Result<File>) -> Result<String, Failure> {
+/// Reads a token from `file`, without the white space around it. Errors name `path`.
+pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure> {
     let path = path.display();
     let unreadable = |error| {
         let hint = "check the path and its permissions; without `admin.token_file`, changes are possible over the Unix socket only";
@@ -89,91 +78,52 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// The client that asks for a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operator {
-    /// A local user, over the Unix socket.
-    Socket {
-        /// The user id, if the kernel reports it.
-        uid: Option<u32>,
-    },
-    /// A TCP client with the token.
-    Token {
-        /// The client's address.
-        from: SocketAddr,
-    },
-}
-
-impl fmt::Display for Operator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Socket { uid: Some(uid) } => write!(f, "user {uid} over the socket"),
-            Self::Socket { uid: None } => f.write_str("unknown user over the socket"),
-            Self::Token { from } => write!(f, "token from {}", from.ip()),
-        }
-    }
-}
-
-/// Why a client may not change anything.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum AccessDenied {
-    #[error("web pages of other origins cannot change anything here")]
-    ForeignPage,
-    #[error(
-        "changes over TCP are disabled: set `admin.token_file` on this node and restart it, or use the Unix socket \
-         on the node itself"
-    )]
-    TcpDisabled,
-    #[error("a token is required: send `Authorization: Bearer TOKEN`")]
-    NoToken,
-    #[error("the token is wrong")]
-    WrongToken,
-}
-
-impl AccessDenied {
-    pub(super) fn reply(self) -> Reply {
-        match self {
-            Self::ForeignPage | Self::TcpDisabled => problem(StatusCode::FORBIDDEN, &self.to_string()),
-            Self::NoToken | Self::WrongToken => {
-                let mut reply = problem(StatusCode::UNAUTHORIZED, &self.to_string());
-                reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-                reply
-            }
-        }
-    }
-}
-
-/// Checks whether the client may change something.
+/// Checks whether the client may change something. Returns the operator, as the log names it, or the refusal.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
-) -> Result<Operator, AccessDenied> {
+) -> Result<String, Box<Reply>> {
+    let forbidden = |detail| Box::new(problem(StatusCode::FORBIDDEN, detail));
     // Browsers send the origin of the page that makes the request. Other programs do not.
     let page = request.headers().get(header::ORIGIN);
     if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
-        return Err(AccessDenied::ForeignPage);
+        return Err(forbidden("web pages of other origins cannot change anything here"));
     }
     let from = match transport {
-        // A browser behind a proxy to the socket could send a request of any page with its user's rights.
-        Transport::Socket(_) if page.is_some() => return Err(AccessDenied::ForeignPage),
-        Transport::Socket(uid) => return Ok(Operator::Socket { uid }),
+        Transport::Socket(Some(uid)) => return Ok(format!("user {uid} over the socket")),
+        Transport::Socket(None) => return Ok("unknown user over the socket".to_owned()),
         Transport::Tcp(from) | Transport::Tls(from) => from,
     };
-    let token = token.ok_or(AccessDenied::TcpDisabled)?;
-    let presented = request.headers().get(header::AUTHORIZATION).ok_or(AccessDenied::NoToken)?;
+    let disabled = "changes over TCP are disabled: set `admin.token_file` on this node and restart it, or use the Unix socket \
+                    on the node itself";
+    let token = token.ok_or_else(|| forbidden(disabled))?;
+    let Some(presented) = request.headers().get(header::AUTHORIZATION) else {
+        return Err(Box::new(unauthorized("a token is required: send `Authorization: Bearer TOKEN`")));
+    };
     if bearer(presented.as_bytes()).is_some_and(|presented| token.matches(presented)) {
-        Ok(Operator::Token { from })
+        Ok(format!("token from {}", from.ip()))
     } else {
         tracing::debug!(%from, "a request for a change had a wrong token");
-        Err(AccessDenied::WrongToken)
+        Err(Box::new(unauthorized("the token is wrong")))
     }
+}
+
+fn unauthorized(detail: &str) -> Reply {
+    let mut reply = problem(StatusCode::UNAUTHORIZED, detail);
+    reply.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    reply
 }
 
 /// Whether the page came from this server. This is no proof, because a foreign name can resolve to this address. The
 /// token is the proof.
 fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
-    let scheme = if matches!(transport, Transport::Tls(_)) { "https://" } else { "http://" };
+    let scheme = match transport {
+        Transport::Tcp(_) => "http://",
+        Transport::Tls(_) => "https://",
+        // A browser behind a proxy to the socket could send a request of any page with its user's rights.
+        Transport::Socket(_) => return false,
+    };
     let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());
     origin.is_some() && origin == host.map(HeaderValue::as_bytes)
 }
@@ -197,7 +147,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("chinthe-token-{name}-{}", std::process::id()));
         fs::write(&path, text).expect("a temporary file can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("the file is ours");
-        let token = read_token(&path);
+        let token = read_token(&path, chinthe_config::files::open(&path)).map(|text| Token::new(&text));
         fs::remove_file(&path).expect("the file exists");
         token
     }
@@ -232,7 +182,8 @@ mod tests {
             let error = read("unfit", text, 0o600).expect_err("the token is invalid");
             assert!(error.message.contains("must contain"), "{text:?}: {error}");
         }
-        let missing = read_token(Path::new("/nonexistent/token")).expect_err("there is no such file");
+        let path = Path::new("/nonexistent/token");
+        let missing = read_token(path, chinthe_config::files::open(path)).expect_err("there is no such file");
         assert!(missing.hint.as_ref().is_some_and(|hint| hint.contains("admin.token_file")), "{missing}");
     }
 

@@ -25,8 +25,7 @@ mod routes;
 mod server;
 mod tls;
 
-pub use access::read_opened_token;
-pub use access::{Operator, Token, read_token, read_token_text};
+pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     ClientError, Target, adopt, fetch_events, fetch_forecast, fetch_status, follow_events, reload,
@@ -36,11 +35,11 @@ pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, ForecastResult, OverrideRefused, OverrideResult, ReloadResult,
     Reloaded, RequestCounts, Sources,
 };
-pub use events::{Event, EventList, MAX_EVENTS, NewEvent};
+pub use events::{Event, EventList, EventLog};
 pub use host_names::HostNames;
 pub use overrides::{
-    InvalidOverride, OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend,
-    parse_node, parse_override_duration, parse_vip, target_text,
+    OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend, parse_node,
+    parse_override_duration, parse_vip, target_text,
 };
 pub use server::{Listeners, NodeListener, serve};
 pub use tls::Certificate;
