@@ -30,9 +30,14 @@ pub(super) struct Cluster {
     pub(super) services: Vec<Service>,
 }
 
-/// The first files in `report` are those of `nodes`, in the same order.
-pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, host: Host<'_>, report: &mut Report) -> Cluster {
-    let sources = report.files.iter().map(|file| file_name(file).to_owned()).collect();
+/// The first `reports` are those of `nodes`, in the same order.
+pub(super) fn combine(
+    nodes: &[Node],
+    proxies: Vec<Proxies>,
+    host: Host<'_>,
+    reports: &mut [Report],
+) -> Cluster {
+    let sources = reports.iter().map(|report| file_name(&report.path).to_owned()).collect();
     let mut services: Vec<Service> = nodes.iter().flat_map(|node| node.services.clone()).collect();
     let mut globals = Options::default();
     for proxies in proxies {
@@ -41,9 +46,9 @@ pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, host: Host<'_>, rep
         let first = std::mem::replace(&mut globals, proxies.options);
         globals.extend(first);
     }
-    let services = merge_services(services, report);
+    let services = merge_services(services, reports);
     let addresses = node_addresses(nodes);
-    let names = node_names(nodes, &addresses, host.name, report);
+    let names = node_names(nodes, &addresses, host.name, reports);
     let mut seeds: Vec<IpAddr> = addresses.iter().flatten().copied().collect();
     for peer in peers(nodes) {
         if !seeds.contains(&peer) {
@@ -53,22 +58,22 @@ pub(super) fn combine(nodes: &[Node], proxies: Vec<Proxies>, host: Host<'_>, rep
     // The services that replace haproxy. Those that are not enabled yet count as soon as they are.
     let of_haproxy = services.iter().filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
-    let (vips, checks) = VipMerger::new(&names, of_haproxy, host, report).merge(nodes, &seeds);
+    let (vips, checks) = VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &seeds);
     let is_ipv4 =
         vips.first().and_then(|vip| vip.addresses.first()).is_some_and(|first| !first.contains(':'));
     if seeds.is_empty() && is_ipv4 {
         let text = "no node's address is known: nodes in the VIP's subnet find each other by multicast; add them to `seeds`, so that a missing one is reported";
-        report.for_file(0).note(0, text);
+        reports[0].note(0, text);
     } else if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
         let severity = if vips.is_empty() { Severity::Note } else { Severity::LeftOut };
-        report.for_file(0).add(0, severity, "no node's address is known: add the nodes to `seeds`");
+        reports[0].add(0, severity, "no node's address is known: add the nodes to `seeds`");
     }
     let mut members: Vec<(String, IpAddr)> = Vec::new();
     for (index, (name, address)) in names.into_iter().zip(addresses).enumerate() {
         let Some(address) = address else { continue };
         if let Some((other, _)) = members.iter().find(|(_, known)| *known == address) {
             let text = format!("node {name}: not in `cluster.nodes`, because node {other} has its address");
-            report.for_file(index).left_out(0, text);
+            reports[index].left_out(0, text);
         } else {
             members.push((name, address));
         }
@@ -94,11 +99,11 @@ fn node_names(
     nodes: &[Node],
     addresses: &[Option<IpAddr>],
     hostname: &str,
-    report: &mut Report,
+    reports: &mut [Report],
 ) -> Vec<String> {
-    let files = &report.files[..nodes.len()];
-    let by_file: Vec<String> = files.iter().map(|path| name_from_file(path)).collect();
-    let by_folder: Vec<String> = files.iter().filter_map(|path| name_from_folder(path)).collect();
+    let paths = || reports[..nodes.len()].iter().map(|report| report.path.as_str());
+    let by_file: Vec<String> = paths().map(name_from_file).collect();
+    let by_folder: Vec<String> = paths().filter_map(name_from_folder).collect();
     let by_number: Vec<String> = (1..=nodes.len()).map(|number| format!("node{number}")).collect();
     let mut wanted = by_file.clone();
     for (name, node) in wanted.iter_mut().zip(nodes) {
@@ -124,7 +129,7 @@ fn node_names(
                 "this node is called `{name}`, which must be its hostname; otherwise start chinthe with `--node {name}`, or rename it in the new file"
             ),
         };
-        report.for_file(index).note(line, text);
+        reports[index].note(line, text);
     }
     names
 }

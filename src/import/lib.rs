@@ -127,23 +127,25 @@ pub fn import<'n>(
     if let Some(error) = files().find_map(|(file, text)| find_placeholder(file, text)) {
         return Err(error);
     }
-    let mut report = Report::new(files().map(|(file, _)| file.clone()).collect());
-    let mut nodes = Vec::new();
-    for (index, (_, text)) in keepalived.iter().enumerate() {
-        nodes.push(keepalived::read(text, &mut report.for_file(index)));
+    let (mut reports, mut nodes, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
+    for (file, (path, text)) in files().enumerate() {
+        let mut report = Report { file, path: path.clone(), ..Report::default() };
+        if file < keepalived.len() {
+            nodes.push(keepalived::read(text, &mut report));
+        } else {
+            proxies.push(haproxy::read(text, host, &mut report));
+        }
+        reports.push(report);
     }
-    let mut proxies = Vec::new();
-    for (index, (_, text)) in haproxy.iter().enumerate() {
-        proxies.push(haproxy::read(text, host, &mut report.for_file(keepalived.len() + index)));
-    }
-    let cluster = cluster::combine(&nodes, proxies, host, &mut report);
+    let cluster = cluster::combine(&nodes, proxies, host, &mut reports);
+    let report = reports.into_iter().flat_map(|report| report.lines).collect();
     if cluster.vips.is_empty() && cluster.services.is_empty() {
-        return Err(ImportError::Nothing { report: report.into_lines() });
+        return Err(ImportError::Nothing { report });
     }
     let toml = toml_text::write(&cluster);
     match config::parse(&toml, "the result") {
-        Ok(_) => Ok(Imported { toml, report: report.into_lines() }),
-        Err(problems) => Err(ImportError::Refused { problems, report: report.into_lines() }),
+        Ok(_) => Ok(Imported { toml, report }),
+        Err(problems) => Err(ImportError::Refused { problems, report }),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 /// A remark on one line. It is displayed as `left out: FILE:LINE: text`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReportLine {
     /// Name of the file.
     pub file: String,
@@ -42,49 +42,21 @@ pub enum Severity {
     Decide,
 }
 
-/// Collects the remarks on all files.
-#[derive(Debug)]
+/// Collects the remarks on one file.
+#[derive(Debug, Default)]
 pub(super) struct Report {
-    pub(super) files: Vec<String>,
-    /// The index of the file, the line, and what happened to it. Several services can inherit a line.
-    remarks: BTreeSet<(usize, usize, Severity, String)>,
+    /// The position of the file among all imported ones.
+    pub(super) file: usize,
+    pub(super) path: String,
+    /// A set, because several services can inherit a line.
+    pub(super) lines: BTreeSet<ReportLine>,
 }
 
 impl Report {
-    pub(super) fn new(files: Vec<String>) -> Self {
-        Self { files, remarks: BTreeSet::new() }
-    }
-
-    pub(super) fn for_file(&mut self, file: usize) -> FileReport<'_> {
-        FileReport { report: self, file }
-    }
-
-    /// All remarks, ordered by file and line.
-    pub(super) fn into_lines(self) -> Vec<ReportLine> {
-        let Self { files, remarks } = self;
-        let line = |(file, line, severity, text): (usize, _, _, _)| ReportLine {
-            file: files[file].clone(),
-            line,
-            severity,
-            text,
-        };
-        remarks.into_iter().map(line).collect()
-    }
-}
-
-/// Collects the remarks on one file.
-#[derive(Debug)]
-pub(super) struct FileReport<'r> {
-    report: &'r mut Report,
-    /// Index of the file in [`Report::files`].
-    pub(super) file: usize,
-}
-
-impl FileReport<'_> {
     pub(super) fn add(&mut self, line: usize, severity: Severity, text: impl Into<String>) {
         // Control characters of an imported file must not reach the terminal.
         let text = text.into().replace(char::is_control, "\u{fffd}");
-        self.report.remarks.insert((self.file, line, severity, text));
+        self.lines.insert(ReportLine { file: self.path.clone(), line, severity, text });
     }
 
     pub(super) fn repaired(&mut self, line: usize, text: impl Into<String>) {

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::options::Options;
-use super::report::{FileReport, Report, Severity};
+use super::report::{Report, Severity};
 use chinthe_config::options::{self as key, NEVER};
 
 /// The default port of chinthe's admin server.
@@ -127,7 +127,7 @@ impl Service {
         severity: Severity,
         subject: &str,
         reason: &str,
-        report: &mut FileReport<'_>,
+        report: &mut Report,
     ) {
         report.add(line, severity, format!("{subject}: {reason}"));
         let decision = Decision { line, subject: subject.to_owned(), reason: reason.to_owned() };
@@ -138,7 +138,7 @@ impl Service {
 }
 
 /// Combines the services of all files.
-pub(super) fn merge_services(services: Vec<Service>, report: &mut Report) -> Vec<Service> {
+pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> Vec<Service> {
     let mut merged: Vec<Service> = Vec::new();
     for service in services {
         let Some(known) = merged.iter_mut().find(|known| known.name == service.name) else {
@@ -150,7 +150,7 @@ pub(super) fn merge_services(services: Vec<Service>, report: &mut Report) -> Vec
         if (Service { file, line, listen, ..service.clone() }) != *known {
             let text =
                 format!("{}: the first file has other settings for it, which are used", service.origin);
-            report.for_file(service.file).left_out(service.line, text);
+            reports[service.file].left_out(service.line, text);
         }
         for listener in service.listen {
             if !known.listen.iter().any(|other| other.address == listener.address) {
@@ -166,7 +166,7 @@ pub(super) fn merge_services(services: Vec<Service>, report: &mut Report) -> Vec
         .collect();
     let mut taken = HashSet::new();
     for service in merged.iter_mut().filter(|service| service.is_enabled()) {
-        remove_taken_addresses(service, &explicit, &mut taken, &mut report.for_file(service.file));
+        remove_taken_addresses(service, &explicit, &mut taken, &mut reports[service.file]);
     }
     merged
 }
@@ -176,7 +176,7 @@ fn remove_taken_addresses(
     service: &mut Service,
     explicit: &HashSet<SocketAddr>,
     taken: &mut HashSet<(bool, SocketAddr)>,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) {
     let all = std::mem::take(&mut service.listen);
     for listener in &all {

@@ -55,7 +55,7 @@ pub(super) struct VipMerger<'a> {
     /// Scripts that become checks, by name.
     checks: BTreeMap<String, Script>,
     host: Host<'a>,
-    report: &'a mut Report,
+    reports: &'a mut [Report],
 }
 
 impl<'a> VipMerger<'a> {
@@ -63,9 +63,9 @@ impl<'a> VipMerger<'a> {
         names: &'a [String],
         services: Vec<String>,
         host: Host<'a>,
-        report: &'a mut Report,
+        reports: &'a mut [Report],
     ) -> Self {
-        Self { names, services, checks: BTreeMap::new(), host, report }
+        Self { names, services, checks: BTreeMap::new(), host, reports }
     }
 
     /// Returns the VIPs and the checks that they track.
@@ -81,7 +81,7 @@ impl<'a> VipMerger<'a> {
                 for (keyword, command) in &instance.notify {
                     let Some(reason) = obstacle(command, self.host) else { continue };
                     let text = format!("`{keyword}` of instance {}: {reason}", instance.name);
-                    self.report.for_file(index).left_out(instance.line, text);
+                    self.reports[index].left_out(instance.line, text);
                 }
                 let is_same = |vip: &&mut Vip| {
                     vip.first().name == instance.name
@@ -108,7 +108,7 @@ impl<'a> VipMerger<'a> {
         vips: &[Vip],
         seeds: &[IpAddr],
     ) -> Option<Vip> {
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let used: HashSet<&str> =
             vips.iter().flat_map(|vip| &vip.addresses).map(|address| without_prefix(address)).collect();
         let mut addresses = instance.addresses.clone();
@@ -132,7 +132,7 @@ impl<'a> VipMerger<'a> {
     /// Adds a node to the VIP of another node.
     fn add_node(&mut self, index: usize, instance: &Instance, track: &[Track], vip: &mut Vip) {
         let node = self.names[index].clone();
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let (line, name) = (instance.line, &instance.name);
         if vip.instances.iter().any(|(known, _)| *known == node) {
             let text =
@@ -174,7 +174,7 @@ impl<'a> VipMerger<'a> {
                     "removed `{}`: there is no such script, so keepalived ignores it, too",
                     tracked.name
                 );
-                self.report.for_file(index).repaired(tracked.line, text);
+                self.reports[index].repaired(tracked.line, text);
                 continue;
             };
             if script.line > tracked.line && !matches!(script.watched, Some(("interface", _))) {
@@ -182,7 +182,7 @@ impl<'a> VipMerger<'a> {
                     "`{}`: now counts; keepalived ignores it, because it is defined below",
                     tracked.name
                 );
-                self.report.for_file(index).left_out(tracked.line, text);
+                self.reports[index].left_out(tracked.line, text);
             }
             let weight = tracked.weight.unwrap_or(script.weight);
             let targets = if self.needs_haproxy(script) && !self.services.is_empty() {
@@ -215,7 +215,7 @@ impl<'a> VipMerger<'a> {
     fn replace_by_services(&mut self, index: usize, script: &Script) -> Vec<TrackTarget> {
         let names: Vec<String> = self.services.iter().map(|service| format!("`{service}`")).collect();
         let names = names.join(", ");
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         if script.watched.is_some() || checks_process(&script.command) {
             let text = format!(
                 "script {}: replaced by tracking {names}, which also notices that all backends are down",
@@ -233,7 +233,7 @@ impl<'a> VipMerger<'a> {
     }
 
     fn add_check(&mut self, index: usize, script: &Script) -> TrackTarget {
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let name = valid_name(&script.name);
         let is_secret = |path: &str| (self.host.file)(path).is_some_and(|file| file.is_secret);
         let (script, remark) = match without_signal(script) {
@@ -271,7 +271,7 @@ impl<'a> VipMerger<'a> {
     }
 
     fn report_unused_scripts(&mut self, index: usize, node: &Node) {
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let used: Vec<&String> =
             node.instances.iter().flat_map(|i| &i.tracked_scripts).map(|tracked| &tracked.name).collect();
         for script in node.scripts.iter().filter(|script| !used.contains(&&script.name)) {
@@ -306,12 +306,12 @@ impl<'a> VipMerger<'a> {
             let text = format!(
                 "instance {name}: if a service fails on one node only, another node takes the address; if it fails on all nodes, the address stays"
             );
-            self.report.for_file(0).note(0, text);
+            self.reports[0].note(0, text);
         } else if exceeds {
             let text = format!(
                 "instance {name}: the weights of all services exceed the highest priority {MAX_PRIORITY}; they are now subtracted when a service fails"
             );
-            self.report.for_file(0).note(0, text);
+            self.reports[0].note(0, text);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use super::super::report::{FileReport, Severity};
+use super::super::report::{Report, Severity};
 use super::super::services::Service;
 use super::super::toml_text::list;
 use super::syntax::Line;
@@ -21,11 +21,7 @@ enum Clients<'s> {
 }
 
 /// Converts the rules of one section. Returns all other lines.
-pub(super) fn read<'s>(
-    lines: &[&'s Line],
-    service: &mut Service,
-    report: &mut FileReport<'_>,
-) -> Vec<&'s Line> {
+pub(super) fn read<'s>(lines: &[&'s Line], service: &mut Service, report: &mut Report) -> Vec<&'s Line> {
     let lines = &reachable(lines, report)[..];
     let rules = |phase: &'static str, actions: &'static [&str]| {
         lines.iter().copied().filter(move |line| {
@@ -77,7 +73,7 @@ pub(super) fn read<'s>(
 }
 
 /// The lines without the rules that follow an unconditional `accept` of their phase.
-fn reachable<'s>(lines: &[&'s Line], report: &mut FileReport<'_>) -> Vec<&'s Line> {
+fn reachable<'s>(lines: &[&'s Line], report: &mut Report) -> Vec<&'s Line> {
     let mut ended = Vec::new();
     let mut lines = lines.to_vec();
     lines.retain(|&line| {
@@ -137,12 +133,7 @@ fn ipv4_part(network: &str) -> Option<String> {
 ///
 /// chinthe counts the connections of each client address in one service. haproxy does that only with one `track-sc` rule for
 /// `src`, and a table that stores the count.
-fn limit_per_client(
-    rule: &Line,
-    lines: &[&Line],
-    service: &mut Service,
-    report: &mut FileReport<'_>,
-) -> Option<()> {
+fn limit_per_client(rule: &Line, lines: &[&Line], service: &mut Service, report: &mut Report) -> Option<()> {
     let words: Vec<&str> = rule.after(3).collect();
     let ["if", "{", counter, operator @ ("ge" | "gt"), number, "}"] = words[..] else { return None };
     let (name, arguments) = counter.trim_end_matches(')').split_once('(').unwrap_or((counter, ""));

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use chinthe_config::{MAX_RANGE_PORTS, parse_listen};
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity};
+use super::super::report::{Report, Severity};
 use super::super::services::{Listener, Service};
 use super::access::{EVERYWHERE, set_networks};
 use super::keywords::{BIND, BIND_WITH_VALUE, Context};
@@ -15,7 +15,7 @@ use super::syntax::Line;
 use chinthe_config::options as key;
 
 /// Reads all addresses of `front` into `service`.
-pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, report: &mut FileReport<'_>) {
+pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, report: &mut Report) {
     let header = front.header();
     // Old files have the address in the header: `listen web 0.0.0.0:80`.
     let has_address = header.words.len() > 2 && header.word(2) != "from";
@@ -79,13 +79,7 @@ pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, re
     });
 }
 
-fn add_addresses(
-    text: &str,
-    is_ipv6_only: bool,
-    line: usize,
-    service: &mut Service,
-    report: &mut FileReport<'_>,
-) {
+fn add_addresses(text: &str, is_ipv6_only: bool, line: usize, service: &mut Service, report: &mut Report) {
     let Some((host, first, last)) = split(text) else {
         report.left_out(line, format!("`{text}`: not an address with a TCP port"));
         return;

@@ -1,7 +1,7 @@
 //! `external-check`: a command with the arguments and the environment that haproxy gives to it.
 
 use super::super::host::{Host, code_of, needs_root};
-use super::super::report::{FileReport, Severity};
+use super::super::report::{Report, Severity};
 use super::super::services::Service;
 use super::proxy::Proxy;
 use super::server::Server;
@@ -30,7 +30,7 @@ impl Command {
         lines: &[&Line],
         service: &Service,
         host: Host<'_>,
-        report: &mut FileReport<'_>,
+        report: &mut Report,
     ) -> Option<Self> {
         let find =
             |name: &str| lines.iter().rfind(|line| (line.word(0), line.word(1)) == ("external-check", name));

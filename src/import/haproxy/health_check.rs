@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
 use super::super::words::bytes;
@@ -55,7 +55,7 @@ impl HealthCheck {
         timeouts: Timeouts,
         surroundings: Surroundings<'_>,
         service: &mut Service,
-        report: &mut FileReport<'_>,
+        report: &mut Report,
     ) -> Self {
         let mut check = Self::plain(timeouts);
         let option = lines

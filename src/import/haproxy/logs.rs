@@ -1,7 +1,7 @@
 //! `log` lines. chinthe uses one log server, and sends it only the lines about connections.
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity};
+use super::super::report::{Report, Severity};
 use super::syntax::Section;
 use chinthe_config::options as key;
 
@@ -53,7 +53,7 @@ pub(super) fn is_log_server(words: &[&str]) -> bool {
 }
 
 /// Reports the log servers that get other lines than from haproxy. `globals` has the one that is used.
-pub(super) fn report_differences(sections: &[Section], globals: &Options, report: &mut FileReport<'_>) {
+pub(super) fn report_differences(sections: &[Section], globals: &Options, report: &mut Report) {
     let used = globals.clone().take(key::LOG);
     for line in sections.iter().flat_map(|section| &section.lines).filter(|line| line.word(0) == "log") {
         let words: Vec<&str> = line.after(1).collect();

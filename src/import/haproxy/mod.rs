@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use super::host::Host;
 use super::options::Options;
-use super::report::{FileReport, Severity};
+use super::report::{Report, Severity};
 use super::services::Service;
 use keywords::{Context, GLOBAL};
 use logs::is_log_server;
@@ -71,7 +71,7 @@ pub(super) fn check_keywords() -> Vec<String> {
 }
 
 /// Reads one file.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> Proxies {
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Proxies {
     let sections = syntax::read(text, host, report);
     let mut options = Options::default();
     for section in &sections {
@@ -96,7 +96,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
     Proxies { options, services }
 }
 
-fn read_globals(section: &Section, options: &mut Options, report: &mut FileReport<'_>) {
+fn read_globals(section: &Section, options: &mut Options, report: &mut Report) {
     for line in &section.lines {
         let words: Vec<&str> = line.after(0).collect();
         let context = Context {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use super::super::report::{FileReport, contains};
+use super::super::report::{Report, contains};
 use super::syntax::{Line, Section};
 
 /// Far more lines than a real `defaults` section has.
@@ -56,13 +56,13 @@ impl<'s> Proxy<'s> {
     }
 
     /// The lines that apply: inherited ones, unless the section replaces them, then its own.
-    pub(super) fn lines(&self, report: &mut FileReport<'_>) -> Vec<&'s Line> {
+    pub(super) fn lines(&self, report: &mut Report) -> Vec<&'s Line> {
         merge(&self.defaults, &self.section.lines, report)
     }
 }
 
 /// Returns all proxies. Each inherits from the `defaults` that it names, or else from the latest ones.
-pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut FileReport<'_>) -> Vec<Proxy<'s>> {
+pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut Report) -> Vec<Proxy<'s>> {
     let mut latest: Rc<Vec<&Line>> = Rc::default();
     let mut named: HashMap<&str, Rc<Vec<&Line>>> = HashMap::new();
     let mut proxies = Vec::new();
@@ -103,7 +103,7 @@ pub(super) fn inherit<'s>(sections: &'s [Section], report: &mut FileReport<'_>) 
 }
 
 /// Both groups of lines without those that a later line replaces.
-fn merge<'s>(inherited: &[&'s Line], own: &'s [Line], report: &mut FileReport<'_>) -> Vec<&'s Line> {
+fn merge<'s>(inherited: &[&'s Line], own: &'s [Line], report: &mut Report) -> Vec<&'s Line> {
     let mut lines: Vec<Option<&Line>> = Vec::new();
     let mut latest: HashMap<String, usize> = HashMap::new();
     for line in inherited.iter().copied().filter(|line| !is_replaced_rule(line, own)).chain(own) {

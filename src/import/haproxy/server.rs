@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use chinthe_config::{Endpoint, parse_endpoint};
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
@@ -81,7 +81,7 @@ impl<'s> Parameters<'s> {
         owner: &str,
         service: &mut Service,
         options: &mut Options,
-        report: &mut FileReport<'_>,
+        report: &mut Report,
     ) {
         for Parameter { line, is_default, words } in &self.0 {
             let owner = if *is_default { "`default-server`" } else { owner };
@@ -133,7 +133,7 @@ pub(super) fn read(
     (position, port): (usize, u16),
     (check, surroundings): (&HealthCheck, Surroundings<'_>),
     service: &mut Service,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) {
     let name = if line.word(0) == "dispatch" { "dispatch" } else { line.word(1) };
     let owner = format!("server {name}");

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::services::Service;
 use super::super::words::{unique_name, valid_name};
 use super::health_check::{HealthCheck, Timeouts};
@@ -36,7 +36,7 @@ pub(super) fn services(
     proxies: &[Proxy<'_>],
     surroundings: Surroundings<'_>,
     globals: &mut Options,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Vec<Service> {
     // haproxy refuses two backends with the same name. Here the first one is used.
     let mut backends: HashMap<&str, &Proxy<'_>> = HashMap::new();
@@ -110,7 +110,7 @@ fn report_shared_limit<'v>(
     limit: &str,
     services: impl Iterator<Item = &'v Service>,
     is_limited: impl Fn(&Service) -> bool,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) {
     let limited = services.filter(|service| service.is_enabled() && is_limited(service));
     let names: Vec<String> = limited.map(|service| format!("`{}`", service.name)).collect();
@@ -133,7 +133,7 @@ fn routes<'p, 's>(
     front: &'p Proxy<'s>,
     lines: &[&'s Line],
     backends: &HashMap<&str, &'p Proxy<'s>>,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Vec<Route<'p, 's>> {
     let mut conditional: Vec<Route<'_, '_>> = Vec::new();
     let mut unconditional = None;
@@ -176,7 +176,7 @@ fn routes<'p, 's>(
     first.into_iter().chain(conditional).collect()
 }
 
-fn report_without_backend(front: &Proxy<'_>, report: &mut FileReport<'_>) {
+fn report_without_backend(front: &Proxy<'_>, report: &mut Report) {
     let (line, title) = (front.header().number, front.title());
     if front.has("stats") || front.lines(report).iter().any(|line| line.word(2) == "prometheus-exporter") {
         report.note(line, format!("{title}: chinthe has its own status page and metrics"));
@@ -194,7 +194,7 @@ fn service(
     route: &Route<'_, '_>,
     common: &Service,
     (has_log_server, surroundings): (bool, Surroundings<'_>),
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Vec<Service> {
     let back = route.back;
     let is_one = std::ptr::eq(front, back);
@@ -354,7 +354,7 @@ fn read_named_check<'s>(
     back: &Proxy<'_>,
     (context, surroundings): (Context, Surroundings<'s>),
     service: &mut Service,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Vec<&'s Line> {
     let named = surroundings.lines("healthcheck").filter(|(header, _)| header.word(1) == name);
     let lines: Vec<&Line> = named.map(|(_, line)| line).collect();
@@ -385,7 +385,7 @@ fn read_lines(
     tables: &[&[Row]],
     context: Context,
     service: &mut Service,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) {
     for line in access::read(lines, service, report) {
         let words: Vec<&str> = line.after(0).collect();
@@ -411,12 +411,7 @@ fn read_lines(
 }
 
 /// Returns the timeouts that concern health checks.
-fn set_timeouts(
-    front: &[&Line],
-    back: &[&Line],
-    service: &mut Service,
-    report: &mut FileReport<'_>,
-) -> Timeouts {
+fn set_timeouts(front: &[&Line], back: &[&Line], service: &mut Service, report: &mut Report) -> Timeouts {
     let mut timeout = |lines: &[&Line], name: &str| {
         let line = lines.iter().find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
         let timeout = parse_duration(line.word(2)).filter(|_| line.words.len() == 3);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::super::host::Host;
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::words::{Escapes, Format, VARIABLE, Word, quote, split_words};
 
 const FORMAT: Format = Format { comments: &['#'], escapes: Escapes::Haproxy };
@@ -45,13 +45,13 @@ impl Line {
     }
 
     /// Reports the line with its words and a reason.
-    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut FileReport<'_>) {
+    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut Report) {
         report.add(self.number, severity, format!("{}: {reason}", self.quote()));
     }
 }
 
 /// Reads all sections. Lines before the first section are reported.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> Vec<Section> {
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Vec<Section> {
     let mut variables = Variables { host, of_file: HashMap::new() };
     let mut sections: Vec<Section> = Vec::new();
     for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
@@ -116,7 +116,7 @@ impl Variables<'_> {
     }
 
     /// Replaces the variables by their values. One without a value stays as it is.
-    fn resolve(&self, line: &mut Line, report: &mut FileReport<'_>) {
+    fn resolve(&self, line: &mut Line, report: &mut Report) {
         /// Variables that contain each other must not use up the memory.
         const LONGEST_WORD: usize = 16 * 1024;
         let address = match line.word(0) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::super::options::Options;
 use super::super::patterns::from_pcre;
 use super::super::report::Severity::{Decide, Note};
-use super::super::report::{FileReport, contains};
+use super::super::report::{Report, contains};
 use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
 use super::super::words::quote;
@@ -61,7 +61,7 @@ pub(super) fn read(
     blocks: [&Statement; 3],
     server: SocketAddr,
     service: &mut Service,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Options {
     let block = blocks[0];
     let own = CHECKERS.iter().filter(|(name, _)| *name == block.keyword()).flat_map(|(_, lists)| *lists);
@@ -96,7 +96,7 @@ impl<'s> Checker<'s> {
         self.blocks.iter().find_map(|block| find(block, keywords))
     }
 
-    fn read(&mut self, block: &'s Statement, server: SocketAddr, report: &mut FileReport<'_>) -> Outcome<'s> {
+    fn read(&mut self, block: &'s Statement, server: SocketAddr, report: &mut Report) -> Outcome<'s> {
         let address = SocketAddr::new(
             self.value::<IpAddr>("connect_ip")?.unwrap_or(server.ip()),
             self.value("connect_port")?.unwrap_or(server.port()),

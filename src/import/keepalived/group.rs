@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::super::report::FileReport;
+use super::super::report::Report;
 use super::super::report::Severity::{LeftOut, Note};
 use super::super::words::valid_name;
 use super::syntax::Statement;
 use super::{Instance, Node, TrackedScript, instance, script};
 
 /// Puts instances into a group. The first one gets what the group itself tracks and runs.
-pub(super) fn read(block: &Statement, node: &mut Node, report: &mut FileReport<'_>) {
+pub(super) fn read(block: &Statement, node: &mut Node, report: &mut Report) {
     let lists = block.children().iter().filter(|statement| statement.keyword() == "group");
     let mut lines = Vec::new();
     for name in lists.flat_map(Statement::children).flat_map(|entry| &entry.words) {
@@ -66,7 +66,7 @@ pub(super) fn read(block: &Statement, node: &mut Node, report: &mut FileReport<'
 }
 
 /// Gives the instances of each group the rules of the first one, which tracks everything for them.
-pub(super) fn align(node: &mut Node, report: &mut FileReport<'_>) {
+pub(super) fn align(node: &mut Node, report: &mut Report) {
     let mut firsts: BTreeMap<String, &mut Instance> = BTreeMap::new();
     for instance in &mut node.instances {
         let Some(group) = instance.group.clone() else { continue };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chinthe_config::{accepts, is_interface};
 
-use super::super::report::FileReport;
+use super::super::report::Report;
 use super::super::report::Severity::{LeftOut, Note, Repaired};
 use super::super::words::{quote, valid_name};
 use super::script;
@@ -59,7 +59,7 @@ struct Draft {
 pub(super) fn read(
     block: &Statement,
     defaults: &Instance,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> (Vec<Instance>, Vec<Script>) {
     let instance = Instance { name: block.argument().to_owned(), line: block.line, ..defaults.clone() };
     let mut draft = Draft { instance, addresses: Vec::new(), scripts: Vec::new() };
@@ -99,7 +99,7 @@ pub(super) fn read(
 fn by_interface(
     instance: &Instance,
     addresses: Vec<(String, Option<String>)>,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Vec<Instance> {
     let mut instances: Vec<Instance> = Vec::new();
     for (address, device) in addresses {
@@ -136,7 +136,7 @@ fn by_interface(
     instances
 }
 
-fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut FileReport<'_>) {
+fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut Report) {
     let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
     let instance = &mut draft.instance;
     match statement.keyword() {
@@ -220,7 +220,7 @@ pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
 }
 
 /// The state at the start has no effect in chinthe.
-fn check_state(statement: &Statement, report: &mut FileReport<'_>) {
+fn check_state(statement: &Statement, report: &mut Report) {
     let (state, quoted) = (statement.argument(), quote(&statement.words));
     let upper = state.to_ascii_uppercase();
     let is_known = matches!(upper.as_str(), "MASTER" | "BACKUP");
@@ -235,7 +235,7 @@ fn check_state(statement: &Statement, report: &mut FileReport<'_>) {
     report.add(statement.line, severity, text);
 }
 
-fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut FileReport<'_>) {
+fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut Report) {
     for statement in block.children() {
         let line = statement.line;
         match statement.keyword() {
@@ -263,11 +263,7 @@ fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut 
 }
 
 /// Reads a line such as `192.168.7.130/32 brd 192.168.7.255 dev eth1 scope global label eth1:1`, or several addresses.
-fn read_addresses(
-    addresses: &mut Vec<(String, Option<String>)>,
-    statement: &Statement,
-    report: &mut FileReport<'_>,
-) {
+fn read_addresses(addresses: &mut Vec<(String, Option<String>)>, statement: &Statement, report: &mut Report) {
     let line = statement.line;
     let mut words = statement.words.iter().map(|word| word.text.as_str());
     // The address whose parameters are read.
@@ -307,7 +303,7 @@ fn add_address(
     addresses: &mut Vec<(String, Option<String>)>,
     address: &str,
     line: usize,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Option<usize> {
     let host = without_prefix(address);
     if parse_host(host).is_some_and(|ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())) {
@@ -337,7 +333,7 @@ pub(super) const TRACK: [&str; 4] = ["track_script", "track_process", "track_fil
 pub(super) fn read_track(
     block: &Statement,
     scripts: &mut Vec<Script>,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) -> Vec<TrackedScript> {
     for entry in block.children() {
         let is_read = entry.words.len() == 1

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use chinthe_config::is_interface;
 
-use super::report::FileReport;
+use super::report::Report;
 use super::report::Severity::{LeftOut, Note};
 use super::services::Service;
 use super::words::Word;
@@ -136,7 +136,7 @@ pub(super) fn check_keywords() -> Vec<String> {
 }
 
 /// Reads the file of one node.
-pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
+pub(super) fn read(text: &str, report: &mut Report) -> Node {
     let statements = syntax::read(text, report);
     report_variables(&statements, report);
     let mut node = Node::default();
@@ -169,7 +169,7 @@ pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Node {
 }
 
 /// keepalived replaces `${NAME}`, also in commands. Its own variables begin with `_`, and others need a line `$NAME=…`.
-fn report_variables(statements: &[Statement], report: &mut FileReport<'_>) {
+fn report_variables(statements: &[Statement], report: &mut Report) {
     for statement in statements {
         if statement.words.iter().any(|word| word.text.contains("${_")) {
             statement.remark(LeftOut, "variables are not replaced", report);
@@ -178,7 +178,7 @@ fn report_variables(statements: &[Statement], report: &mut FileReport<'_>) {
     }
 }
 
-fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, report: &mut FileReport<'_>) {
+fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, report: &mut Report) {
     for statement in globals.children() {
         match statement.keyword() {
             "router_id" if statement.words.len() > 1 => {

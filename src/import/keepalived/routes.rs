@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::super::report::FileReport;
+use super::super::report::Report;
 use super::super::words::quote;
 use super::Instance;
 use super::instance::{parse_host, without_prefix};
@@ -22,7 +22,7 @@ struct Route<'s> {
 }
 
 /// Adds the routes in the `block` of an instance to its VIPs.
-pub(super) fn read(block: &Statement, vips: &mut [Instance], report: &mut FileReport<'_>) {
+pub(super) fn read(block: &Statement, vips: &mut [Instance], report: &mut Report) {
     let lists = block.children().iter().filter(|statement| statement.keyword() == "virtual_routes");
     for statement in lists.flat_map(Statement::children) {
         let (line, quoted) = (statement.line, quote(&statement.words));

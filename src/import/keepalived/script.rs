@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::report::Severity::{LeftOut, Note};
-use super::super::report::{FileReport, contains};
+use super::super::report::{Report, contains};
 use super::super::words::{Escapes, Format, Word, split_words};
 use super::syntax::Statement;
 use super::{Script, Weight, parse_seconds, parse_weight};
@@ -12,7 +12,7 @@ use super::{Script, Weight, parse_seconds, parse_weight};
 pub(super) const SETTINGS: &str = "script interval timeout weight rise fall";
 
 /// Reads one script. Returns `None` if it has no name or no command.
-pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Script> {
+pub(super) fn read(block: &Statement, report: &mut Report) -> Option<Script> {
     let mut script = empty(block.argument(), block.line);
     for statement in block.children() {
         let argument = statement.argument();
@@ -58,10 +58,7 @@ pub(super) const NOTIFY: [&str; 5] =
     ["notify", "notify_master", "notify_backup", "notify_fault", "notify_stop"];
 
 /// Reads one of [`NOTIFY`]. Returns the keyword with its command.
-pub(super) fn read_notify(
-    statement: &Statement,
-    report: &mut FileReport<'_>,
-) -> Option<(String, Vec<String>)> {
+pub(super) fn read_notify(statement: &Statement, report: &mut Report) -> Option<(String, Vec<String>)> {
     // Further words are user and group.
     let (command, is_in_shell) = read_command(statement.words.get(1..2).unwrap_or_default());
     if is_in_shell {
@@ -97,7 +94,7 @@ pub(super) fn of_interface(interface: &str, line: usize) -> Script {
 
 /// `vrrp_track_process`: succeeds while the process runs. `vrrp_track_file`: reads a number.
 /// Returns `None` if it names neither.
-pub(super) fn of_process_or_file(block: &Statement, report: &mut FileReport<'_>) -> Option<Script> {
+pub(super) fn of_process_or_file(block: &Statement, report: &mut Report) -> Option<Script> {
     let is_file = block.keyword().ends_with("file");
     let mut script = empty(block.argument(), block.line);
     // keepalived adds the number in the file, multiplied by the weight.
@@ -161,7 +158,7 @@ fn split_command(words: &[Word]) -> Vec<String> {
 const IN_SHELL: &str = "now runs in a shell, which its special characters need; keepalived passes them to the program as arguments";
 
 /// The command after a keyword. A shell is reported, because the result can then differ.
-pub(super) fn read_reported_command(statement: &Statement, report: &mut FileReport<'_>) -> Vec<String> {
+pub(super) fn read_reported_command(statement: &Statement, report: &mut Report) -> Vec<String> {
     let (command, is_in_shell) = read_command(&statement.words[1..]);
     if is_in_shell {
         statement.remark(LeftOut, IN_SHELL, report);

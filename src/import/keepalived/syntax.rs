@@ -1,6 +1,6 @@
 //! The syntax of keepalived.conf: statements made of words, with blocks in braces.
 
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::words::{Escapes, Format, Word, quote, split_words};
 
 const FORMAT: Format = Format { comments: &['#', '!'], escapes: Escapes::None };
@@ -39,12 +39,12 @@ impl Statement {
     }
 
     /// Reports the statement with its words and a reason.
-    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut FileReport<'_>) {
+    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut Report) {
         report.add(self.line, severity, format!("{}: {reason}", quote(&self.words)));
     }
 
     /// Explains why the statement is not converted. `table` has the explanation for its keyword.
-    pub(super) fn report_unconverted(&self, table: &Unconverted, report: &mut FileReport<'_>) {
+    pub(super) fn report_unconverted(&self, table: &Unconverted, report: &mut Report) {
         let row = table.iter().find(|(_, _, keywords)| contains(keywords, self.keyword()));
         let (severity, reason, _) = row.unwrap_or(&(Severity::LeftOut, "unknown keyword", ""));
         self.remark(*severity, reason, report);
@@ -52,7 +52,7 @@ impl Statement {
 }
 
 /// Reads all statements. Mistakes are repaired or skipped, and reported.
-pub(super) fn read(text: &str, report: &mut FileReport<'_>) -> Vec<Statement> {
+pub(super) fn read(text: &str, report: &mut Report) -> Vec<Statement> {
     let mut parser = Parser { open_blocks: vec![Vec::new()], skipped_blocks: 0 };
     for (index, line) in text.lines().enumerate() {
         let line_number = index + 1;
@@ -117,7 +117,7 @@ impl Parser {
         words.clear();
     }
 
-    fn open_block(&mut self, line: usize, report: &mut FileReport<'_>) {
+    fn open_block(&mut self, line: usize, report: &mut Report) {
         if self.skipped_blocks > 0 || self.open_blocks.len() > MAX_DEPTH {
             self.skipped_blocks += 1;
             report.left_out(line, "this block is nested too deeply");
@@ -131,7 +131,7 @@ impl Parser {
         self.open_blocks.push(Vec::new());
     }
 
-    fn close_block(&mut self, line: usize, report: &mut FileReport<'_>) {
+    fn close_block(&mut self, line: usize, report: &mut Report) {
         if self.skipped_blocks > 0 {
             self.skipped_blocks -= 1;
             return;
@@ -146,7 +146,7 @@ impl Parser {
         }
     }
 
-    fn finish(mut self, report: &mut FileReport<'_>) -> Vec<Statement> {
+    fn finish(mut self, report: &mut Report) -> Vec<Statement> {
         self.skipped_blocks = 0;
         while self.open_blocks.len() > 1 {
             let parent = &self.open_blocks[self.open_blocks.len() - 2];
@@ -164,14 +164,13 @@ impl Parser {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::report::Report;
     use super::*;
 
     /// The statements, and the number of remarks.
     fn parse(text: &str) -> (Vec<Statement>, usize) {
-        let mut report = Report::new(vec!["file".into()]);
-        let statements = read(text, &mut report.for_file(0));
-        (statements, report.into_lines().len())
+        let mut report = Report::default();
+        let statements = read(text, &mut report);
+        (statements, report.lines.len())
     }
 
     /// `keyword@line[children]` for each statement.

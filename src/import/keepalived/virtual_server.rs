@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
-use super::super::report::{FileReport, contains};
+use super::super::report::{Report, contains};
 use super::super::services::{Backend, Listener, Service};
 use super::super::words::{quote, unique_name, valid_name};
 use super::checker::{self, CHECKERS, INHERITED, OTHER_CHECK};
@@ -47,7 +47,7 @@ const SERVER_SETTINGS: &Unconverted = &[
 ];
 
 /// Reads one virtual server. Returns `None` if it has no address.
-pub(super) fn read(block: &Statement, report: &mut FileReport<'_>) -> Option<Service> {
+pub(super) fn read(block: &Statement, report: &mut Report) -> Option<Service> {
     let quoted = quote(&block.words);
     let Some(address) = read_address(block) else {
         report.left_out(block.line, format!("{quoted}: not an address and a port"));
@@ -108,7 +108,7 @@ fn algorithm(scheduler: &str) -> &str {
 }
 
 /// `parent` is the block of the virtual server.
-fn read_server(block: &Statement, parent: &Statement, service: &mut Service, report: &mut FileReport<'_>) {
+fn read_server(block: &Statement, parent: &Statement, service: &mut Service, report: &mut Report) {
     let quoted = quote(&block.words);
     let Some(address) = read_address(block) else {
         service.remark(block.line, Decide, &quoted, "not an address and a port", report);
@@ -159,12 +159,7 @@ fn setting<'s>(block: &'s Statement, keyword: &str) -> Option<&'s str> {
     block.children().iter().find(|child| child.keyword() == keyword).map(Statement::argument)
 }
 
-pub(super) fn remark(
-    statement: &Statement,
-    table: &Unconverted,
-    service: &mut Service,
-    report: &mut FileReport<'_>,
-) {
+pub(super) fn remark(statement: &Statement, table: &Unconverted, service: &mut Service, report: &mut Report) {
     let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, statement.keyword()));
     let (severity, reason) =
         row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| (*severity, *reason));
