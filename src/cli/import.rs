@@ -29,8 +29,8 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let haproxy = read_all(&arguments.haproxy)?;
     let imported =
         import::import(&keepalived, &haproxy, import::Host::this(&ThisHost.hostname())).map_err(|error| {
-            print_report(error.report());
-            Failure::new(&error, error.hint())
+            print_report(&error.report);
+            error.failure
         })?;
     if let Some(path) = &arguments.output {
         write(path, &imported.toml).map_err(|error| {

@@ -27,8 +27,10 @@ use thiserror::Error;
 pub use host::{Flaw, Host, HostFile};
 pub use report::{ReportLine, Severity};
 
-use chinthe_config::{self as config, LARGEST_FILE};
+use chinthe_config::{self as config, Failure, LARGEST_FILE};
 use report::Report;
+
+const NAME_FILES: &str = "name configuration files of keepalived and haproxy";
 
 /// A converted configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,59 +50,17 @@ impl Imported {
 
 /// Why no configuration could be made.
 #[derive(Debug, Error)]
-pub enum ImportError {
-    /// No file was given.
-    #[error("no file to import")]
-    NoFile,
-    /// A file is too large to be a configuration.
-    #[error("{file} is too large: {size} bytes, at most {LARGEST_FILE} are allowed")]
-    TooLarge {
-        /// Name of the file.
-        file: String,
-        /// Size of the file in bytes.
-        size: usize,
-    },
-    /// A file still has the placeholders of a template engine.
-    #[error("{file}:{line} has a placeholder, {placeholder}: this is a template, not a configuration")]
-    Template {
-        /// Name of the file.
-        file: String,
-        /// Line number, starting at 1.
-        line: usize,
-        /// The placeholder.
-        placeholder: String,
-    },
-    /// The files have neither a VIP nor a TCP service with a backend.
-    #[error("nothing to import: the files contain neither a virtual IP nor a TCP service with a backend")]
-    Nothing {
-        /// Remarks on the imported files.
-        report: Vec<ReportLine>,
-    },
-    /// The result is not a valid configuration.
-    #[error("the files do not make a valid configuration:\n{problems}")]
-    Refused {
-        /// What is wrong with the result.
-        problems: config::Problems,
-        /// Remarks on the imported files.
-        report: Vec<ReportLine>,
-    },
+#[error("{failure}")]
+pub struct ImportError {
+    /// What is wrong, and the next step.
+    pub failure: Failure,
+    /// Remarks on the imported files. Empty if the files were not read.
+    pub report: Vec<ReportLine>,
 }
 
-impl ImportError {
-    /// Remarks on the imported files.
-    pub fn report(&self) -> &[ReportLine] {
-        match self {
-            ImportError::NoFile | ImportError::TooLarge { .. } | ImportError::Template { .. } => &[],
-            ImportError::Nothing { report } | ImportError::Refused { report, .. } => report,
-        }
-    }
-
-    /// What to do about it.
-    pub fn hint(&self) -> &'static str {
-        match self {
-            ImportError::Template { .. } => "import the file that is made from it, as it is on a node",
-            _ => "name configuration files of keepalived and haproxy",
-        }
+impl From<Failure> for ImportError {
+    fn from(failure: Failure) -> Self {
+        Self { failure, report: Vec::new() }
     }
 }
 
@@ -118,14 +78,16 @@ pub fn import<'n>(
 ) -> Result<Imported, ImportError> {
     let host = host.into();
     if keepalived.is_empty() && haproxy.is_empty() {
-        return Err(ImportError::NoFile);
+        return Err(Failure::new("no file to import", NAME_FILES).into());
     }
     let files = || keepalived.iter().chain(haproxy);
     if let Some((file, text)) = files().find(|(_, text)| text.len() > LARGEST_FILE) {
-        return Err(ImportError::TooLarge { file: file.clone(), size: text.len() });
+        let message =
+            format!("{file} is too large: {} bytes, at most {LARGEST_FILE} are allowed", text.len());
+        return Err(Failure::new(message, NAME_FILES).into());
     }
-    if let Some(error) = files().find_map(|(file, text)| find_placeholder(file, text)) {
-        return Err(error);
+    if let Some(failure) = files().find_map(|(file, text)| find_placeholder(file, text)) {
+        return Err(failure.into());
     }
     let (mut reports, mut nodes, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
     for (file, (path, text)) in files().enumerate() {
@@ -140,26 +102,31 @@ pub fn import<'n>(
     let cluster = cluster::combine(&nodes, proxies, host, &mut reports);
     let report = reports.into_iter().flat_map(|report| report.lines).collect();
     if cluster.vips.is_empty() && cluster.services.is_empty() {
-        return Err(ImportError::Nothing { report });
+        let message =
+            "nothing to import: the files contain neither a virtual IP nor a TCP service with a backend";
+        return Err(ImportError { failure: Failure::new(message, NAME_FILES), report });
     }
     let toml = toml_text::write(&cluster);
-    match config::parse(&toml, "the result") {
-        Ok(_) => Ok(Imported { toml, report }),
-        Err(problems) => Err(ImportError::Refused { problems, report }),
+    if let Err(problems) = config::parse(&toml, "the result") {
+        let message = format!("the files do not make a valid configuration:\n{problems}");
+        return Err(ImportError { failure: Failure::new(message, NAME_FILES), report });
     }
+    Ok(Imported { toml, report })
 }
 
 /// Finds the placeholders of Jinja, Go templates, ERB and similar engines.
-fn find_placeholder(file: &str, text: &str) -> Option<ImportError> {
+fn find_placeholder(file: &str, text: &str) -> Option<Failure> {
     let engines = [("{{", "}}"), ("{%", "%}"), ("<%", "%>"), ("<--", "-->")];
-    text.lines().enumerate().find_map(|(index, line)| {
+    text.lines().zip(1..).find_map(|(line, number)| {
         let line = line.split(['#', '!']).next().unwrap_or(line);
         engines.iter().find_map(|(start, end)| {
             let from = line.find(start)?;
             let length = line[from..].find(end)? + end.len();
-            let placeholder =
-                format!("`{}`", &line[from..from + length]).replace(char::is_control, "\u{fffd}");
-            Some(ImportError::Template { file: file.to_owned(), line: index + 1, placeholder })
+            let found = line[from..from + length].replace(char::is_control, "\u{fffd}");
+            let message = format!(
+                "{file}:{number} has a placeholder, `{found}`: this is a template, not a configuration"
+            );
+            Some(Failure::new(message, "import the file that is made from it, as it is on a node"))
         })
     })
 }

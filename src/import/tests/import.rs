@@ -1056,11 +1056,11 @@ fn weights_that_would_exceed_the_highest_priority_become_negative() {
 fn files_without_vip_and_service_are_an_error_with_a_report() {
     let error =
         import_texts("vrrp_instance x {\n}\n", "global\n daemon\n").expect_err("there is nothing to import");
-    assert!(matches!(error, ImportError::Nothing { .. }));
-    assert_eq!(error.report().len(), 2);
-    assert!(matches!(import(&[], &[]), Err(ImportError::NoFile)));
+    assert!(error.to_string().starts_with("nothing to import"));
+    assert_eq!(error.report.len(), 2);
+    assert!(import(&[], &[]).is_err_and(|error| error.to_string() == "no file to import"));
     let large = "#".repeat(config::LARGEST_FILE + 1);
-    assert!(matches!(import_texts(&large, ""), Err(ImportError::TooLarge { .. })));
+    assert!(import_texts(&large, "").is_err_and(|error| error.to_string().contains("is too large")));
 }
 
 #[test]
@@ -1378,10 +1378,18 @@ fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
     }
 }
 
+/// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
+fn is_refused(error: &ImportError) -> bool {
+    let message = error.to_string();
+    !message.starts_with("nothing to import")
+        && message != "no file to import"
+        && !message.ends_with("a template, not a configuration")
+}
+
 /// Any input gives a valid configuration, or an error because there is nothing to convert.
 fn assert_never_refused(keepalived: &str, haproxy: &str) -> Result<(), TestCaseError> {
     match import_texts(keepalived, haproxy) {
-        Err(error @ ImportError::Refused { .. }) => Err(TestCaseError::fail(error.to_string())),
+        Err(error) if is_refused(&error) => Err(TestCaseError::fail(error.to_string())),
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -1445,7 +1453,7 @@ proptest! {
         // Three nodes whose files have parts in common.
         let (first, second) = keepalived.split_at(keepalived.len() / 2);
         let nodes = files(&[("a.conf", &second.join(" ")), ("b.conf", &keepalived.join(" ")), ("c.conf", &first.join(" "))]);
-        if let Err(error @ ImportError::Refused { .. }) = import(&nodes, &[]) {
+        if let Some(error) = import(&nodes, &[]).err().filter(is_refused) {
             return Err(TestCaseError::fail(error.to_string()));
         }
     }
