@@ -7,6 +7,9 @@ use std::path::Path;
 /// The part of a script that is read, in bytes.
 const LONGEST_SCRIPT: u64 = 64 * 1024;
 
+const WRITABLE: &str = "chinthe doesn't run a file that others than its owner can change; use `chmod go-w` on it and its folders";
+const NO_INTERPRETER: &str = "chinthe starts no shell for it; add `#!/bin/sh` as its first line";
+
 /// What the importer can ask the machine.
 #[derive(Debug, Clone, Copy)]
 pub struct Host<'n> {
@@ -26,18 +29,9 @@ pub struct HostFile {
     /// Whether some users may not read it.
     pub is_secret: bool,
     /// Why chinthe doesn't run it, whichever user the daemon has.
-    pub flaw: Option<Flaw>,
+    pub flaw: Option<&'static str>,
     /// The beginning of its text if it is a readable script, otherwise empty.
     pub script: String,
-}
-
-/// Why chinthe doesn't run a file that keepalived runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flaw {
-    /// Others than its owner can change or replace it.
-    Writable,
-    /// It is neither a binary nor a script that names its interpreter.
-    NoInterpreter,
 }
 
 impl<'n> Host<'n> {
@@ -64,9 +58,9 @@ fn read_file(path: &str) -> Option<HostFile> {
     let needed = if is_script { 0o005 } else { 0o001 };
     let mode = metadata.permissions().mode();
     let flaw = if mode & 0o022 != 0 || is_in_writable_folder(Path::new(path)) {
-        Some(Flaw::Writable)
+        Some(WRITABLE)
     } else {
-        (read.is_ok() && !is_script && !start.starts_with(b"\x7fELF")).then_some(Flaw::NoInterpreter)
+        (read.is_ok() && !is_script && !start.starts_with(b"\x7fELF")).then_some(NO_INTERPRETER)
     };
     Some(HostFile {
         is_public: mode & needed == needed,
@@ -85,20 +79,13 @@ fn is_in_writable_folder(file: &Path) -> bool {
 
 /// Why a command would fail in chinthe, as far as this machine shows it.
 pub(super) fn obstacle(command: &[String], host: Host<'_>) -> Option<&'static str> {
-    let flaw = command.iter().enumerate().find_map(|(index, word)| {
+    if needs_root(command, host) {
+        return Some("it needs root, but runs as the daemon's user");
+    }
+    command.iter().enumerate().find_map(|(index, word)| {
         // Of the arguments, only scripts count.
         (host.file)(word).filter(|file| index == 0 || !file.script.is_empty())?.flaw
-    });
-    match flaw {
-        _ if needs_root(command, host) => Some("it needs root, but runs as the daemon's user"),
-        Some(Flaw::Writable) => Some(
-            "chinthe doesn't run a file that others than its owner can change; use `chmod go-w` on it and its folders",
-        ),
-        Some(Flaw::NoInterpreter) => {
-            Some("chinthe starts no shell for it; add `#!/bin/sh` as its first line")
-        }
-        None => None,
-    }
+    })
 }
 
 /// The words of a command and the lines of the scripts that it names, without comments.

@@ -24,7 +24,7 @@ mod words;
 
 use thiserror::Error;
 
-pub use host::{Flaw, Host, HostFile};
+pub use host::{Host, HostFile};
 pub use report::{ReportLine, Severity};
 
 use chinthe_config::{self as config, Failure, LARGEST_FILE};
