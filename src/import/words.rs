@@ -34,23 +34,22 @@ pub(super) struct Word {
     pub(super) has_typographic_quotes: bool,
 }
 
-/// The differences between the two formats.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Format {
-    /// Characters that start a comment outside quotes.
-    pub(super) comments: &'static [char],
-    pub(super) escapes: Escapes,
-}
-
-/// What a backslash does. A double quote inside double quotes can always be escaped.
+/// The rules for comments and backslashes. A double quote inside double quotes can always be escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Escapes {
-    /// A backslash is an ordinary character.
-    None,
-    /// The next character loses its special meaning.
-    Literal,
+pub(super) enum Format {
+    /// A line of keepalived.conf. A backslash is an ordinary character.
+    Keepalived,
+    /// A command in keepalived.conf. After a backslash, the next character loses its special meaning.
+    Command,
     /// A backslash escapes spaces, quotes and `#`, and `$` in double quotes. `\r`, `\n`, `\t` and `\x0a` are control characters. Other backslashes stay.
     Haproxy,
+}
+
+impl Format {
+    /// Whether `c` starts a comment outside quotes.
+    fn is_comment(self, c: char) -> bool {
+        matches!((self, c), (Self::Keepalived, '#' | '!') | (Self::Haproxy, '#'))
+    }
 }
 
 /// Splits a line. A quoted text ends with the line if its closing quote is missing.
@@ -62,7 +61,7 @@ pub(super) fn split_words(line: &str, format: Format) -> Vec<Word> {
             rest.next();
             continue;
         }
-        if format.comments.contains(&first) {
+        if format.is_comment(first) {
             break;
         }
         words.push(next_word(&mut rest, format));
@@ -72,7 +71,7 @@ pub(super) fn split_words(line: &str, format: Format) -> Vec<Word> {
 
 fn next_word(rest: &mut Peekable<Chars<'_>>, format: Format) -> Word {
     let mut word = Word { text: String::new(), is_quoted: false, has_typographic_quotes: false };
-    while let Some(c) = rest.next_if(|c| !c.is_whitespace() && !format.comments.contains(c)) {
+    while let Some(c) = rest.next_if(|c| !c.is_whitespace() && !format.is_comment(*c)) {
         match c {
             '"' | '\'' => {
                 word.is_quoted = true;
@@ -85,7 +84,7 @@ fn next_word(rest: &mut Peekable<Chars<'_>>, format: Format) -> Word {
                 word.text.extend(std::iter::from_fn(|| rest.next_if(|c| !is_typographic_quote(*c))));
                 rest.next();
             }
-            '\\' if format.escapes != Escapes::None => read_escaped(rest, &mut word.text, format.escapes),
+            '\\' if format != Format::Keepalived => read_escaped(rest, &mut word.text, format),
             _ => word.text.push(c),
         }
     }
@@ -97,14 +96,14 @@ fn read_quoted(rest: &mut Peekable<Chars<'_>>, text: &mut String, quote: char, f
     while let Some(c) = rest.next() {
         match c {
             _ if c == quote => return,
-            '\\' if quote == '"' && format.escapes != Escapes::None && rest.next_if_eq(&'$').is_some() => {
+            '\\' if quote == '"' && format != Format::Keepalived && rest.next_if_eq(&'$').is_some() => {
                 text.push('$');
             }
-            '\\' if quote == '"' && format.escapes != Escapes::None => {
-                read_escaped(rest, text, format.escapes);
+            '\\' if quote == '"' && format != Format::Keepalived => {
+                read_escaped(rest, text, format);
             }
             '\\' if quote == '"' && rest.peek() == Some(&quote) => text.extend(rest.next()),
-            '$' if quote == '"' && format.escapes == Escapes::Haproxy => read_variable(rest, text),
+            '$' if quote == '"' && format == Format::Haproxy => read_variable(rest, text),
             _ => text.push(c),
         }
     }
@@ -126,10 +125,10 @@ fn read_variable(rest: &mut Peekable<Chars<'_>>, text: &mut String) {
 }
 
 /// Reads what follows a backslash.
-fn read_escaped(rest: &mut Peekable<Chars<'_>>, text: &mut String, escapes: Escapes) {
+fn read_escaped(rest: &mut Peekable<Chars<'_>>, text: &mut String, format: Format) {
     let Some(c) = rest.next() else { return };
     match c {
-        _ if escapes == Escapes::Literal => text.push(c),
+        _ if format == Format::Command => text.push(c),
         'r' => text.push('\r'),
         'n' => text.push('\n'),
         't' => text.push('\t'),
@@ -183,9 +182,6 @@ pub(super) fn unique_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String
 mod tests {
     use super::*;
 
-    const KEEPALIVED: Format = Format { comments: &['#', '!'], escapes: Escapes::None };
-    const HAPROXY: Format = Format { comments: &['#'], escapes: Escapes::Haproxy };
-
     fn texts(line: &str, format: Format) -> Vec<String> {
         split_words(line, format).into_iter().map(|word| word.text).collect()
     }
@@ -193,16 +189,16 @@ mod tests {
     #[test]
     fn a_quoted_text_is_one_word_and_a_comment_ends_the_line() {
         assert_eq!(
-            texts("  script \"killall -0 haproxy\" # why", KEEPALIVED),
+            texts("  script \"killall -0 haproxy\" # why", Format::Keepalived),
             ["script", "killall -0 haproxy"]
         );
-        assert_eq!(texts("! all of it", KEEPALIVED), Vec::<String>::new());
-        assert_eq!(texts("a 'b # c' d#e", HAPROXY), ["a", "b # c", "d"]);
+        assert_eq!(texts("! all of it", Format::Keepalived), Vec::<String>::new());
+        assert_eq!(texts("a 'b # c' d#e", Format::Haproxy), ["a", "b # c", "d"]);
     }
 
     #[test]
     fn typographic_quotes_count_as_quotes_and_are_marked() {
-        let words = split_words("    script “killall -0 haproxy”", KEEPALIVED);
+        let words = split_words("    script “killall -0 haproxy”", Format::Keepalived);
         let text = "killall -0 haproxy".into();
         assert_eq!(words[1], Word { text, is_quoted: true, has_typographic_quotes: true });
         assert!(!words[0].has_typographic_quotes);
@@ -211,19 +207,19 @@ mod tests {
     #[test]
     fn a_backslash_escapes_a_character_in_haproxy_files_only() {
         assert_eq!(
-            texts(r"stats realm Haproxy\ Statistics", HAPROXY),
+            texts(r"stats realm Haproxy\ Statistics", Format::Haproxy),
             ["stats", "realm", "Haproxy Statistics"]
         );
-        assert_eq!(texts(r"auth_pass a\b", KEEPALIVED), ["auth_pass", r"a\b"]);
+        assert_eq!(texts(r"auth_pass a\b", Format::Keepalived), ["auth_pass", r"a\b"]);
     }
 
     #[test]
     fn haproxy_files_have_control_characters_and_regular_expressions() {
         assert_eq!(
-            texts(r#"send PING\r\n "a\tb" 'c\n' \x00\xff"#, HAPROXY),
+            texts(r#"send PING\r\n "a\tb" 'c\n' \x00\xff"#, Format::Haproxy),
             ["send", "PING\r\n", "a\tb", r"c\n", "\0\u{f7ff}"]
         );
-        assert_eq!(texts(r"rstring ^a\.b\d\x1 \", HAPROXY), ["rstring", r"^a\.b\d\x1", ""]);
+        assert_eq!(texts(r"rstring ^a\.b\d\x1 \", Format::Haproxy), ["rstring", r"^a\.b\d\x1", ""]);
     }
 
     #[test]

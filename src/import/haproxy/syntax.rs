@@ -4,9 +4,7 @@ use std::collections::HashMap;
 
 use super::super::host::Host;
 use super::super::report::{Report, Severity, contains};
-use super::super::words::{Escapes, Format, VARIABLE, Word, quote, split_words};
-
-const FORMAT: Format = Format { comments: &['#'], escapes: Escapes::Haproxy };
+use super::super::words::{Format, VARIABLE, Word, quote, split_words};
 
 const SECTIONS: &str = "global defaults frontend backend listen peers resolvers userlist mailers cache program \
                         http-errors ring log-forward log-profile fcgi-app crt-store traces acme healthcheck";
@@ -55,7 +53,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Vec<Secti
     let mut variables = Variables { host, of_file: HashMap::new() };
     let mut sections: Vec<Section> = Vec::new();
     for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-        let mut words = split_words(line, FORMAT);
+        let mut words = split_words(line, Format::Haproxy);
         if words.is_empty() {
             continue;
         }
@@ -67,7 +65,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Vec<Secti
             _ => None,
         };
         if let Some(name) = timeout {
-            words.splice(..1, split_words(&format!("timeout {name}"), FORMAT));
+            words.splice(..1, split_words(&format!("timeout {name}"), Format::Haproxy));
         }
         let mut line = Line { number: index + 1, words, unknown_variable: None };
         variables.resolve(&mut line, report);
@@ -126,7 +124,7 @@ impl Variables<'_> {
         };
         // An address can have variables without quotes.
         if let Some(address) = address.filter(|address| !address.is_quoted && address.text.contains('$')) {
-            address.text = split_words(&format!("\"{}\"", address.text), FORMAT).swap_remove(0).text;
+            address.text = split_words(&format!("\"{}\"", address.text), Format::Haproxy).swap_remove(0).text;
         }
         for word in line.words.iter_mut().filter(|word| word.text.contains(VARIABLE)) {
             let parts = std::mem::take(&mut word.text);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::report::Severity::{LeftOut, Note};
 use super::super::report::{Report, contains};
-use super::super::words::{Escapes, Format, Word, split_words};
+use super::super::words::{Format, Word, split_words};
 use super::syntax::Statement;
 use super::{Script, Weight, parse_seconds, parse_weight};
 
@@ -148,9 +148,8 @@ fn parse_count(text: &str) -> Option<u32> {
 
 /// Splits a command as keepalived does: a quoted command is split again, and quotes in it have their usual meaning.
 fn split_command(words: &[Word]) -> Vec<String> {
-    let format = Format { comments: &[], escapes: Escapes::Literal };
     let Some((command, arguments)) = words.split_first() else { return Vec::new() };
-    let words = split_words(&command.text, format).into_iter().chain(arguments.iter().cloned());
+    let words = split_words(&command.text, Format::Command).into_iter().chain(arguments.iter().cloned());
     // chinthe doesn't accept empty arguments.
     words.map(|word| word.text.replace('\0', "")).filter(|word| !word.is_empty()).collect()
 }

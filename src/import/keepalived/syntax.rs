@@ -1,9 +1,7 @@
 //! The syntax of keepalived.conf: statements made of words, with blocks in braces.
 
 use super::super::report::{Report, Severity, contains};
-use super::super::words::{Escapes, Format, Word, quote, split_words};
-
-const FORMAT: Format = Format { comments: &['#', '!'], escapes: Escapes::None };
+use super::super::words::{Format, Word, quote, split_words};
 
 /// More than twice the depth of valid files.
 const MAX_DEPTH: usize = 16;
@@ -57,7 +55,7 @@ pub(super) fn read(text: &str, report: &mut Report) -> Vec<Statement> {
     for (index, line) in text.lines().enumerate() {
         let line_number = index + 1;
         let mut words = Vec::new();
-        for mut word in split_words(line, FORMAT) {
+        for mut word in split_words(line, Format::Keepalived) {
             if word.has_typographic_quotes {
                 let text = format!(
                     "{}: replaced the typographic quotes, which keepalived reads as part of the text",
