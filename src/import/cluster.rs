@@ -6,7 +6,6 @@ use std::path::Path;
 
 use chinthe_config::is_name;
 
-use super::haproxy::Proxies;
 use super::host::Host;
 use super::keepalived::{Node, Script};
 use super::options::Options;
@@ -33,17 +32,17 @@ pub(super) struct Cluster {
 /// The first `reports` are those of `nodes`, in the same order.
 pub(super) fn combine(
     nodes: &[Node],
-    proxies: Vec<Proxies>,
+    proxies: Vec<(Vec<Service>, Options)>,
     host: Host<'_>,
     reports: &mut [Report],
 ) -> Cluster {
     let sources = reports.iter().map(|report| file_name(&report.path).to_owned()).collect();
     let mut services: Vec<Service> = nodes.iter().flat_map(|node| node.services.clone()).collect();
     let mut globals = Options::default();
-    for proxies in proxies {
-        services.extend(proxies.services);
+    for (more, options) in proxies {
+        services.extend(more);
         // The first file counts.
-        let first = std::mem::replace(&mut globals, proxies.options);
+        let first = std::mem::replace(&mut globals, options);
         globals.extend(first);
     }
     let services = merge_services(services, reports);

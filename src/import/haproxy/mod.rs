@@ -29,14 +29,6 @@ use keywords::{Context, GLOBAL};
 use logs::is_log_server;
 use syntax::{Line, Section};
 
-/// What a file contains.
-#[derive(Debug, Default)]
-pub(super) struct Proxies {
-    /// Options of `[proxy]` and `[log]`.
-    pub(super) options: Options,
-    pub(super) services: Vec<Service>,
-}
-
 /// What servers use from outside their own section.
 #[derive(Clone, Copy)]
 struct Surroundings<'s> {
@@ -70,8 +62,8 @@ pub(super) fn check_keywords() -> Vec<String> {
     of_sections.chain(of_servers).chain(rules::keywords()).collect()
 }
 
-/// Reads one file.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Proxies {
+/// Reads one file. Returns its services, and the options of `[proxy]` and `[log]`.
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> (Vec<Service>, Options) {
     let sections = syntax::read(text, host, report);
     let mut options = Options::default();
     for section in &sections {
@@ -93,7 +85,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Proxies {
     let services =
         service::services(&proxies, Surroundings { host, sections: &sections }, &mut options, report);
     logs::report_differences(&sections, &options, report);
-    Proxies { options, services }
+    (services, options)
 }
 
 fn read_globals(section: &Section, options: &mut Options, report: &mut Report) {

@@ -46,14 +46,8 @@ const SETTINGS: &Unconverted = &[
     ),
 ];
 
-/// An instance while it is read.
-struct Draft {
-    instance: Instance,
-    /// Valid addresses with their interface, if the line names one.
-    addresses: Vec<(String, Option<String>)>,
-    /// What replaces `track_interface`.
-    scripts: Vec<Script>,
-}
+/// Valid addresses with their interface, if the line names one.
+type Addresses = Vec<(String, Option<String>)>;
 
 /// Reads one instance. Returns a VIP for each interface that has addresses, and the scripts that they need.
 pub(super) fn read(
@@ -61,16 +55,26 @@ pub(super) fn read(
     defaults: &Instance,
     report: &mut Report,
 ) -> (Vec<Instance>, Vec<Script>) {
-    let instance = Instance { name: block.argument().to_owned(), line: block.line, ..defaults.clone() };
-    let mut draft = Draft { instance, addresses: Vec::new(), scripts: Vec::new() };
+    let mut instance = Instance { name: block.argument().to_owned(), line: block.line, ..defaults.clone() };
+    let (mut addresses, mut scripts) = (Vec::new(), Vec::new());
     let mut state = "";
     for statement in block.children() {
-        if statement.keyword() == "state" {
-            state = statement.argument();
+        match statement.keyword() {
+            "state" => state = read_state(statement, report),
+            "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
+                for address in statement.children() {
+                    read_addresses(&mut addresses, address, report);
+                    if statement.keyword() == "virtual_ipaddress" {
+                        add_advertised(&mut instance.advertised, address, report);
+                    }
+                }
+            }
+            keyword if TRACK.contains(&keyword) => {
+                instance.tracked_scripts.extend(read_track(statement, &mut scripts, report));
+            }
+            _ => read_setting(&mut instance, statement, report),
         }
-        read_setting(&mut draft, statement, report);
     }
-    let Draft { mut instance, addresses, scripts } = draft;
     if instance.name.is_empty() || addresses.is_empty() {
         block.remark(LeftOut, "it has no name or no valid address", report);
         return (Vec::new(), Vec::new());
@@ -96,11 +100,7 @@ pub(super) fn read(
 }
 
 /// Copies `instance` for each interface that has some of the `addresses`.
-fn by_interface(
-    instance: &Instance,
-    addresses: Vec<(String, Option<String>)>,
-    report: &mut Report,
-) -> Vec<Instance> {
+fn by_interface(instance: &Instance, addresses: Addresses, report: &mut Report) -> Vec<Instance> {
     let mut instances: Vec<Instance> = Vec::new();
     for (address, device) in addresses {
         let interface = device.unwrap_or_else(|| instance.interface.clone());
@@ -136,13 +136,11 @@ fn by_interface(
     instances
 }
 
-fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut Report) {
+fn read_setting(instance: &mut Instance, statement: &Statement, report: &mut Report) {
     let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
-    let instance = &mut draft.instance;
     match statement.keyword() {
         "interface" if is_interface(argument) => argument.clone_into(&mut instance.interface),
         "interface" => statement.remark(LeftOut, "not a valid name of an interface", report),
-        "state" => check_state(statement, report),
         "priority" => match argument.parse::<u8>().ok().filter(|priority| *priority > 0) {
             Some(priority) => instance.priority = priority,
             None => statement.remark(LeftOut, "a priority is a number from 1 to 255", report),
@@ -185,33 +183,24 @@ fn read_setting(draft: &mut Draft, statement: &Statement, report: &mut Report) {
                 }
             }
         }
-        "virtual_ipaddress" | "virtual_ipaddress_excluded" => {
-            for address in statement.children() {
-                read_addresses(&mut draft.addresses, address, report);
-                if statement.keyword() == "virtual_ipaddress" {
-                    let host = parse_host(without_prefix(address.keyword()));
-                    if host
-                        .zip(instance.advertised.first())
-                        .is_some_and(|(host, first)| host.is_ipv4() != first.is_ipv4())
-                    {
-                        let reason = "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
-                        report.left_out(address.line, format!("`{}`: {reason}", address.keyword()));
-                    }
-                    instance.advertised.extend(host);
-                }
-            }
-        }
         keyword if instance.notify.contains_key(keyword) => {
             report.repaired(line, format!("removed {quoted}: keepalived uses only the first such line"));
         }
         keyword if script::NOTIFY.contains(&keyword) => {
             instance.notify.extend(script::read_notify(statement, report));
         }
-        keyword if TRACK.contains(&keyword) => {
-            instance.tracked_scripts.extend(read_track(statement, &mut draft.scripts, report));
-        }
         _ => statement.report_unconverted(SETTINGS, report),
     }
+}
+
+fn add_advertised(advertised: &mut Vec<IpAddr>, address: &Statement, report: &mut Report) {
+    let Some(host) = parse_host(without_prefix(address.keyword())) else { return };
+    if advertised.first().is_some_and(|first| host.is_ipv4() != first.is_ipv4()) {
+        let reason =
+            "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
+        report.left_out(address.line, format!("`{}`: {reason}", address.keyword()));
+    }
+    advertised.push(host);
 }
 
 /// Parses an address that a node can have.
@@ -220,7 +209,7 @@ pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
 }
 
 /// The state at the start has no effect in chinthe.
-fn check_state(statement: &Statement, report: &mut Report) {
+fn read_state<'s>(statement: &'s Statement, report: &mut Report) -> &'s str {
     let (state, quoted) = (statement.argument(), quote(&statement.words));
     let upper = state.to_ascii_uppercase();
     let is_known = matches!(upper.as_str(), "MASTER" | "BACKUP");
@@ -233,6 +222,7 @@ fn check_state(statement: &Statement, report: &mut Report) {
         (Repaired, format!("removed {quoted}, {reason}; the priorities decide"))
     };
     report.add(statement.line, severity, text);
+    state
 }
 
 fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut Report) {
@@ -263,7 +253,7 @@ fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut 
 }
 
 /// Reads a line such as `192.168.7.130/32 brd 192.168.7.255 dev eth1 scope global label eth1:1`, or several addresses.
-fn read_addresses(addresses: &mut Vec<(String, Option<String>)>, statement: &Statement, report: &mut Report) {
+fn read_addresses(addresses: &mut Addresses, statement: &Statement, report: &mut Report) {
     let line = statement.line;
     let mut words = statement.words.iter().map(|word| word.text.as_str());
     // The address whose parameters are read.
@@ -299,12 +289,7 @@ fn read_addresses(addresses: &mut Vec<(String, Option<String>)>, statement: &Sta
 }
 
 /// Adds an address and returns its position, unless a VIP can't have it.
-fn add_address(
-    addresses: &mut Vec<(String, Option<String>)>,
-    address: &str,
-    line: usize,
-    report: &mut Report,
-) -> Option<usize> {
+fn add_address(addresses: &mut Addresses, address: &str, line: usize, report: &mut Report) -> Option<usize> {
     let host = without_prefix(address);
     if parse_host(host).is_some_and(|ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())) {
         report.note(line, format!("`{address}`: only VRRP needs a link-local address"));
