@@ -74,7 +74,7 @@ impl ArpMonitor {
         vip: IpAddr,
         names: BTreeMap<Mac, String>,
     ) -> Result<Self, LabError> {
-        let failed = |source| LabError::System { doing: "start the arp_monitor".into(), source };
+        let failed = LabError::system("start the arp_monitor");
         let socket = machine.namespace().within(|| packet_socket(protocol(vip))).map_err(failed)?;
         let record = Arc::new(Mutex::new(Record { names, ..Record::default() }));
         let stop = Arc::new(AtomicBool::new(false));
@@ -113,7 +113,16 @@ impl ArpMonitor {
         self.record().double_answers
     }
 
-    /// The latest of these double answers.
+    /// Fails if two machines have answered the same request.
+    pub(super) fn check_double_answers(&self) -> Result<(), LabError> {
+        let reason = "two machines answered the same ARP question for the VIP";
+        match self.double_answers() {
+            0 => Ok(()),
+            count => Err(LabError::Other(format!("{count} times {reason}"))),
+        }
+    }
+
+    /// The latest double answers.
     pub fn doubles(&self) -> Vec<DoubleAnswer> {
         self.record().doubles.clone().into()
     }

@@ -123,7 +123,7 @@ impl Client {
         let requests = send_requests(plan, stopped, Arc::clone(&record));
         let thread = space
             .within(|| background::spawn("lab-client", requests))
-            .map_err(|source| LabError::System { doing: "start a client".into(), source })?;
+            .map_err(LabError::system("start a client"))?;
         Ok(Self { record, stop: Some(stop), thread: Some(thread) })
     }
 

@@ -137,7 +137,7 @@ impl Builder {
             return Err(LabError::TooMany { nodes: self.nodes, backends: self.backends });
         }
         let folder = self.sandbox.folder();
-        let failed = |source| LabError::System { doing: "prepare the lab's folder".into(), source };
+        let failed = LabError::system("prepare the lab's folder");
         let machines = folder.join("machines");
         for path in [&machines, &folder.join("config"), &logs_folder(), Path::new(RUN)] {
             fs::create_dir(path).map_err(failed)?;
@@ -223,7 +223,7 @@ impl Lab {
     /// The node `name`: `ha1`, `ha2`, …
     pub fn node(&self, name: &str) -> Result<&Node, LabError> {
         let found = self.nodes.iter().find(|node| node.name() == name);
-        found.ok_or_else(|| LabError::Unknown { what: "node", name: name.into() })
+        found.ok_or_else(|| LabError::Other(format!("there is no node `{name}`")))
     }
 
     /// All nodes, in order.
@@ -234,13 +234,13 @@ impl Lab {
     /// The web server `name`: `web1`, `web2`, …
     pub fn web(&self, name: &str) -> Result<&Web, LabError> {
         let found = self.webs.iter().map(|(_, web)| web).find(|web| web.name() == name);
-        found.ok_or_else(|| LabError::Unknown { what: "web server", name: name.into() })
+        found.ok_or_else(|| LabError::Other(format!("there is no web server `{name}`")))
     }
 
     /// Any machine: a node, a web server, `client` or `monitor`.
     pub fn machine(&self, name: &str) -> Result<&Machine, LabError> {
         let found = self.machines().find(|machine| machine.name() == name);
-        found.ok_or_else(|| LabError::Unknown { what: "machine", name: name.into() })
+        found.ok_or_else(|| LabError::Other(format!("there is no machine `{name}`")))
     }
 
     /// All machines.
@@ -258,7 +258,7 @@ impl Lab {
     /// Opens long connections through the VIP, over IPv4 and IPv6. Needs [`ConfigSource::Kernel`] or [`ConfigSource::Proxied`].
     pub fn sessions(&self, count: usize) -> Result<Sessions, LabError> {
         let sessions = self.client.namespace().within(|| Sessions::open(count));
-        sessions.map_err(|source| LabError::System { doing: "open connections".into(), source })
+        sessions.map_err(LabError::system("open connections"))
     }
 
     /// Starts recording which machines answer for `vip`.
@@ -291,11 +291,7 @@ impl Lab {
         timeout: Duration,
         condition: impl FnMut() -> bool,
     ) -> Result<(), LabError> {
-        if holds_within(timeout, condition) {
-            Ok(())
-        } else {
-            Err(LabError::TimedOut { what: what.into(), after: timeout })
-        }
+        if holds_within(timeout, condition) { Ok(()) } else { Err(LabError::timed_out(what, timeout)) }
     }
 
     /// The folder of the daemons' logs.

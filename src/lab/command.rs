@@ -18,7 +18,7 @@ use super::arp_monitor::ArpMonitor;
 use super::cluster::{ConfigSource, Lab, MOST_NODES, show_logs};
 use super::demo;
 use super::port_forward;
-use super::runner::{Runner, RunnerError};
+use super::runner::Runner;
 use super::sandbox::{Sandbox, enter};
 use super::script::{self, Line};
 use super::settings;
@@ -167,14 +167,14 @@ fn fail(report: &ErrorReport) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result<(), RunnerError> {
+fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result<(), LabError> {
     let Prepared { config, target, script, listener, page } = prepared;
     let began = Instant::now();
     let url = listener
         .as_ref()
         .and_then(|listener| listener.local_addr().ok())
         .map(|address| format!("http://{address}"));
-    let not_forwarded = |source| LabError::System { doing: "start the port forward".into(), source };
+    let not_forwarded = LabError::system("start the port forward");
     // An interrupted script has failed. Nothing needs cleaning up, because the sandbox ends with this process.
     let status = i32::from(options.script.is_some());
     port_forward::start(listener, target, move || std::process::exit(status)).map_err(not_forwarded)?;
@@ -198,7 +198,7 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
     } else {
         let page = serve_page(&runner, page).map_err(not_forwarded)?;
         print_overview(&runner.lab, target, url.as_deref(), page);
-        Ok(run_commands(&mut runner)?)
+        run_commands(&mut runner)
     }
 }
 
@@ -227,7 +227,7 @@ fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
         Some(0 | 1 | 3) => Ok(()),
         Some(_) | None => Err(io::Error::other(status.to_string())),
     });
-    status.map_err(|source| LabError::System { doing: "run `chinthe status`".into(), source })
+    status.map_err(LabError::system("run `chinthe status`"))
 }
 
 /// Prints the machines and the available commands.
@@ -306,10 +306,7 @@ fn watch(monitor: Arc<ArpMonitor>, quiet: Arc<AtomicBool>) -> Result<JoinHandle<
             last = Some(holder);
         }
     };
-    thread::Builder::new()
-        .name("lab-watch".into())
-        .spawn(watch)
-        .map_err(|source| LabError::System { doing: "start a thread".into(), source })
+    thread::Builder::new().name("lab-watch".into()).spawn(watch).map_err(LabError::system("start a thread"))
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@ use super::arp_monitor::ArpMonitor;
 use super::client::{Client, ClientPlan};
 use super::cluster::Lab;
 use super::node::Node;
-use super::runner::RunnerError;
 use super::settings::{DEMO_CHECK_FILE, DEMO_WEIGHT, TARGET};
 use super::wait::pause;
 
@@ -36,7 +35,7 @@ const TCP_REPEAT: Duration = Duration::from_secs(1);
 const ANSWERS: usize = 8;
 
 /// Runs the demo in a lab with [`ConfigSource::Demo`](super::ConfigSource::Demo).
-pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), RunnerError> {
+pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
     let demo = Demo { lab, monitor: lab.arp_monitor(*TARGET.ip())? };
     let nodes = lab.nodes().len();
     println!(
@@ -58,9 +57,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), RunnerError> {
     pause(READ_RESULT);
     let gap = client.gap(began).as_millis();
     client.finish();
-    if let doubles @ 1.. = demo.monitor.double_answers() {
-        return Err(RunnerError::DoubleAnswers(doubles));
-    }
+    demo.monitor.check_double_answers()?;
     let exchanges = client.exchanges(began);
     let delayed =
         exchanges.iter().filter(|one| one.outcome.is_ok() && one.ended - one.started >= TCP_REPEAT).count();
@@ -116,7 +113,7 @@ impl Demo<'_> {
         begin_step(4, &format!("A check with the weight {DEMO_WEIGHT} fails on ha1."));
         let (began, before) = (Instant::now(), self.priority("ha1")?);
         fs::write(self.lab.machine("ha1")?.run_folder().join(DEMO_CHECK_FILE), "1")
-            .map_err(|source| LabError::System { doing: "write the file of the check".into(), source })?;
+            .map_err(LabError::system("write the file of the check"))?;
         let gap = self.await_takeover("ha2", client, began)?;
         let mut after = before;
         self.await_condition("a lower priority of ha1", || {

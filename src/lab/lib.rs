@@ -55,8 +55,7 @@ pub use machine::{INTERFACE, Machine};
 pub use namespace::Namespace;
 pub use net::Mac;
 pub use node::{Node, PrepareHost};
-pub use preflight::SandboxStep;
-pub use sandbox::{EnterError, Sandbox, enter};
+pub use sandbox::{Sandbox, enter};
 pub use sessions::{SESSIONS_PORT, Sessions, Survivors};
 pub use settings::{TARGET, TARGET_IPV6};
 pub use wait::holds_within;
@@ -65,17 +64,9 @@ pub use web::Web;
 /// An error in a lab.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
-    /// The lab has no machine with this name.
-    #[error("there is no {what} `{name}`")]
-    Unknown {
-        /// Node, web server or machine.
-        what: &'static str,
-        /// The name.
-        name: String,
-    },
-    /// A script refers to `holder` or `victim`, but there is none.
-    #[error("{0}")]
-    NoSuchRole(&'static str),
+    /// The process has several threads. Only a process with one thread can change its user namespace.
+    #[error("the lab has to start before the program's first thread")]
+    Threads,
     /// More machines than the network has addresses for.
     #[error(
         "{nodes} nodes and {backends} backends are too many: the network has addresses for {MOST_NODES} and {MOST_BACKENDS}"
@@ -100,12 +91,6 @@ pub enum LabError {
         /// The daemon's node.
         node: String,
     },
-    /// The process doesn't run.
-    #[error("{what} doesn't run")]
-    NotRunning {
-        /// The process.
-        what: String,
-    },
     /// The daemon didn't answer, or answered with an error.
     #[error("{node}: {problem}")]
     Answer {
@@ -114,12 +99,18 @@ pub enum LabError {
         /// What was wrong.
         problem: String,
     },
-    /// An expected condition didn't become true.
-    #[error("waited {after:?} for {what}")]
-    TimedOut {
-        /// The expected condition.
-        what: String,
-        /// The time limit.
-        after: Duration,
-    },
+    /// Any other error, as its message.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl LabError {
+    /// Converts the error of a system call, for `map_err`.
+    fn system(doing: &str) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::System { doing: doing.into(), source }
+    }
+
+    fn timed_out(what: &str, after: Duration) -> Self {
+        Self::Other(format!("waited {after:?} for {what}"))
+    }
 }

@@ -81,10 +81,9 @@ impl Switch {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_io()
             .build()
-            .map_err(|source| LabError::System { doing: "start a runtime".into(), source })?;
+            .map_err(LabError::system("start a runtime"))?;
         let runtime = Arc::new(runtime);
-        let here = Namespace::current()
-            .map_err(|source| LabError::System { doing: "open the hub's namespaces".into(), source })?;
+        let here = Namespace::current().map_err(LabError::system("open the hub's namespaces"))?;
         let links = Links::open(&runtime, &here)?;
         links.up("lo")?;
         links.add_bridge(Self::NAME)?;
@@ -234,7 +233,7 @@ impl Machine {
     pub fn set_ipv6(&self, on: bool) -> Result<(), LabError> {
         let setting = format!("/proc/sys/net/ipv6/conf/{INTERFACE}/disable_ipv6");
         let set = self.namespace().within(|| fs::write(&setting, if on { "0" } else { "1" }));
-        set.map_err(|source| LabError::System { doing: format!("write {setting}"), source })
+        set.map_err(LabError::system(&format!("write {setting}")))
     }
 
     /// Adds another interface on the same switch, without an address.

@@ -42,7 +42,7 @@ impl Links {
                 let _context = runtime.enter();
                 rtnetlink::new_connection()
             })
-            .map_err(|source| LabError::System { doing: "open a netlink socket".into(), source })?;
+            .map_err(LabError::system("open a netlink socket"))?;
         runtime.spawn(connection);
         Ok(Self { runtime: Arc::clone(runtime), handle })
     }

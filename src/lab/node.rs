@@ -172,7 +172,7 @@ impl Node {
         let found = found_within(Duration::from_secs(1), || {
             processes::children(launcher).into_iter().rfind(|child| processes::has_argument(*child, role))
         });
-        found.ok_or_else(|| LabError::NotRunning { what: format!("the {role} of {}", self.name()) })
+        found.ok_or_else(|| LabError::Other(format!("the {role} of {} doesn't run", self.name())))
     }
 
     /// Stops the daemon with `SIGTERM`.
@@ -224,7 +224,7 @@ impl Node {
         if holds_within(limit, || !processes::is_running(daemon)) {
             return Ok(());
         }
-        Err(LabError::TimedOut { what: format!("the daemon of {} to end", self.name()), after: limit })
+        Err(LabError::timed_out(&format!("the daemon of {} to end", self.name()), limit))
     }
 
     /// Stops the daemon with `SIGSTOP`, as if it hangs.
@@ -252,7 +252,7 @@ impl Node {
         let mut process = self.process.borrow_mut();
         let child = process.as_mut().ok_or_else(|| self.not_running())?;
         let status = found_within(timeout, || child.try_wait().ok().flatten());
-        status.ok_or_else(|| LabError::TimedOut { what: format!("{} to end", self.name()), after: timeout })
+        status.ok_or_else(|| LabError::timed_out(&format!("{} to end", self.name()), timeout))
     }
 
     /// Whether daemon and guard have the process name `chinthe`.
@@ -340,6 +340,6 @@ impl Node {
     }
 
     fn not_running(&self) -> LabError {
-        LabError::NotRunning { what: self.name().into() }
+        LabError::Other(format!("{} doesn't run", self.name()))
     }
 }

@@ -3,24 +3,13 @@
 use std::fs;
 use std::io;
 
-use super::sandbox::EnterError;
+use super::LabError;
 
-/// A step of [`enter`](super::enter).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
-pub enum SandboxStep {
-    /// Create new namespaces.
-    #[strum(to_string = "unshare")]
-    Unshare,
-    /// Disable `setgroups(2)`, which the kernel requires before the group map.
-    #[strum(to_string = "write /proc/self/setgroups")]
-    DenySetgroups,
-    /// Map the user to root in the new namespace.
-    #[strum(to_string = "write /proc/self/uid_map")]
-    MapUser,
-}
+/// The step of [`enter`](super::enter) that creates the namespaces.
+pub(super) const UNSHARE: &str = "unshare";
 
-/// Finds the cause of an error, with a hint.
-pub(super) fn explain(step: SandboxStep, source: io::Error) -> EnterError {
+/// Finds the cause of an error in a step, with a hint.
+pub(super) fn explain(step: &str, source: &io::Error) -> LabError {
     let setting = |name: &str| {
         let text = fs::read_to_string(format!("/proc/sys/{name}")).ok()?;
         text.trim().parse::<u64>().ok()
@@ -31,7 +20,7 @@ pub(super) fn explain(step: SandboxStep, source: io::Error) -> EnterError {
         apparmor_restricts: setting("kernel/apparmor_restrict_unprivileged_userns"),
     };
     let (cause, hint) = host.cause(step, source.raw_os_error());
-    EnterError::Forbidden { step, source, cause, hint }
+    LabError::Other(format!("{step}: {source}: {cause}\nhint: {hint}"))
 }
 
 /// The kernel settings that can forbid user namespaces; `None` if the kernel doesn't have a setting.
@@ -43,8 +32,8 @@ struct Host {
 }
 
 impl Host {
-    fn cause(&self, step: SandboxStep, error: Option<i32>) -> (&'static str, &'static str) {
-        let none_left = step == SandboxStep::Unshare && matches!(error, Some(libc::ENOSPC | libc::EUSERS));
+    fn cause(&self, step: &str, error: Option<i32>) -> (&'static str, &'static str) {
+        let none_left = step == UNSHARE && matches!(error, Some(libc::ENOSPC | libc::EUSERS));
         if none_left || self.most_namespaces == Some(0) {
             return (
                 "this host doesn't allow any more user namespaces",
@@ -78,32 +67,32 @@ mod tests {
     fn every_cause_has_an_explanation_and_a_hint() {
         let plain = Host::default();
         let table = [
-            (&plain, SandboxStep::Unshare, libc::ENOSPC, "any more", "max_user_namespaces"),
-            (&plain, SandboxStep::Unshare, libc::EPERM, "seccomp", "--privileged"),
+            (&plain, UNSHARE, libc::ENOSPC, "any more", "max_user_namespaces"),
+            (&plain, UNSHARE, libc::EPERM, "seccomp", "--privileged"),
             (
                 &Host { most_namespaces: Some(0), ..Host::default() },
-                SandboxStep::Unshare,
+                UNSHARE,
                 libc::EPERM,
                 "any more",
                 "max_user_namespaces",
             ),
             (
                 &Host { clone_allowed: Some(0), ..Host::default() },
-                SandboxStep::Unshare,
+                UNSHARE,
                 libc::EPERM,
                 "root",
                 "unprivileged_userns_clone=1",
             ),
             (
                 &Host { apparmor_restricts: Some(1), ..Host::default() },
-                SandboxStep::DenySetgroups,
+                "write /proc/self/setgroups",
                 libc::EACCES,
                 "AppArmor",
                 "sudo",
             ),
             (
                 &Host { apparmor_restricts: Some(1), ..Host::default() },
-                SandboxStep::MapUser,
+                "write /proc/self/uid_map",
                 libc::EPERM,
                 "AppArmor",
                 "sudo",

@@ -35,19 +35,6 @@ pub(super) struct Runner {
     sessions: Option<Sessions>,
 }
 
-/// Why a script ended early.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum RunnerError {
-    #[error("line {number}: {source}")]
-    Failed { number: usize, source: LabError },
-    #[error(transparent)]
-    Lab(#[from] LabError),
-    #[error("{lost} of {all} open connections have ended")]
-    LostConnections { lost: usize, all: usize },
-    #[error("{0} times two machines answered the same ARP question for the VIP")]
-    DoubleAnswers(u64),
-}
-
 impl Runner {
     pub(super) fn new(lab: Lab, vip: SocketAddr, began: Instant) -> Result<Self, LabError> {
         let monitor = Arc::new(lab.arp_monitor(vip.ip())?);
@@ -57,23 +44,21 @@ impl Runner {
     }
 
     /// Runs a whole script and returns a summary in one sentence.
-    pub(super) fn play(&mut self, script: &[Line]) -> Result<String, RunnerError> {
+    pub(super) fn play(&mut self, script: &[Line]) -> Result<String, LabError> {
         self.client = Some(self.lab.client(ClientPlan::of(self.vip))?);
         for line in script {
             self.perform(&line.action)
-                .map_err(|source| RunnerError::Failed { number: line.number, source })?;
+                .map_err(|error| LabError::Other(format!("line {}: {error}", line.number)))?;
         }
         if let Some(client) = &mut self.client {
             client.finish();
         }
         let survivors = self.sessions.take().map(Sessions::finish);
         if let Some(Survivors { survived, all, .. }) = survivors.filter(|all| all.survived < all.all) {
-            return Err(RunnerError::LostConnections { lost: all - survived, all });
+            return Err(LabError::Other(format!("{} of {all} open connections have ended", all - survived)));
         }
-        match self.monitor.double_answers() {
-            0 => Ok(self.summary(survivors)),
-            doubles => Err(RunnerError::DoubleAnswers(doubles)),
-        }
+        self.monitor.check_double_answers()?;
+        Ok(self.summary(survivors))
     }
 
     /// Runs one action while a client sends requests. After a fault of the holder it waits for the takeover and prints it.
@@ -114,8 +99,7 @@ impl Runner {
         let node = self.node_for_commands()?;
         self.print(&format!("on {}: chinthe {verb} {}", node.name(), words.join(" ")));
         let output = node.command().arg(verb).args(&words).arg("--config").arg(node.config()).output();
-        let output =
-            output.map_err(|source| LabError::System { doing: format!("run `chinthe {verb}`"), source })?;
+        let output = output.map_err(LabError::system(&format!("run `chinthe {verb}`")))?;
         for line in String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).lines() {
             self.print(&format!("  {line}"));
         }
@@ -173,7 +157,7 @@ impl Runner {
             }
             Action::Expect(Expectation::Progress, timeout) => {
                 let sessions =
-                    self.sessions.as_ref().ok_or(LabError::NoSuchRole("no connections are open"))?;
+                    self.sessions.as_ref().ok_or(LabError::Other("no connections are open".into()))?;
                 let since = Instant::now();
                 self.lab.wait_for("progress on all connections", *timeout, || {
                     sessions.have_progressed_since(since)
@@ -222,7 +206,7 @@ impl Runner {
     ) -> Result<Duration, LabError> {
         let end = Instant::now() + timeout;
         let holder = found_within(timeout, || self.monitor.holder().filter(|holder| wanted(holder)))
-            .ok_or_else(|| LabError::TimedOut { what: what.into(), after: timeout })?;
+            .ok_or_else(|| LabError::timed_out(what, timeout))?;
         // Requests that start from now on reach the new holder.
         let since = Instant::now();
         let left = end.saturating_duration_since(since);
@@ -267,9 +251,9 @@ impl Runner {
             "holder" => {
                 // During a takeover no node holds the VIP for a moment.
                 let holder = found_within(Duration::from_secs(1), || self.monitor.holder());
-                holder.ok_or(LabError::NoSuchRole("no node holds the VIP"))
+                holder.ok_or(LabError::Other("no node holds the VIP".into()))
             }
-            "victim" => self.victim.clone().ok_or(LabError::NoSuchRole("there is no victim yet")),
+            "victim" => self.victim.clone().ok_or(LabError::Other("there is no victim yet".into())),
             _ => Ok(name.to_owned()),
         }
     }

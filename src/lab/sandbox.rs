@@ -21,9 +21,10 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use rustix::process::{Pid, Signal, WaitStatus};
 use rustix::thread::UnshareFlags;
 
+use super::LabError;
 use super::namespace::unshare;
 use super::node::PrepareHost;
-use super::preflight::{self, SandboxStep};
+use super::preflight::{UNSHARE, explain};
 use super::signals::Signals;
 
 /// The folder of the sandbox's files, in a file system in memory that only the sandbox sees.
@@ -31,6 +32,9 @@ pub(super) const FOLDER: &str = "/run/lab";
 
 /// The mount options of that file system. 256 MB are enough for the logs of some dozens of nodes.
 const MOUNT_OPTIONS: &std::ffi::CStr = c"mode=0755,size=256m";
+
+/// The step that maps the user and the group to root in the new namespace.
+const MAP_USER: &str = "write /proc/self/uid_map";
 
 /// The exit status after a panic, as in every Rust program.
 const PANICKED: u8 = 101;
@@ -44,57 +48,26 @@ pub struct Sandbox {
     pub(super) prepare_host: PrepareHost,
 }
 
-/// Why a sandbox can't be created.
-#[derive(Debug, thiserror::Error)]
-pub enum EnterError {
-    /// The process has several threads. Only a process with one thread can change its user namespace.
-    #[error("the lab has to start before the program's first thread")]
-    Threads,
-    /// The host forbids user namespaces.
-    #[error("{step}: {source}: {cause}\nhint: {hint}")]
-    Forbidden {
-        /// The failed step.
-        step: SandboxStep,
-        /// The kernel's error.
-        source: io::Error,
-        /// The cause.
-        cause: &'static str,
-        /// What to do.
-        hint: &'static str,
-    },
-    /// Something else failed.
-    #[error("{doing}: {source}")]
-    System {
-        /// The failed step.
-        doing: &'static str,
-        /// The kernel's error.
-        source: io::Error,
-    },
-}
-
 /// Creates a sandbox, runs `inside` in it and returns its exit status.
 ///
 /// Call this while the process has one thread. The calling process becomes the outer process and should end afterwards, also on
 /// an error. Sockets that `inside` owns stay in the host's network.
 ///
 /// The status is 128 + signal for a killed lab, as in a shell, and 101 after a panic.
-pub fn enter(inside: impl FnOnce(Sandbox) -> u8) -> Result<ExitCode, EnterError> {
+pub fn enter(inside: impl FnOnce(Sandbox) -> u8) -> Result<ExitCode, LabError> {
     if fs::read_dir("/proc/self/task").is_ok_and(|tasks| tasks.count() > 1) {
-        return Err(EnterError::Threads);
+        return Err(LabError::Threads);
     }
     let user_namespace = create_namespaces()?;
     mount_files()?;
 
-    let system = |doing| move |source: io::Error| EnterError::System { doing, source };
     // Blocked from here on in all three processes, so that no signal is lost.
-    let signals = Signals::block().map_err(system("block signals"))?;
+    let signals = Signals::block().map_err(LabError::system("block signals"))?;
     // Only the outer process keeps the writing end, so pid 1 can see whether that process is alive.
-    let (outer_pipe, lifeline) = io::pipe().map_err(system("make a pipe"))?;
-    let host_proc =
-        rustix::fs::open("/proc", rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::CLOEXEC, 0.into())
-            .map_err(|e| EnterError::System { doing: "open /proc", source: e.into() })?;
+    let (outer_pipe, lifeline) = io::pipe().map_err(LabError::system("make a pipe"))?;
+    let host_proc = fs::File::open("/proc").map_err(LabError::system("open /proc"))?;
 
-    if let Some(first) = fork().map_err(system("fork"))? {
+    if let Some(first) = fork().map_err(LabError::system("fork"))? {
         // This also closes the outer process's copies of the sockets that `inside` owns.
         drop((inside, outer_pipe));
         let status = signals.wait_for(first);
@@ -138,32 +111,31 @@ pub(super) fn own_program() -> PathBuf {
 }
 
 /// Moves the process into new namespaces. Returns whether this needed a user namespace.
-fn create_namespaces() -> Result<bool, EnterError> {
+fn create_namespaces() -> Result<bool, LabError> {
     let spaces = UnshareFlags::NEWNET | UnshareFlags::NEWNS | UnshareFlags::NEWPID;
     let (uid, gid) = (rustix::process::geteuid(), rustix::process::getegid());
     // Root needs no user namespace, except in some containers.
     if uid.is_root() && unshare(spaces).is_ok() {
         return Ok(false);
     }
-    unshare(spaces | UnshareFlags::NEWUSER).map_err(|e| preflight::explain(SandboxStep::Unshare, e))?;
+    unshare(spaces | UnshareFlags::NEWUSER).map_err(|e| explain(UNSHARE, &e))?;
     // Without privileges, the kernel only accepts a gid_map after setgroups is denied.
-    fs::write("/proc/self/setgroups", "deny")
-        .map_err(|e| preflight::explain(SandboxStep::DenySetgroups, e))?;
+    fs::write("/proc/self/setgroups", "deny").map_err(|e| explain("write /proc/self/setgroups", &e))?;
     let uids = format!("0 {} 1", uid.as_raw());
-    fs::write("/proc/self/uid_map", uids).map_err(|e| preflight::explain(SandboxStep::MapUser, e))?;
+    fs::write("/proc/self/uid_map", uids).map_err(|e| explain(MAP_USER, &e))?;
     let gids = format!("0 {} 1", gid.as_raw());
-    fs::write("/proc/self/gid_map", gids).map_err(|e| preflight::explain(SandboxStep::MapUser, e))?;
+    fs::write("/proc/self/gid_map", gids).map_err(|e| explain(MAP_USER, &e))?;
     Ok(true)
 }
 
 /// Mounts a file system in memory over `/run`, which also hides the host's daemons.
-fn mount_files() -> Result<(), EnterError> {
-    let failed = |doing| move |e: rustix::io::Errno| EnterError::System { doing, source: e.into() };
+fn mount_files() -> Result<(), LabError> {
+    let failed = |doing| move |e: rustix::io::Errno| LabError::system(doing)(e.into());
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(failed("make the mounts private"))?;
     mount("lab", "/run", "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, MOUNT_OPTIONS)
         .map_err(failed("mount a tmpfs on /run"))?;
-    fs::create_dir(FOLDER).map_err(|source| EnterError::System { doing: "create the lab's folder", source })
+    fs::create_dir(FOLDER).map_err(LabError::system("create the lab's folder"))
 }
 
 #[allow(unsafe_code)]

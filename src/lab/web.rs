@@ -57,7 +57,7 @@ impl Web {
         let server = serve(name.into(), Arc::clone(&counts), received);
         let thread = space
             .within(|| background::spawn(name, server))
-            .map_err(|source| LabError::System { doing: format!("start a thread for {name}"), source })?;
+            .map_err(LabError::system(&format!("start a thread for {name}")))?;
         let web = Self { name: name.into(), counts, orders: Some(orders), thread: Some(thread) };
         web.start()?;
         Ok(web)
@@ -92,10 +92,9 @@ impl Web {
         let (done, outcome) = sync_channel(1);
         let sent = self.orders.as_ref().is_some_and(|orders| orders.blocking_send(order(done)).is_ok());
         let outcome = if sent { outcome.recv().ok() } else { None };
-        outcome.unwrap_or_else(|| Err(io::ErrorKind::BrokenPipe.into())).map_err(|source| LabError::System {
-            doing: format!("reach the web server {}", self.name),
-            source,
-        })
+        outcome
+            .unwrap_or_else(|| Err(io::ErrorKind::BrokenPipe.into()))
+            .map_err(LabError::system(&format!("reach the web server {}", self.name)))
     }
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use chinthe_lab::{EnterError, enter, holds_within};
+use chinthe_lab::{LabError, enter, holds_within};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal};
 
 use crate::harness::{Outcome, Test};
@@ -167,7 +167,7 @@ fn no_lab_is_entered_with_threads() -> Outcome {
     drop(end);
     assert!(second.join().is_ok());
     match outcome {
-        Err(EnterError::Threads) => Ok(()),
+        Err(LabError::Threads) => Ok(()),
         other => Err(format!("{other:?}").into()),
     }
 }

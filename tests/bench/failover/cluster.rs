@@ -123,7 +123,7 @@ impl Cluster {
 
     /// Kills haproxy.
     pub(crate) fn kill_proxy(&mut self, node: &str) -> Result<(), LabError> {
-        self.rival(node).ok_or(LabError::NoSuchRole("there is no proxy beside the daemon"))?.kill_haproxy()
+        self.rival(node).ok_or(LabError::Other("there is no proxy beside the daemon".into()))?.kill_haproxy()
     }
 
     /// Stops chinthe's daemon or keepalived with `SIGSTOP`.
