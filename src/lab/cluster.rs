@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::LabError;
 use super::arp_monitor::ArpMonitor;
 use super::client::{Client, ClientPlan};
-use super::logs::{self, Log};
+use super::logs::{LOGS, Log};
 use super::machine::{Machine, Switch, address};
 use super::namespace::RUN;
 use super::net::Mac;
@@ -139,7 +139,7 @@ impl Builder {
         let folder = self.sandbox.folder();
         let failed = LabError::system("prepare the lab's folder");
         let machines = folder.join("machines");
-        for path in [&machines, &folder.join("config"), &logs_folder(), Path::new(RUN)] {
+        for path in [machines.as_path(), &folder.join("config"), Path::new(LOGS), Path::new(RUN)] {
             fs::create_dir(path).map_err(failed)?;
         }
         let secret_text = config::new_secret().map_err(failed)?;
@@ -170,7 +170,7 @@ impl Builder {
                 environment: self.environment.clone(),
                 prepare_host: self.sandbox.prepare_host,
             };
-            let log = Log::new(&logs_folder(), &name);
+            let log = Log::new(&name);
             nodes.push(Node::new(machine(&name, address)?, launch, log));
         }
         let lab = Lab {
@@ -296,7 +296,7 @@ impl Lab {
 
     /// The folder of the daemons' logs.
     pub fn logs(&self) -> PathBuf {
-        logs_folder()
+        LOGS.into()
     }
 
     /// For each machine its name and the command that enters it from the host. Empty if the host's process id is unknown.
@@ -305,15 +305,6 @@ impl Lab {
         let user = self.sandbox.user_namespace();
         self.machines().map(|machine| (machine.name().into(), machine.how_to_enter(pid, user))).collect()
     }
-}
-
-/// Prints the end of every daemon's log.
-pub fn show_logs(to: &mut impl Write) -> io::Result<()> {
-    logs::show(&logs_folder(), to)
-}
-
-fn logs_folder() -> PathBuf {
-    Path::new(super::sandbox::FOLDER).join("logs")
 }
 
 fn node_names(nodes: usize) -> Vec<(String, Ipv4Addr)> {

@@ -15,8 +15,9 @@ use chinthe_core::Tracked;
 
 use super::LabError;
 use super::arp_monitor::ArpMonitor;
-use super::cluster::{ConfigSource, Lab, MOST_NODES, show_logs};
+use super::cluster::{ConfigSource, Lab, MOST_NODES};
 use super::demo;
+use super::logs::show_logs;
 use super::port_forward;
 use super::runner::Runner;
 use super::sandbox::{Sandbox, enter};

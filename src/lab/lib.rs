@@ -49,8 +49,9 @@ use std::time::Duration;
 
 pub use arp_monitor::{ArpMonitor, DoubleAnswer, Span};
 pub use client::{Client, ClientPlan, Exchange, ExchangeFailure, Tally};
-pub use cluster::{Builder, ConfigSource, Lab, MOST_BACKENDS, MOST_NODES, show_logs};
+pub use cluster::{Builder, ConfigSource, Lab, MOST_BACKENDS, MOST_NODES};
 pub use command::{Options, run};
+pub use logs::show_logs;
 pub use machine::{INTERFACE, Machine};
 pub use namespace::Namespace;
 pub use net::Mac;

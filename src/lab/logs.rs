@@ -7,6 +7,9 @@ use std::thread;
 
 use super::LabError;
 
+/// The folder of all logs, inside the folder of the sandbox.
+pub(super) const LOGS: &str = "/run/lab/logs";
+
 /// A log file with this many bytes is renamed and a new one started. The last two are kept.
 const LONGEST: u64 = 4 * 1024 * 1024;
 
@@ -20,9 +23,8 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// The log of `name` in the folder `logs`.
-    pub(super) fn new(logs: &Path, name: &str) -> Self {
-        Self { path: logs.join(format!("{name}.log")) }
+    pub(super) fn new(name: &str) -> Self {
+        Self { path: Path::new(LOGS).join(format!("{name}.log")) }
     }
 
     /// Starts writing everything from `pipe` to the log, until the pipe is closed.
@@ -59,9 +61,9 @@ impl Log {
     }
 }
 
-/// Prints the end of every log in the folder `logs`.
-pub(super) fn show(logs: &Path, to: &mut impl Write) -> io::Result<()> {
-    let mut files: Vec<PathBuf> = fs::read_dir(logs)?.flatten().map(|entry| entry.path()).collect();
+/// Prints the end of every daemon's log.
+pub fn show_logs(to: &mut impl Write) -> io::Result<()> {
+    let mut files: Vec<PathBuf> = fs::read_dir(LOGS)?.flatten().map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
     files.sort();
     for file in files {

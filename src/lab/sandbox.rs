@@ -28,7 +28,7 @@ use super::preflight::{UNSHARE, explain};
 use super::signals::Signals;
 
 /// The folder of the sandbox's files, in a file system in memory that only the sandbox sees.
-pub(super) const FOLDER: &str = "/run/lab";
+const FOLDER: &str = "/run/lab";
 
 /// The mount options of that file system. 256 MB are enough for the logs of some dozens of nodes.
 const MOUNT_OPTIONS: &std::ffi::CStr = c"mode=0755,size=256m";
