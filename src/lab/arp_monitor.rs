@@ -7,9 +7,9 @@ use std::io::{self, Read, Write};
 use std::mem;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, TryRecvError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -17,6 +17,7 @@ use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
 use super::LabError;
 use super::arp::{self, ARP, Frame, REPLY};
+use super::background::JoinOnDrop;
 use super::discovery::{self, ALL_NODES, Advertisement, IPV6};
 use super::machine::{INTERFACE, Machine, address, ipv6};
 use super::net::Mac;
@@ -63,8 +64,8 @@ pub struct DoubleAnswer {
 #[derive(Debug)]
 pub struct ArpMonitor {
     record: Arc<Mutex<Record>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    /// The thread stops when the sender is dropped.
+    _running: (mpsc::Sender<()>, JoinOnDrop),
 }
 
 impl ArpMonitor {
@@ -77,17 +78,17 @@ impl ArpMonitor {
         let failed = LabError::system("start the arp_monitor");
         let socket = machine.namespace().within(|| packet_socket(protocol(vip))).map_err(failed)?;
         let record = Arc::new(Mutex::new(Record { names, ..Record::default() }));
-        let stop = Arc::new(AtomicBool::new(false));
+        let (stop, stopped) = mpsc::channel();
         let mut monitor = Monitor { socket, vip, mac: machine.mac(), tag: 0 };
-        let (kept, stopped) = (Arc::clone(&record), Arc::clone(&stop));
+        let kept = Arc::clone(&record);
         let run = move || {
             let mut next = Instant::now();
-            while !stopped.load(Ordering::Relaxed) {
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
                 next = monitor.send_or_receive(next, &kept);
             }
         };
         let thread = thread::Builder::new().name("lab-arp_monitor".into()).spawn(run).map_err(failed)?;
-        Ok(Self { record, stop, thread: Some(thread) })
+        Ok(Self { record, _running: (stop, JoinOnDrop(Some(thread))) })
     }
 
     /// The machine that answered last, if that was within the last 200 ms.
@@ -152,16 +153,6 @@ impl ArpMonitor {
 
     fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for ArpMonitor {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // The thread has already printed a panic; its records stay valid.
-            let _ = thread.join();
-        }
     }
 }
 

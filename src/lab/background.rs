@@ -1,4 +1,4 @@
-//! Threads that run a future in a runtime of their own.
+//! Threads that run a future in a runtime of their own, and threads that end with their owner.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -10,4 +10,15 @@ pub(super) fn spawn<T: Send + 'static>(
 ) -> io::Result<JoinHandle<T>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     thread::Builder::new().name(name.into()).spawn(move || runtime.block_on(work))
+}
+
+/// A thread for which `drop` waits. The field that stops the thread has to be above this one, so that it is dropped first.
+#[derive(Debug)]
+pub(super) struct JoinOnDrop(pub(super) Option<JoinHandle<()>>);
+
+impl Drop for JoinOnDrop {
+    fn drop(&mut self) {
+        // The thread has already printed a panic; its records stay valid.
+        let _ = self.0.take().map(JoinHandle::join);
+    }
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,8 +12,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use super::LabError;
+use super::background::{self, JoinOnDrop};
 use super::namespace::Namespace;
-use super::{LabError, background};
 
 /// The number of recorded exchanges: four minutes with the default plan.
 const MOST_REMEMBERED: usize = 60_000;
@@ -112,8 +112,8 @@ impl Tally {
 #[derive(Debug)]
 pub struct Client {
     record: Arc<Mutex<Record>>,
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    /// The thread stops when the sender is dropped.
+    running: Option<(oneshot::Sender<()>, JoinOnDrop)>,
 }
 
 impl Client {
@@ -124,16 +124,12 @@ impl Client {
         let thread = space
             .within(|| background::spawn("lab-client", requests))
             .map_err(LabError::system("start a client"))?;
-        Ok(Self { record, stop: Some(stop), thread: Some(thread) })
+        Ok(Self { record, running: Some((stop, JoinOnDrop(Some(thread)))) })
     }
 
     /// Opens no more connections and waits for the open ones.
     pub fn finish(&mut self) {
-        self.stop = None;
-        if let Some(thread) = self.thread.take() {
-            // The thread has already printed a panic; its records stay valid.
-            let _ = thread.join();
-        }
+        self.running = None;
     }
 
     /// The time of the first answer.
@@ -186,12 +182,6 @@ impl Client {
 
     fn record(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Drop for Client {
-    fn drop(&mut self) {
-        self.finish();
     }
 }
 

@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
@@ -15,8 +14,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::background::{self, JoinOnDrop};
 use super::namespace::Namespace;
-use super::{LabError, background, sessions};
+use super::{LabError, sessions};
 
 const PORT: u16 = 80;
 
@@ -34,8 +34,9 @@ const LONGEST_HEAD: usize = 8 * 1024;
 pub struct Web {
     name: String,
     counts: Arc<Counts>,
-    orders: Option<mpsc::Sender<Order>>,
-    thread: Option<JoinHandle<()>>,
+    /// The thread stops when this is dropped.
+    orders: mpsc::Sender<Order>,
+    _thread: JoinOnDrop,
 }
 
 #[derive(Debug, Default)]
@@ -58,7 +59,7 @@ impl Web {
         let thread = space
             .within(|| background::spawn(name, server))
             .map_err(LabError::system(&format!("start a thread for {name}")))?;
-        let web = Self { name: name.into(), counts, orders: Some(orders), thread: Some(thread) };
+        let web = Self { name: name.into(), counts, orders, _thread: JoinOnDrop(Some(thread)) };
         web.start()?;
         Ok(web)
     }
@@ -90,21 +91,10 @@ impl Web {
 
     fn order(&self, order: fn(SyncSender<io::Result<()>>) -> Order) -> Result<(), LabError> {
         let (done, outcome) = sync_channel(1);
-        let sent = self.orders.as_ref().is_some_and(|orders| orders.blocking_send(order(done)).is_ok());
-        let outcome = if sent { outcome.recv().ok() } else { None };
-        outcome
-            .unwrap_or_else(|| Err(io::ErrorKind::BrokenPipe.into()))
-            .map_err(LabError::system(&format!("reach the web server {}", self.name)))
-    }
-}
-
-impl Drop for Web {
-    fn drop(&mut self) {
-        self.orders = None;
-        if let Some(thread) = self.thread.take() {
-            // The thread has already printed a panic.
-            let _ = thread.join();
-        }
+        // If the thread has ended, the order is dropped with `done`, and `recv` fails.
+        let _ = self.orders.blocking_send(order(done));
+        let outcome = outcome.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()));
+        outcome.map_err(LabError::system(&format!("reach the web server {}", self.name)))
     }
 }
 
