@@ -7,7 +7,7 @@ use std::time::Duration;
 use chinthe_config::options::{Absent, SETTINGS, Setting};
 use chinthe_config::{
     self as config, Balance, Config, Detail, Endpoint, LARGEST_FILE, MAX_NODES, MAX_VIP_ADDRESSES, MAX_VIPS,
-    PerNode, Quorum, Track, example, parse, warnings,
+    PerNode, Track, example, parse, warnings,
 };
 use chinthe_core::Tracked;
 use proptest::prelude::*;
@@ -153,7 +153,7 @@ fn options_have_the_documented_defaults() {
     );
     let Config { cluster, admin, metrics, proxy, checks, vips, services, .. } = config;
     assert_eq!(cluster.secret_file.to_str(), Some("/etc/chinthe/secret"));
-    assert_eq!(cluster.quorum, Quorum::None);
+    assert_eq!(cluster.majority_of, None);
     assert!(cluster.nodes.is_empty());
     assert_eq!(admin.listen.map(|at| at.to_string()).as_deref(), Some("127.0.0.1:7781"));
     assert_eq!(admin.socket.as_deref().and_then(|p| p.to_str()), Some("/run/chinthe/admin.sock"));

@@ -173,8 +173,8 @@ pub struct Cluster {
     pub seeds: Vec<Endpoint>,
     /// The file with the shared secret.
     pub secret_file: PathBuf,
-    /// When a node may hold a VIP.
-    pub quorum: Quorum,
+    /// With `quorum = "majority"`: the number of nodes in the complete cluster. `None` if a node needs no grants, as with VRRP.
+    pub majority_of: Option<u16>,
     /// Names of nodes that only vote.
     pub witness: Vec<String>,
     /// How long a daemon may be silent while its kernel answers.
@@ -188,36 +188,6 @@ impl Cluster {
     fn has_node_at(&self, ip: IpAddr) -> bool {
         let mut seeds = self.seeds.iter().filter_map(Endpoint::known);
         ip.is_loopback() || self.nodes.values().any(|node| *node == ip) || seeds.any(|seed| seed.ip() == ip)
-    }
-}
-
-/// When a node may hold a VIP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Quorum {
-    /// Always, as with VRRP.
-    None,
-    /// Only with the grants of a majority.
-    Majority {
-        /// The number of nodes in the complete cluster.
-        of: u16,
-    },
-}
-
-impl Quorum {
-    /// The word in the file.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Majority { .. } => "majority",
-        }
-    }
-
-    /// The number of nodes in the complete cluster, if a majority is needed.
-    pub const fn majority_of(self) -> Option<u16> {
-        match self {
-            Self::None => None,
-            Self::Majority { of } => Some(of),
-        }
     }
 }
 

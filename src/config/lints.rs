@@ -8,7 +8,7 @@ use super::file::Section;
 use super::options as key;
 use super::report::{Findings, did_you_mean, shown};
 use super::services::enabled_services;
-use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Quorum, Track, Vip};
+use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Track, Vip};
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check tries all combinations of
 /// healthy and not healthy.
@@ -72,7 +72,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
 
 fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) {
     let nodes = &config.cluster.nodes;
-    let Quorum::Majority { of } = config.cluster.quorum else {
+    let Some(of) = config.cluster.majority_of else {
         let keys = [key::CLUSTER_EXPECTED_NODES.setting, key::CLUSTER_WITNESS.setting];
         for key in keys.into_iter().filter(|key| cluster.mentions(*key)) {
             let message = format!("`{key}` has no effect without `quorum = \"majority\"`");

@@ -17,7 +17,7 @@ use super::shared_ports::share_ports;
 use super::spreading::resolve_spreading;
 use super::vips::vips;
 use super::words::QuorumKind;
-use super::{Cluster, Config, MAX_NODES, Metrics, Proxy, Quorum};
+use super::{Cluster, Config, MAX_NODES, Metrics, Proxy};
 
 /// Builds the configuration and records mistakes.
 pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
@@ -77,16 +77,16 @@ fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
         name: section.get(key::CLUSTER_NAME),
         seeds: section.get(key::CLUSTER_SEEDS),
         secret_file: section.get(key::CLUSTER_SECRET_FILE),
-        quorum: quorum(section, nodes.len(), findings),
+        majority_of: majority_of(section, nodes.len(), findings),
         witness: section.get(key::CLUSTER_WITNESS),
         hang_timeout: section.get(key::CLUSTER_HANG_TIMEOUT),
         nodes: section.get(key::CLUSTER_NODES).nodes,
     }
 }
 
-fn quorum(section: &Section, named: usize, findings: &mut Findings<'_>) -> Quorum {
+fn majority_of(section: &Section, named: usize, findings: &mut Findings<'_>) -> Option<u16> {
     if section.get(key::CLUSTER_QUORUM) == QuorumKind::None {
-        return Quorum::None;
+        return None;
     }
     if !section.mentions(key::CLUSTER_EXPECTED_NODES) {
         let message = "`cluster.quorum`: a majority needs `expected_nodes`";
@@ -104,7 +104,7 @@ fn quorum(section: &Section, named: usize, findings: &mut Findings<'_>) -> Quoru
             format!("use {named} or more"),
         );
     }
-    Quorum::Majority { of }
+    Some(of)
 }
 
 fn metrics(section: &Section) -> Metrics {

@@ -100,7 +100,7 @@ impl StatusSource<'_> {
             cluster: cluster.name.clone(),
             node: identity.name.clone(),
             ready: core.is_ready(),
-            quorum: cluster.quorum.as_str().into(),
+            quorum: if cluster.majority_of.is_some() { "majority" } else { "none" }.into(),
             majority: self.majority(),
             members: self.members(),
             vips: config
@@ -124,7 +124,7 @@ impl StatusSource<'_> {
                 ("health checks".into(), core.services().iter().all(Service::is_round_complete)),
                 ("cluster state".into(), core.is_ready()),
             ],
-            expected_members: cluster.quorum.majority_of().map_or(named_members, usize::from),
+            expected_members: cluster.majority_of.map_or(named_members, usize::from),
             missing_nodes: self.cluster.expected_nodes.missing(core, config, identity),
             removed_members: removed.map(|(_, member)| member.name().to_owned()).collect(),
             // The age and the counters are known only when a request arrives.

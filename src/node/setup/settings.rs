@@ -50,7 +50,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
             _ => SYNC_TIMEOUT,
         },
         config: std::array::from_fn(|i| digest[i]),
-        majority_of: config.cluster.quorum.majority_of(),
+        majority_of: config.cluster.majority_of,
         hang_timeout: config.cluster.hang_timeout,
         witness: config.cluster.witness.contains(&identity.name),
         expected_peers,
