@@ -28,7 +28,8 @@ pub struct Service {
     pub listen: Vec<SocketAddr>,
     /// The addresses of `listen` that the proxy serves without a socket there.
     pub shared_ports: Vec<SharedPort>,
-    pub(super) listeners: Vec<SocketAddr>,
+    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for [`SharedPort`]s.
+    pub listeners: Vec<SocketAddr>,
     /// Whether backends get each client at the port that it has used.
     pub keep_port: bool,
     /// Whether other nodes connect to it as clients do.
@@ -67,13 +68,6 @@ pub struct Service {
     pub has_idle_timeout: bool,
     /// The backends in the file's order; may be empty.
     pub backends: Vec<Backend>,
-}
-
-impl Service {
-    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for [`SharedPort`]s.
-    pub fn listeners(&self) -> &[SocketAddr] {
-        &self.listeners
-    }
 }
 
 /// `service.protocol`

@@ -161,7 +161,7 @@ mod tests {
             let service = crate::parse(&text, "a.toml").unwrap().0.services.remove(0);
             let shared: Vec<_> = service.shared_ports.iter().map(|port| port.address.to_string()).collect();
             assert_eq!(shared, Vec::from_iter(is_shared.then_some("192.0.2.69:6443")), "{text}");
-            assert_eq!(service.listeners() == service.listen, !is_shared, "{text}");
+            assert_eq!(service.listeners == service.listen, !is_shared, "{text}");
         }
     }
 }

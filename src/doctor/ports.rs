@@ -30,7 +30,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     }
     for service in &case.config.services {
         let purpose = format!(", service `{}`", service.name);
-        for &address in service.listeners() {
+        for &address in &service.listeners {
             add(address, &purpose, proxy::check_port_is_free(service.transport, address));
         }
     }

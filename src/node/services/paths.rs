@@ -423,7 +423,7 @@ fn neighbours_of(address: IpAddr) -> impl Iterator<Item = IpAddr> {
 fn to_next_node(core: &Core, config: &Config, round: u64, now: Time) -> Vec<(Path, PathCheck)> {
     let Some((member, ip)) = core.ports_to_check(now) else { return Vec::new() };
     let checks = checked_services(config).flat_map(|service| {
-        addresses_at(ip, service.listeners()).into_iter().map(move |address| {
+        addresses_at(ip, &service.listeners).into_iter().map(move |address| {
             (Path { way: Way::Node { member, round }, service: service.id, address }, check(service, address))
         })
     });

@@ -85,7 +85,7 @@ impl Listener {
 pub(crate) fn configured(config: &Config) -> impl Iterator<Item = Listener> {
     config.services.iter().flat_map(|service| {
         let (id, transport) = (service.id, service.transport);
-        service.listeners().iter().map(move |&address| Listener { service: id, transport, address })
+        service.listeners.iter().map(move |&address| Listener { service: id, transport, address })
     })
 }
 

@@ -278,7 +278,7 @@ impl LauncherProcess {
 
     fn bind(&self, socket: Option<OwnedFd>, address: SocketAddr) -> io::Result<()> {
         let mut services = self.files.configs().flat_map(|config| &config.services);
-        if !services.any(|service| service.listeners().contains(&address)) {
+        if !services.any(|service| service.listeners.contains(&address)) {
             return Err(denied());
         }
         let socket = socket.ok_or_else(denied)?;
