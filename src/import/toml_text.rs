@@ -10,7 +10,7 @@ use super::cluster::Cluster;
 use super::keepalived::{Instance, Script, without_prefix};
 use super::options::Options;
 use super::services::Service;
-use super::vips::{Track, TrackTarget, Vip};
+use super::vips::{Track, Vip};
 
 pub(super) fn write(cluster: &Cluster) -> String {
     let mut out = Lines(String::new());
@@ -107,12 +107,8 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
 }
 
 fn track_entry(track: &Track) -> String {
-    let target = match &track.target {
-        TrackTarget::Service(name) => format!("service = {}", quoted(name)),
-        TrackTarget::Check(name) => format!("check = {}", quoted(name)),
-    };
     let reverse = if track.weight.reverse { ", reverse = true" } else { "" };
-    format!("{{ {target}, weight = {}{reverse} }}", track.weight.weight)
+    format!("{{ {} = {}, weight = {}{reverse} }}", track.key, quoted(&track.name), track.weight.weight)
 }
 
 /// The settings of VRRP on the wire, which are written as a comment: only a migration needs them.

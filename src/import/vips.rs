@@ -37,14 +37,10 @@ impl Vip {
 /// An entry of `track`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Track {
-    pub(super) target: TrackTarget,
+    /// `service` or `check`.
+    pub(super) key: &'static str,
+    pub(super) name: String,
     pub(super) weight: Weight,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum TrackTarget {
-    Service(String),
-    Check(String),
 }
 
 pub(super) struct VipMerger<'a> {
@@ -185,14 +181,15 @@ impl<'a> VipMerger<'a> {
                 self.reports[index].left_out(tracked.line, text);
             }
             let weight = tracked.weight.unwrap_or(script.weight);
-            let targets = if self.needs_haproxy(script) && !self.services.is_empty() {
-                self.replace_by_services(index, script)
+            let (key, names) = if self.needs_haproxy(script) && !self.services.is_empty() {
+                self.report_replacement(index, script);
+                ("service", self.services.clone())
             } else {
-                vec![self.add_check(index, script)]
+                ("check", vec![self.add_check(index, script)])
             };
-            for target in targets {
-                if !track.iter().any(|known| known.target == target) {
-                    track.push(Track { target, weight });
+            for name in names {
+                if !track.iter().any(|known| known.key == key && known.name == name) {
+                    track.push(Track { key, name, weight });
                 }
             }
         }
@@ -212,7 +209,7 @@ impl<'a> VipMerger<'a> {
         text.to_ascii_lowercase().contains("haproxy")
     }
 
-    fn replace_by_services(&mut self, index: usize, script: &Script) -> Vec<TrackTarget> {
+    fn report_replacement(&mut self, index: usize, script: &Script) {
         let names: Vec<String> = self.services.iter().map(|service| format!("`{service}`")).collect();
         let names = names.join(", ");
         let report = &mut self.reports[index];
@@ -229,10 +226,10 @@ impl<'a> VipMerger<'a> {
             );
             report.left_out(script.line, text);
         }
-        self.services.iter().cloned().map(TrackTarget::Service).collect()
     }
 
-    fn add_check(&mut self, index: usize, script: &Script) -> TrackTarget {
+    /// Returns the name of the check.
+    fn add_check(&mut self, index: usize, script: &Script) -> String {
         let report = &mut self.reports[index];
         let name = valid_name(&script.name);
         let is_secret = |path: &str| (self.host.file)(path).is_some_and(|file| file.is_secret);
@@ -267,7 +264,7 @@ impl<'a> VipMerger<'a> {
             let text = format!("script {name}: another script has the same name, which is used");
             report.left_out(script.line, text);
         }
-        TrackTarget::Check(name)
+        name
     }
 
     fn report_unused_scripts(&mut self, index: usize, node: &Node) {
@@ -292,7 +289,7 @@ impl<'a> VipMerger<'a> {
             vip.track.iter().map(|track| track.weight.weight.max(0)).fold(0, i16::saturating_add);
         let exceeds = self.services.len() > 1 && highest.saturating_add(added) > MAX_PRIORITY;
         let mut is_required = false;
-        for track in vip.track.iter_mut().filter(|track| matches!(track.target, TrackTarget::Service(_))) {
+        for track in vip.track.iter_mut().filter(|track| track.key == "service") {
             let weight = &mut track.weight.weight;
             if *weight == 0 {
                 is_required = true;
