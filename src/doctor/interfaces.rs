@@ -15,7 +15,7 @@ pub(super) struct Interface {
     is_up: bool,
     has_carrier: bool,
     /// Addresses with their prefix lengths.
-    pub(super) addresses: Vec<(IpAddr, u8)>,
+    pub(super) addresses: Vec<IpNet>,
 }
 
 /// All interfaces of this host.
@@ -43,8 +43,8 @@ pub(super) fn list() -> Vec<Interface> {
         let (address, mask) = unsafe { (ip(entry.ifa_addr), ip(entry.ifa_netmask)) };
         if let Some(address) = address {
             // Without a mask the address is not part of a network.
-            let prefix = mask.map_or(if address.is_ipv4() { 32 } else { 128 }, prefix_length);
-            interfaces[index].addresses.push((address, prefix));
+            let network = mask.and_then(|mask| IpNet::with_netmask(address, mask).ok());
+            interfaces[index].addresses.push(network.unwrap_or(address.into()));
         }
     }
     // SAFETY: `first` is from `getifaddrs`, and no reference to the list is left.
@@ -75,18 +75,6 @@ unsafe fn ip(address: *const libc::sockaddr) -> Option<IpAddr> {
     }
 }
 
-fn prefix_length(mask: IpAddr) -> u8 {
-    let ones = match mask {
-        IpAddr::V4(mask) => mask.to_bits().count_ones(),
-        IpAddr::V6(mask) => mask.to_bits().count_ones(),
-    };
-    ones as u8
-}
-
-fn same_network(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
-    IpNet::new(one, prefix).is_ok_and(|network| network.contains(&other))
-}
-
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = vec![check_own_address(case)];
     let mut seen = BTreeSet::new();
@@ -112,7 +100,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 fn check_own_address(case: &Case) -> Finding {
     let (name, own) = (&case.identity.name, case.identity.address);
     let is_here =
-        case.interfaces.iter().any(|interface| interface.addresses.iter().any(|(ip, _)| *ip == own));
+        case.interfaces.iter().any(|interface| interface.addresses.iter().any(|at| at.addr() == own));
     if !is_here {
         return Finding::error(
             format!("{own}, the address of node `{name}`, is not an address of this host"),
@@ -142,8 +130,7 @@ fn check_interface(name: &str, interface: Option<&Interface>, all: &[Interface])
             format!("it has {}; `interface = {{ NODE = \"…\" }}` sets one for each node", names.join(", ")),
         );
     };
-    let addresses: Vec<String> =
-        interface.addresses.iter().map(|(address, prefix)| format!("{address}/{prefix}")).collect();
+    let addresses: Vec<String> = interface.addresses.iter().map(IpNet::to_string).collect();
     match (interface.is_up, interface.has_carrier) {
         (false, _) => Finding::error(format!("`{name}` is down"), format!("`ip link set {name} up`")),
         (true, false) => {
@@ -158,9 +145,9 @@ fn check_subnet(vip: &Vip, address: &VipAddress, interface: &Interface) -> Findi
     let (vip, ip, name) = (&vip.name, address.ip, &interface.name);
     let written = address.subnet().map(|(_, prefix)| prefix);
     // The address itself doesn't count as a network.
-    let own = interface.addresses.iter().find(|(own, prefix)| *own != ip && same_network(*own, ip, *prefix));
-    match (own, written) {
-        (Some((_, actual)), Some(written)) if written != *actual => Finding::warning(
+    let own = interface.addresses.iter().find(|own| own.addr() != ip && own.contains(&ip));
+    match (own.map(IpNet::prefix_len), written) {
+        (Some(actual), Some(written)) if written != actual => Finding::warning(
             format!("`{vip}`: {ip}/{written} is in the network of `{name}`, which is a /{actual}"),
             format!("write {ip}/{actual}, or correct the address of `{name}`"),
         ),
@@ -183,7 +170,8 @@ mod tests {
     use crate::doctor::Level;
 
     fn interface() -> Interface {
-        let addresses = vec![(IpAddr::from([192, 168, 56, 21]), 24), (IpAddr::from([192, 168, 56, 69]), 32)];
+        let addresses =
+            ["192.168.56.21/24", "192.168.56.69/32"].map(|at| at.parse().expect("a network")).into();
         Interface { name: "eth1".into(), is_up: true, has_carrier: true, addresses }
     }
 
@@ -208,7 +196,10 @@ mod tests {
         let all = list();
         let loopback = all.iter().find(|interface| interface.name == "lo").expect("`lo`");
         if loopback.is_up {
-            assert!(loopback.addresses.contains(&(Ipv4Addr::LOCALHOST.into(), 8)), "{loopback:?}");
+            assert!(
+                loopback.addresses.contains(&IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8)),
+                "{loopback:?}"
+            );
         }
     }
 

@@ -32,8 +32,8 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
     let name = &vip.name;
     let holder = holder(case, vip);
     let here = case.interfaces.iter().find_map(|interface| {
-        let (_, prefix) = interface.addresses.iter().find(|(own, _)| *own == ip)?;
-        Some((&interface.name, prefix))
+        let own = interface.addresses.iter().find(|own| own.addr() == ip)?;
+        Some((&interface.name, own.prefix_len()))
     });
     match (here, &holder) {
         (Some(_), Some(holder)) if *holder == case.identity.name => {
