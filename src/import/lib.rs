@@ -14,6 +14,7 @@ mod cluster;
 mod haproxy;
 mod host;
 mod keepalived;
+mod line;
 mod options;
 mod patterns;
 mod report;

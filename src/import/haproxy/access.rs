@@ -3,10 +3,10 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use super::super::line::Line;
 use super::super::report::{Report, Severity};
 use super::super::services::Service;
 use super::super::toml_text::list;
-use super::syntax::Line;
 use chinthe_config::IpNet;
 use chinthe_config::options::{self as key, Key};
 

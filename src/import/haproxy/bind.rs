@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use chinthe_config::{MAX_RANGE_PORTS, parse_listen};
 
+use super::super::line::Line;
 use super::super::options::Options;
 use super::super::report::{Report, Severity};
 use super::super::services::{Listener, Service};
@@ -11,7 +12,6 @@ use super::access::{EVERYWHERE, set_networks};
 use super::keywords::{BIND, BIND_WITH_VALUE, Context};
 use super::proxy::Proxy;
 use super::server::Parameters;
-use super::syntax::Line;
 use chinthe_config::options as key;
 
 /// Reads all addresses of `front` into `service`.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::super::line::Line;
 use super::super::options::Options;
 use super::super::report::{Report, Severity, contains};
 use super::super::services::Service;
@@ -13,7 +14,6 @@ use super::proxy::{CHECKS, Proxy};
 use super::request::Request;
 use super::rules::{self, CODES, Connect, OTHER_CHECK, Rule, codes_text, parse_address, send_step};
 use super::server::{Parameters, Server};
-use super::syntax::Line;
 use super::{Surroundings, parse_duration};
 use chinthe_config::options as key;
 

@@ -22,12 +22,13 @@ mod syntax;
 use std::time::Duration;
 
 use super::host::Host;
+use super::line::Line;
 use super::options::Options;
 use super::report::{Report, Severity};
 use super::services::Service;
 use keywords::{Context, GLOBAL};
 use logs::is_log_server;
-use syntax::{Line, Section};
+use syntax::Section;
 
 /// What servers use from outside their own section.
 #[derive(Clone, Copy)]

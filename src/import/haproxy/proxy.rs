@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
+use super::super::line::Line;
 use super::super::report::{Report, contains};
-use super::syntax::{Line, Section};
+use super::syntax::Section;
 
 /// Far more lines than a real `defaults` section has.
 const MAX_DEFAULTS: usize = 200;

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use chinthe_config::Pattern;
 
+use super::super::line::Line;
 use super::super::patterns::{from_pcre, literal};
 use super::super::report::contains;
 use super::super::toml_text::{quoted, step, step_with};
 use super::super::words::bytes;
 use super::formats::Formats;
 use super::request::Request;
-use super::syntax::Line;
 
 pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the same";
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use chinthe_config::{Endpoint, parse_endpoint};
 
+use super::super::line::Line;
 use super::super::options::Options;
 use super::super::report::{Report, Severity, contains};
 use super::super::services::{Backend, Service};
@@ -11,7 +12,6 @@ use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
 use super::health_check::HealthCheck;
 use super::keywords::{self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
-use super::syntax::Line;
 use chinthe_config::options as key;
 
 /// A server, as far as its health check depends on it.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use super::super::line::Line;
 use super::super::options::Options;
 use super::super::report::{Report, Severity, contains};
 use super::super::services::Service;
@@ -14,7 +15,6 @@ use super::keywords::{
 use super::logs::is_log_server;
 use super::proxy::{CHECKS, Proxy};
 use super::server::{self, Parameters};
-use super::syntax::Line;
 use super::{Surroundings, access, bind, parse_duration};
 use chinthe_config::options as key;
 

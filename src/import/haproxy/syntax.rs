@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 
 use super::super::host::Host;
+use super::super::line::Line;
 use super::super::report::{Report, Severity, contains};
-use super::super::words::{Format, VARIABLE, Word, quote, split_words};
+use super::super::words::{Format, VARIABLE, split_words};
 
 const SECTIONS: &str = "global defaults frontend backend listen peers resolvers userlist mailers cache program \
                         http-errors ring log-forward log-profile fcgi-app crt-store traces acme healthcheck";
@@ -14,38 +15,6 @@ pub(super) struct Section {
     /// The first line, such as `frontend myweb`.
     pub(super) header: Line,
     pub(super) lines: Vec<Line>,
-}
-
-/// A line that is not empty.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Line {
-    /// Starts at 1.
-    pub(super) number: usize,
-    /// Never empty.
-    pub(super) words: Vec<Word>,
-    /// A variable of the line whose value is unknown.
-    pub(super) unknown_variable: Option<String>,
-}
-
-impl Line {
-    /// The word at `index`, or an empty text.
-    pub(super) fn word(&self, index: usize) -> &str {
-        self.words.get(index).map_or("", |word| &word.text)
-    }
-
-    /// The words after the first `count`.
-    pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &str> {
-        self.words.iter().skip(count).map(|word| word.text.as_str())
-    }
-
-    pub(super) fn quote(&self) -> String {
-        quote(&self.words)
-    }
-
-    /// Reports the line with its words and a reason.
-    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut Report) {
-        report.add(self.number, severity, format!("{}: {reason}", self.quote()));
-    }
 }
 
 /// Reads all sections. Lines before the first section are reported.
@@ -67,7 +36,7 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Vec<Secti
         if let Some(name) = timeout {
             words.splice(..1, split_words(&format!("timeout {name}"), Format::Haproxy));
         }
-        let mut line = Line { number: index + 1, words, unknown_variable: None };
+        let mut line = Line { number: index + 1, words, ..Line::default() };
         variables.resolve(&mut line, report);
         variables.define(&line);
         if line.words.iter().any(|word| word.has_typographic_quotes) {

@@ -3,14 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::super::line::{Line, Unconverted};
 use super::super::options::Options;
 use super::super::patterns::from_pcre;
 use super::super::report::Severity::{Decide, Note};
 use super::super::report::{Report, contains};
 use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
-use super::super::words::quote;
-use super::syntax::{Statement, Unconverted};
 use super::{parse_seconds, script, virtual_server};
 use chinthe_config::options::{self as key, Setting};
 
@@ -52,13 +51,13 @@ pub(super) fn keywords() -> impl Iterator<Item = String> {
 /// A checker with the blocks around it.
 struct Checker<'s> {
     /// From the inside to the outside: the checker's `host` if it has one, the checker, its real server, its virtual server.
-    blocks: Vec<&'s Statement>,
+    blocks: Vec<&'s Line>,
     options: Options,
 }
 
 /// Converts a checker. It is the first of `blocks`, and its real server and virtual server follow.
 pub(super) fn read(
-    blocks: [&Statement; 3],
+    blocks: [&Line; 3],
     server: SocketAddr,
     service: &mut Service,
     report: &mut Report,
@@ -72,7 +71,7 @@ pub(super) fn read(
             virtual_server::remark(statement, OTHERS, service, report);
         }
     }
-    let hosts: Vec<&Statement> = block.children().iter().filter(|child| child.keyword() == "host").collect();
+    let hosts: Vec<&Line> = block.children().iter().filter(|child| child.keyword() == "host").collect();
     let mut checker =
         Checker { blocks: hosts.iter().copied().chain(blocks).collect(), options: Options::default() };
     let outcome = match hosts.get(1) {
@@ -81,22 +80,22 @@ pub(super) fn read(
     };
     if let Err(statement) = outcome.and_then(|()| checker.options.is_valid_check().then_some(()).ok_or(block))
     {
-        service.remark(statement.line, Decide, &quote(&statement.words), OTHER_CHECK, report);
+        service.remark(statement.number, Decide, &statement.quote(), OTHER_CHECK, report);
         return Options::default();
     }
     checker.options
 }
 
 /// The error is the line that can't be converted.
-type Outcome<'s> = Result<(), &'s Statement>;
+type Outcome<'s> = Result<(), &'s Line>;
 
 impl<'s> Checker<'s> {
     /// The innermost line with one of these keywords.
-    fn find(&self, keywords: &str) -> Option<&'s Statement> {
+    fn find(&self, keywords: &str) -> Option<&'s Line> {
         self.blocks.iter().find_map(|block| find(block, keywords))
     }
 
-    fn read(&mut self, block: &'s Statement, server: SocketAddr, report: &mut Report) -> Outcome<'s> {
+    fn read(&mut self, block: &'s Line, server: SocketAddr, report: &mut Report) -> Outcome<'s> {
         let address = SocketAddr::new(
             self.value::<IpAddr>("connect_ip")?.unwrap_or(server.ip()),
             self.value("connect_port")?.unwrap_or(server.port()),
@@ -149,7 +148,7 @@ impl<'s> Checker<'s> {
         Ok(())
     }
 
-    fn value<T: std::str::FromStr>(&self, keywords: &str) -> Result<Option<T>, &'s Statement> {
+    fn value<T: std::str::FromStr>(&self, keywords: &str) -> Result<Option<T>, &'s Line> {
         self.find(keywords).map(|line| line.argument().parse().map_err(|_| line)).transpose()
     }
 
@@ -172,7 +171,7 @@ impl<'s> Checker<'s> {
     }
 
     /// Each `url` is a request on its own connection.
-    fn read_http(&mut self, block: &'s Statement, address: SocketAddr) -> Outcome<'s> {
+    fn read_http(&mut self, block: &'s Line, address: SocketAddr) -> Outcome<'s> {
         let is_encrypted = block.keyword() == "SSL_GET";
         let (minor, connection) = match self.find("http_protocol").map(|line| (line, line.argument())) {
             None | Some((_, "1.0")) => (0, ""),
@@ -183,13 +182,12 @@ impl<'s> Checker<'s> {
         let (mut steps, mut names) = (Vec::new(), Vec::new());
         for url in block.children().iter().filter(|child| child.keyword() == "url") {
             let path = find(url, "path").ok_or(url)?.argument();
-            let name = find(url, "virtualhost").or(self.find("virtualhost")).map(Statement::argument);
+            let name = find(url, "virtualhost").or(self.find("virtualhost")).map(Line::argument);
             let host = name.map_or(address.to_string(), str::to_owned);
             let request = format!(
                 "GET {path} HTTP/1.{minor}\r\nUser-Agent: KeepAliveClient\r\n{connection}Host: {host}\r\n\r\n"
             );
-            let codes = find(url, "status_code")
-                .map(|line| line.words[1..].iter().map(|word| &*word.text).collect::<Vec<_>>());
+            let codes = find(url, "status_code").map(|line| line.after(1).collect::<Vec<_>>());
             let codes = codes.map_or("200-299".to_owned(), |codes| codes.join(","));
             if names.is_empty() {
                 self.options.set_text(key::SERVICE_CHECK_REQUEST, &request);
@@ -218,17 +216,15 @@ impl<'s> Checker<'s> {
 
     /// keepalived accepts only replies of one line, with exactly these codes.
     fn read_smtp(&mut self) -> Outcome<'s> {
-        let name = self.find("helo_name").map_or("smtpchecker.keepalived.org", Statement::argument);
+        let name = self.find("helo_name").map_or("smtpchecker.keepalived.org", Line::argument);
         let reply = |code: &str| step("expect", &format!(r"(?-u)^{code}( .*)?\n"));
         let hello = step("send", &format!("HELO {name}\r\n"));
         let steps = [reply("220"), hello, reply("250"), step("send", "QUIT\r\n"), step("expect", r"\n")];
         self.options.set_steps(&steps).then_some(()).ok_or(self.blocks[0])
     }
 
-    fn read_datagrams(&mut self, block: &'s Statement) -> Outcome<'s> {
-        let hex = self
-            .find("payload")
-            .map(|line| line.words[1..].iter().map(|word| &*word.text).collect::<String>());
+    fn read_datagrams(&mut self, block: &'s Line) -> Outcome<'s> {
+        let hex = self.find("payload").map(|line| line.after(1).collect::<String>());
         let expect = match self.find("require_reply") {
             Some(line) if line.words.len() > 1 => return Err(line),
             line => line.map(|_| step("expect", "^")),
@@ -239,6 +235,6 @@ impl<'s> Checker<'s> {
 }
 
 /// The last line of a block with one of these keywords.
-fn find<'s>(block: &'s Statement, keywords: &str) -> Option<&'s Statement> {
+fn find<'s>(block: &'s Line, keywords: &str) -> Option<&'s Line> {
     block.children().iter().rfind(|child| contains(keywords, child.keyword()))
 }

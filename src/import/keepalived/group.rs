@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use super::super::line::Line;
 use super::super::report::Report;
 use super::super::report::Severity::{LeftOut, Note};
 use super::super::words::valid_name;
-use super::syntax::Statement;
 use super::{Instance, Node, TrackedScript, instance, script};
 
 /// Puts instances into a group. The first one gets what the group itself tracks and runs.
-pub(super) fn read(block: &Statement, node: &mut Node, report: &mut Report) {
+pub(super) fn read(block: &Line, node: &mut Node, report: &mut Report) {
     let lists = block.children().iter().filter(|statement| statement.keyword() == "group");
     let mut lines = Vec::new();
-    for name in lists.flat_map(Statement::children).flat_map(|entry| &entry.words) {
+    for name in lists.flat_map(Line::children).flat_map(|entry| &entry.words) {
         match node.instances.iter().find(|instance| instance.name == name.text) {
             // An instance with several interfaces has become several ones with the same line.
             Some(instance) => lines.push(instance.line),
-            None => report.left_out(block.line, format!("`{}`: there is no such instance", name.text)),
+            None => report.left_out(block.number, format!("`{}`: there is no such instance", name.text)),
         }
     }
     let mut members: Vec<&mut Instance> =
@@ -29,7 +29,7 @@ pub(super) fn read(block: &Statement, node: &mut Node, report: &mut Report) {
         tracked.weight.or(script.map(|script| script.weight)).is_some_and(|weight| weight.weight != 0)
     };
     let allows_weights =
-        |line: &Statement| matches!(line.keyword(), "sync_group_tracking_weight" | "global_tracking");
+        |line: &Line| matches!(line.keyword(), "sync_group_tracking_weight" | "global_tracking");
     let differs = lines.len() > 1
         && !block.children().iter().any(allows_weights)
         && members.iter().flat_map(|member| &member.tracked_scripts).any(has_weight);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use chinthe_config::{accepts, is_interface};
 
+use super::super::line::{Line, Unconverted};
 use super::super::report::Report;
 use super::super::report::Severity::{LeftOut, Note, Repaired};
-use super::super::words::{quote, valid_name};
+use super::super::words::valid_name;
 use super::script;
-use super::syntax::{Statement, Unconverted};
 use super::{Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
 use chinthe_config::options as key;
 
@@ -50,12 +50,8 @@ const SETTINGS: &Unconverted = &[
 type Addresses = Vec<(String, Option<String>)>;
 
 /// Reads one instance. Returns a VIP for each interface that has addresses, and the scripts that they need.
-pub(super) fn read(
-    block: &Statement,
-    defaults: &Instance,
-    report: &mut Report,
-) -> (Vec<Instance>, Vec<Script>) {
-    let mut instance = Instance { name: block.argument().to_owned(), line: block.line, ..defaults.clone() };
+pub(super) fn read(block: &Line, defaults: &Instance, report: &mut Report) -> (Vec<Instance>, Vec<Script>) {
+    let mut instance = Instance { name: block.argument().to_owned(), line: block.number, ..defaults.clone() };
     let (mut addresses, mut scripts) = (Vec::new(), Vec::new());
     let mut state = "";
     for statement in block.children() {
@@ -83,15 +79,17 @@ pub(super) fn read(
         instance.priority = if state == "MASTER" { MASTER_PRIORITY } else { BACKUP_PRIORITY };
         let text =
             format!("no `priority`: set to {}, keepalived's default for its `state`", instance.priority);
-        report.note(block.line, text);
+        report.note(block.number, text);
     }
     if !instance.preempt && state == "MASTER" {
         instance.preempt = true;
-        report.repaired(block.line, "removed `nopreempt`, which keepalived ignores beside `state MASTER`");
+        report.repaired(block.number, "removed `nopreempt`, which keepalived ignores beside `state MASTER`");
     }
     if state == "MASTER" && instance.preempt_delay.take().is_some() {
-        report
-            .repaired(block.line, "removed `preempt_delay`, which keepalived ignores beside `state MASTER`");
+        report.repaired(
+            block.number,
+            "removed `preempt_delay`, which keepalived ignores beside `state MASTER`",
+        );
     }
     instance.advertised_on.clone_from(&instance.interface);
     let mut vips = by_interface(&instance, addresses, report);
@@ -136,8 +134,8 @@ fn by_interface(instance: &Instance, addresses: Addresses, report: &mut Report) 
     instances
 }
 
-fn read_setting(instance: &mut Instance, statement: &Statement, report: &mut Report) {
-    let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
+fn read_setting(instance: &mut Instance, statement: &Line, report: &mut Report) {
+    let (line, argument, quoted) = (statement.number, statement.argument(), statement.quote());
     match statement.keyword() {
         "interface" if is_interface(argument) => argument.clone_into(&mut instance.interface),
         "interface" => statement.remark(LeftOut, "not a valid name of an interface", report),
@@ -177,8 +175,8 @@ fn read_setting(instance: &mut Instance, statement: &Statement, report: &mut Rep
                 match parse_host(peer.keyword()) {
                     Some(address) => instance.peers.push(address),
                     None => {
-                        let text = format!("peer {}: not a valid address of a node", quote(&peer.words));
-                        report.left_out(peer.line, text);
+                        let text = format!("peer {}: not a valid address of a node", peer.quote());
+                        report.left_out(peer.number, text);
                     }
                 }
             }
@@ -193,12 +191,12 @@ fn read_setting(instance: &mut Instance, statement: &Statement, report: &mut Rep
     }
 }
 
-fn add_advertised(advertised: &mut Vec<IpAddr>, address: &Statement, report: &mut Report) {
+fn add_advertised(advertised: &mut Vec<IpAddr>, address: &Line, report: &mut Report) {
     let Some(host) = parse_host(without_prefix(address.keyword())) else { return };
     if advertised.first().is_some_and(|first| host.is_ipv4() != first.is_ipv4()) {
         let reason =
             "now is an address of the VIP; keepalived ignores it, because the first one has the other family";
-        report.left_out(address.line, format!("`{}`: {reason}", address.keyword()));
+        report.left_out(address.number, format!("`{}`: {reason}", address.keyword()));
     }
     advertised.push(host);
 }
@@ -209,8 +207,8 @@ pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
 }
 
 /// The state at the start has no effect in chinthe.
-fn read_state<'s>(statement: &'s Statement, report: &mut Report) -> &'s str {
-    let (state, quoted) = (statement.argument(), quote(&statement.words));
+fn read_state<'s>(statement: &'s Line, report: &mut Report) -> &'s str {
+    let (state, quoted) = (statement.argument(), statement.quote());
     let upper = state.to_ascii_uppercase();
     let is_known = matches!(upper.as_str(), "MASTER" | "BACKUP");
     let (severity, text) = if !is_known {
@@ -221,13 +219,13 @@ fn read_state<'s>(statement: &'s Statement, report: &mut Report) -> &'s str {
         let reason = format!("which keepalived ignores: it only accepts `{upper}`");
         (Repaired, format!("removed {quoted}, {reason}; the priorities decide"))
     };
-    report.add(statement.line, severity, text);
+    report.add(statement.number, severity, text);
     state
 }
 
-fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut Report) {
+fn read_authentication(instance: &mut Instance, block: &Line, report: &mut Report) {
     for statement in block.children() {
-        let line = statement.line;
+        let line = statement.number;
         match statement.keyword() {
             "auth_type" => {
                 report.note(
@@ -253,9 +251,9 @@ fn read_authentication(instance: &mut Instance, block: &Statement, report: &mut 
 }
 
 /// Reads a line such as `192.168.7.130/32 brd 192.168.7.255 dev eth1 scope global label eth1:1`, or several addresses.
-fn read_addresses(addresses: &mut Addresses, statement: &Statement, report: &mut Report) {
-    let line = statement.line;
-    let mut words = statement.words.iter().map(|word| word.text.as_str());
+fn read_addresses(addresses: &mut Addresses, statement: &Line, report: &mut Report) {
+    let line = statement.number;
+    let mut words = statement.after(0);
     // The address whose parameters are read.
     let mut latest = None;
     while let Some(word) = words.next() {
@@ -315,11 +313,7 @@ pub(in super::super) fn without_prefix(address: &str) -> &str {
 pub(super) const TRACK: [&str; 4] = ["track_script", "track_process", "track_file", "track_interface"];
 
 /// Reads one of [`TRACK`]. Adds the checks of interfaces to `scripts`.
-pub(super) fn read_track(
-    block: &Statement,
-    scripts: &mut Vec<Script>,
-    report: &mut Report,
-) -> Vec<TrackedScript> {
+pub(super) fn read_track(block: &Line, scripts: &mut Vec<Script>, report: &mut Report) -> Vec<TrackedScript> {
     for entry in block.children() {
         let is_read = entry.words.len() == 1
             || entry.argument() == "weight" && parse_weight(&entry.words[2..]).is_some();
@@ -340,11 +334,11 @@ pub(super) fn read_track(
 }
 
 /// Reads an entry such as `chk_haproxy` or `chk_haproxy weight 2 reverse`.
-fn tracked_script(statement: &Statement) -> TrackedScript {
+fn tracked_script(statement: &Line) -> TrackedScript {
     let weight = statement.words.iter().position(|word| word.text == "weight");
     TrackedScript {
         name: statement.keyword().to_owned(),
-        line: statement.line,
+        line: statement.number,
         weight: weight.and_then(|position| parse_weight(&statement.words[position + 1..])),
     }
 }

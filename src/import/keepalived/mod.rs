@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use chinthe_config::is_interface;
 
+use super::line::{Line, Unconverted};
 use super::report::Report;
 use super::report::Severity::{LeftOut, Note};
 use super::services::Service;
 use super::words::Word;
-use syntax::{Statement, Unconverted};
 
 pub(super) use instance::without_prefix;
 pub(super) use script::{checks_process, without_signal};
@@ -169,7 +169,7 @@ pub(super) fn read(text: &str, report: &mut Report) -> Node {
 }
 
 /// keepalived replaces `${NAME}`, also in commands. Its own variables begin with `_`, and others need a line `$NAME=…`.
-fn report_variables(statements: &[Statement], report: &mut Report) {
+fn report_variables(statements: &[Line], report: &mut Report) {
     for statement in statements {
         if statement.words.iter().any(|word| word.text.contains("${_")) {
             statement.remark(LeftOut, "variables are not replaced", report);
@@ -178,11 +178,11 @@ fn report_variables(statements: &[Statement], report: &mut Report) {
     }
 }
 
-fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, report: &mut Report) {
+fn read_globals(globals: &Line, node: &mut Node, defaults: &mut Instance, report: &mut Report) {
     for statement in globals.children() {
         match statement.keyword() {
             "router_id" if statement.words.len() > 1 => {
-                node.router_id = Some((statement.argument().to_owned(), statement.line));
+                node.router_id = Some((statement.argument().to_owned(), statement.number));
             }
             "vrrp_version" => defaults.version = read_version(statement, defaults.version),
             "default_interface" if is_interface(statement.argument()) => {
@@ -195,7 +195,7 @@ fn read_globals(globals: &Statement, node: &mut Node, defaults: &mut Instance, r
     }
 }
 
-fn read_version(statement: &Statement, default: u8) -> u8 {
+fn read_version(statement: &Line, default: u8) -> u8 {
     match statement.argument() {
         "2" => 2,
         "3" => 3,

@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 
+use super::super::line::Line;
 use super::super::report::Report;
-use super::super::words::quote;
 use super::Instance;
 use super::instance::{parse_host, without_prefix};
-use super::syntax::Statement;
 use chinthe_config::{IpNet, MAX_ROUTES};
 
 /// A line of `virtual_routes`.
@@ -22,10 +21,10 @@ struct Route<'s> {
 }
 
 /// Adds the routes in the `block` of an instance to its VIPs.
-pub(super) fn read(block: &Statement, vips: &mut [Instance], report: &mut Report) {
+pub(super) fn read(block: &Line, vips: &mut [Instance], report: &mut Report) {
     let lists = block.children().iter().filter(|statement| statement.keyword() == "virtual_routes");
-    for statement in lists.flat_map(Statement::children) {
-        let (line, quoted) = (statement.line, quote(&statement.words));
+    for statement in lists.flat_map(Line::children) {
+        let (line, quoted) = (statement.number, statement.quote());
         match parse(statement).and_then(|route| add(&route, vips)) {
             Ok(None) => {}
             Ok(Some((source, is_same))) => {
@@ -37,8 +36,8 @@ pub(super) fn read(block: &Statement, vips: &mut [Instance], report: &mut Report
     }
 }
 
-fn parse(statement: &Statement) -> Result<Route<'_>, String> {
-    let mut words = statement.words.iter().map(|word| word.text.as_str());
+fn parse(statement: &Line) -> Result<Route<'_>, String> {
+    let mut words = statement.after(0);
     let (mut route, mut has_destination) = (Route::default(), false);
     let address = |word: Option<&str>| word.and_then(parse_host).ok_or("not a valid address");
     while let Some(word) = words.next() {

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use super::super::line::Line;
 use super::super::report::Severity::{LeftOut, Note};
 use super::super::report::{Report, contains};
 use super::super::words::{Format, Word, split_words};
-use super::syntax::Statement;
 use super::{Script, Weight, parse_seconds, parse_weight};
 
 /// The keywords of a script that are converted. No other one is read.
 pub(super) const SETTINGS: &str = "script interval timeout weight rise fall";
 
 /// Reads one script. Returns `None` if it has no name or no command.
-pub(super) fn read(block: &Statement, report: &mut Report) -> Option<Script> {
-    let mut script = empty(block.argument(), block.line);
+pub(super) fn read(block: &Line, report: &mut Report) -> Option<Script> {
+    let mut script = empty(block.argument(), block.number);
     for statement in block.children() {
         let argument = statement.argument();
         let is_valid = match Some(statement.keyword())
@@ -44,7 +44,8 @@ pub(super) fn read(block: &Statement, report: &mut Report) -> Option<Script> {
     }
     if let Some(line) = block.children().iter().find(|line| line.keyword() == "init_fail" && script.rise > 1)
     {
-        report.left_out(line.line, "`init_fail`: after a start, the first success is enough, without `rise`");
+        report
+            .left_out(line.number, "`init_fail`: after a start, the first success is enough, without `rise`");
     }
     if script.name.is_empty() || script.command.is_empty() {
         block.remark(LeftOut, "it has no name or no command", report);
@@ -58,7 +59,7 @@ pub(super) const NOTIFY: [&str; 5] =
     ["notify", "notify_master", "notify_backup", "notify_fault", "notify_stop"];
 
 /// Reads one of [`NOTIFY`]. Returns the keyword with its command.
-pub(super) fn read_notify(statement: &Statement, report: &mut Report) -> Option<(String, Vec<String>)> {
+pub(super) fn read_notify(statement: &Line, report: &mut Report) -> Option<(String, Vec<String>)> {
     // Further words are user and group.
     let (command, is_in_shell) = read_command(statement.words.get(1..2).unwrap_or_default());
     if is_in_shell {
@@ -94,9 +95,9 @@ pub(super) fn of_interface(interface: &str, line: usize) -> Script {
 
 /// `vrrp_track_process`: succeeds while the process runs. `vrrp_track_file`: reads a number.
 /// Returns `None` if it names neither.
-pub(super) fn of_process_or_file(block: &Statement, report: &mut Report) -> Option<Script> {
+pub(super) fn of_process_or_file(block: &Line, report: &mut Report) -> Option<Script> {
     let is_file = block.keyword().ends_with("file");
-    let mut script = empty(block.argument(), block.line);
+    let mut script = empty(block.argument(), block.number);
     // keepalived adds the number in the file, multiplied by the weight.
     script.weight = if is_file { Weight { weight: 1, reverse: false } } else { script.weight };
     for statement in block.children() {
@@ -107,7 +108,7 @@ pub(super) fn of_process_or_file(block: &Statement, report: &mut Report) -> Opti
             }
             "file" if is_file && !argument.is_empty() => script.watched = Some(("file", argument)),
             "init_file" if is_file && statement.words.len() <= 2 && matches!(&*argument, "" | "0") => {
-                report.note(statement.line, "`init_file`: not needed, a missing file counts as 0");
+                report.note(statement.number, "`init_file`: not needed, a missing file counts as 0");
             }
             "weight" if parse_weight(&statement.words[1..]).is_some() => {
                 script.weight = parse_weight(&statement.words[1..]).unwrap_or_default();
@@ -157,7 +158,7 @@ fn split_command(words: &[Word]) -> Vec<String> {
 const IN_SHELL: &str = "now runs in a shell, which its special characters need; keepalived passes them to the program as arguments";
 
 /// The command after a keyword. A shell is reported, because the result can then differ.
-pub(super) fn read_reported_command(statement: &Statement, report: &mut Report) -> Vec<String> {
+pub(super) fn read_reported_command(statement: &Line, report: &mut Report) -> Vec<String> {
     let (command, is_in_shell) = read_command(&statement.words[1..]);
     if is_in_shell {
         statement.remark(LeftOut, IN_SHELL, report);

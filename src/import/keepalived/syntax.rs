@@ -1,56 +1,14 @@
 //! The syntax of keepalived.conf: statements made of words, with blocks in braces.
 
-use super::super::report::{Report, Severity, contains};
+use super::super::line::Line;
+use super::super::report::Report;
 use super::super::words::{Format, Word, quote, split_words};
 
 /// More than twice the depth of valid files.
 const MAX_DEPTH: usize = 16;
 
-/// Keywords that are not converted: severity, explanation, and the keywords, separated by spaces. A keyword that ends in
-/// `*` stands for all keywords that start so.
-pub(super) type Unconverted = [(Severity, &'static str, &'static str)];
-
-/// A keyword with its arguments and the block that follows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Statement {
-    /// Line number, starting at 1.
-    pub(super) line: usize,
-    /// Never empty.
-    pub(super) words: Vec<Word>,
-    block: Option<Vec<Statement>>,
-}
-
-impl Statement {
-    /// The first word.
-    pub(super) fn keyword(&self) -> &str {
-        self.words.first().map_or("", |word| &word.text)
-    }
-
-    /// The second word, or an empty text.
-    pub(super) fn argument(&self) -> &str {
-        self.words.get(1).map_or("", |word| &word.text)
-    }
-
-    /// The statements in the block.
-    pub(super) fn children(&self) -> &[Statement] {
-        self.block.as_deref().unwrap_or_default()
-    }
-
-    /// Reports the statement with its words and a reason.
-    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut Report) {
-        report.add(self.line, severity, format!("{}: {reason}", quote(&self.words)));
-    }
-
-    /// Explains why the statement is not converted. `table` has the explanation for its keyword.
-    pub(super) fn report_unconverted(&self, table: &Unconverted, report: &mut Report) {
-        let row = table.iter().find(|(_, _, keywords)| contains(keywords, self.keyword()));
-        let (severity, reason, _) = row.unwrap_or(&(Severity::LeftOut, "unknown keyword", ""));
-        self.remark(*severity, reason, report);
-    }
-}
-
 /// Reads all statements. Mistakes are repaired or skipped, and reported.
-pub(super) fn read(text: &str, report: &mut Report) -> Vec<Statement> {
+pub(super) fn read(text: &str, report: &mut Report) -> Vec<Line> {
     let mut parser = Parser { open_blocks: vec![Vec::new()], skipped_blocks: 0 };
     for (index, line) in text.lines().enumerate() {
         let line_number = index + 1;
@@ -101,16 +59,16 @@ pub(super) fn read(text: &str, report: &mut Report) -> Vec<Statement> {
 
 struct Parser {
     /// The statements of all open blocks. The first entry is the file itself.
-    open_blocks: Vec<Vec<Statement>>,
+    open_blocks: Vec<Vec<Line>>,
     /// How many open blocks are skipped because they are nested too deeply.
     skipped_blocks: usize,
 }
 
 impl Parser {
     /// Adds a statement if there are any `words`, and empties them.
-    fn add_statement(&mut self, line: usize, words: &mut Vec<Word>) {
+    fn add_statement(&mut self, number: usize, words: &mut Vec<Word>) {
         if !words.is_empty() && self.skipped_blocks == 0 {
-            self.current_block().push(Statement { line, words: std::mem::take(words), block: None });
+            self.current_block().push(Line { number, words: std::mem::take(words), ..Line::default() });
         }
         words.clear();
     }
@@ -124,7 +82,7 @@ impl Parser {
         // A brace on its own line belongs to the statement before it, if there is one without a block.
         if self.current_block().last().is_none_or(|statement| statement.block.is_some()) {
             let brace = Word { text: "{".into(), is_quoted: false, has_typographic_quotes: false };
-            self.current_block().push(Statement { line, words: vec![brace], block: None });
+            self.current_block().push(Line { number: line, words: vec![brace], ..Line::default() });
         }
         self.open_blocks.push(Vec::new());
     }
@@ -144,18 +102,18 @@ impl Parser {
         }
     }
 
-    fn finish(mut self, report: &mut Report) -> Vec<Statement> {
+    fn finish(mut self, report: &mut Report) -> Vec<Line> {
         self.skipped_blocks = 0;
         while self.open_blocks.len() > 1 {
             let parent = &self.open_blocks[self.open_blocks.len() - 2];
-            let line = parent.last().map_or(0, |statement| statement.line);
+            let line = parent.last().map_or(0, |statement| statement.number);
             report.repaired(line, "added the missing closing brace of this block at the end of the file");
             self.close_block(line, report);
         }
         self.open_blocks.remove(0)
     }
 
-    fn current_block(&mut self) -> &mut Vec<Statement> {
+    fn current_block(&mut self) -> &mut Vec<Line> {
         self.open_blocks.last_mut().expect("the first entry is never removed")
     }
 }
@@ -165,17 +123,17 @@ mod tests {
     use super::*;
 
     /// The statements, and the number of remarks.
-    fn parse(text: &str) -> (Vec<Statement>, usize) {
+    fn parse(text: &str) -> (Vec<Line>, usize) {
         let mut report = Report::default();
         let statements = read(text, &mut report);
         (statements, report.lines.len())
     }
 
     /// `keyword@line[children]` for each statement.
-    fn outline(statements: &[Statement]) -> String {
-        let outline_one = |s: &Statement| match &s.block {
-            Some(block) => format!("{}@{}[{}]", s.keyword(), s.line, outline(block)),
-            None => format!("{}@{}", s.keyword(), s.line),
+    fn outline(statements: &[Line]) -> String {
+        let outline_one = |s: &Line| match &s.block {
+            Some(block) => format!("{}@{}[{}]", s.keyword(), s.number, outline(block)),
+            None => format!("{}@{}", s.keyword(), s.number),
         };
         statements.iter().map(outline_one).collect::<Vec<_>>().join(" ")
     }

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::super::line::{Line, Unconverted};
 use super::super::options::Options;
 use super::super::report::Severity::{Decide, LeftOut, Note};
 use super::super::report::{Report, contains};
 use super::super::services::{Backend, Listener, Service};
-use super::super::words::{quote, unique_name, valid_name};
+use super::super::words::{unique_name, valid_name};
 use super::checker::{self, CHECKERS, INHERITED, OTHER_CHECK};
-use super::syntax::{Statement, Unconverted};
 use chinthe_config::options as key;
 
 /// After this time without traffic, the kernel forgets a connection.
@@ -47,18 +47,18 @@ const SERVER_SETTINGS: &Unconverted = &[
 ];
 
 /// Reads one virtual server. Returns `None` if it has no address.
-pub(super) fn read(block: &Statement, report: &mut Report) -> Option<Service> {
-    let quoted = quote(&block.words);
+pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
+    let quoted = block.quote();
     let Some(address) = read_address(block) else {
-        report.left_out(block.line, format!("{quoted}: not an address and a port"));
+        report.left_out(block.number, format!("{quoted}: not an address and a port"));
         return None;
     };
-    let mut service = Service::new(report.file, block.line, quoted.trim_matches('`').to_owned());
+    let mut service = Service::new(report.file, block.number, quoted.trim_matches('`').to_owned());
     service.name = valid_name(&format!("virtual-{}-{}", address.ip(), address.port()));
     service.listen.push(Listener { address, is_implied: false });
     service.set_timeouts(CONNECT_TIMEOUT, Some(IDLE_TIMEOUT), Some(IDLE_TIMEOUT));
     for statement in block.children() {
-        let (line, argument, quoted) = (statement.line, statement.argument(), quote(&statement.words));
+        let (line, argument, quoted) = (statement.number, statement.argument(), statement.quote());
         match statement.keyword() {
             keyword if contains(INHERITED, keyword) => {}
             "lb_algo" | "lvs_sched" => {
@@ -90,10 +90,10 @@ pub(super) fn read(block: &Statement, report: &mut Report) -> Option<Service> {
     }
     service.share_checks();
     if service.backends.is_empty() && service.is_enabled() {
-        service.remark(block.line, Decide, &quoted, "there is no server that can be used", report);
+        service.remark(block.number, Decide, &quoted, "there is no server that can be used", report);
     }
     let reason = "backends see the node's address, not the client's";
-    service.remark(block.line, LeftOut, &quoted, reason, report);
+    service.remark(block.number, LeftOut, &quoted, reason, report);
     Some(service)
 }
 
@@ -108,10 +108,10 @@ fn algorithm(scheduler: &str) -> &str {
 }
 
 /// `parent` is the block of the virtual server.
-fn read_server(block: &Statement, parent: &Statement, service: &mut Service, report: &mut Report) {
-    let quoted = quote(&block.words);
+fn read_server(block: &Line, parent: &Line, service: &mut Service, report: &mut Report) {
+    let quoted = block.quote();
     let Some(address) = read_address(block) else {
-        service.remark(block.line, Decide, &quoted, "not an address and a port", report);
+        service.remark(block.number, Decide, &quoted, "not an address and a port", report);
         return;
     };
     let mut options = Options::default();
@@ -126,7 +126,7 @@ fn read_server(block: &Statement, parent: &Statement, service: &mut Service, rep
             keyword if contains(INHERITED, keyword) => {}
             "PING_CHECK" => {
                 service.remark(
-                    statement.line,
+                    statement.number,
                     LeftOut,
                     "`PING_CHECK`",
                     "chinthe sends no ping; it checks the server's port",
@@ -139,7 +139,7 @@ fn read_server(block: &Statement, parent: &Statement, service: &mut Service, rep
             keyword if CHECKERS.iter().any(|(name, _)| *name == keyword) => {
                 if is_checked {
                     let reason = "chinthe has one health check for a backend";
-                    service.remark(statement.line, Decide, &quote(&statement.words), reason, report);
+                    service.remark(statement.number, Decide, &statement.quote(), reason, report);
                     continue;
                 }
                 is_checked = true;
@@ -155,19 +155,19 @@ fn read_server(block: &Statement, parent: &Statement, service: &mut Service, rep
 }
 
 /// The value of a setting in the block itself.
-fn setting<'s>(block: &'s Statement, keyword: &str) -> Option<&'s str> {
-    block.children().iter().find(|child| child.keyword() == keyword).map(Statement::argument)
+fn setting<'s>(block: &'s Line, keyword: &str) -> Option<&'s str> {
+    block.children().iter().find(|child| child.keyword() == keyword).map(Line::argument)
 }
 
-pub(super) fn remark(statement: &Statement, table: &Unconverted, service: &mut Service, report: &mut Report) {
+pub(super) fn remark(statement: &Line, table: &Unconverted, service: &mut Service, report: &mut Report) {
     let row = table.iter().chain(SETTINGS).find(|(_, _, keywords)| contains(keywords, statement.keyword()));
     let (severity, reason) =
         row.map_or((Decide, "unknown keyword"), |(severity, reason, _)| (*severity, *reason));
-    service.remark(statement.line, severity, &quote(&statement.words), reason, report);
+    service.remark(statement.number, severity, &statement.quote(), reason, report);
 }
 
 /// The address and port after the keyword.
-fn read_address(block: &Statement) -> Option<SocketAddr> {
+fn read_address(block: &Line) -> Option<SocketAddr> {
     let [_, host, port, ..] = &block.words[..] else { return None };
     Some(SocketAddr::new(host.text.parse().ok()?, port.text.parse().ok().filter(|port| *port > 0)?))
 }
