@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use chinthe_core::Weight;
+
 use super::host::{Host, code_of, obstacle};
-use super::keepalived::{Instance, Node, Script, Weight, checks_process, without_prefix, without_signal};
+use super::keepalived::{Instance, Node, Script, checks_process, without_prefix, without_signal};
 use super::report::{Report, Severity};
 use super::words::{unique_name, valid_name};
 

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use chinthe_config::is_interface;
+use chinthe_core::Weight;
 
 use super::line::{Line, Unconverted};
 use super::report::Report;
@@ -48,13 +49,6 @@ pub(super) struct Script {
     pub(super) rise: u32,
     pub(super) fall: u32,
     pub(super) weight: Weight,
-}
-
-/// A weight such as `-2` or `2 reverse`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Weight {
-    pub(super) weight: i16,
-    pub(super) reverse: bool,
 }
 
 /// `vrrp_instance`.

@@ -99,7 +99,7 @@ pub(super) fn of_process_or_file(block: &Line, report: &mut Report) -> Option<Sc
     let is_file = block.keyword().ends_with("file");
     let mut script = empty(block.argument(), block.number);
     // keepalived adds the number in the file, multiplied by the weight.
-    script.weight = if is_file { Weight { weight: 1, reverse: false } } else { script.weight };
+    script.weight.weight = is_file.into();
     for statement in block.children() {
         let argument = statement.argument().to_owned();
         match statement.keyword() {
@@ -110,9 +110,7 @@ pub(super) fn of_process_or_file(block: &Line, report: &mut Report) -> Option<Sc
             "init_file" if is_file && statement.words.len() <= 2 && matches!(&*argument, "" | "0") => {
                 report.note(statement.number, "`init_file`: not needed, a missing file counts as 0");
             }
-            "weight" if parse_weight(&statement.words[1..]).is_some() => {
-                script.weight = parse_weight(&statement.words[1..]).unwrap_or_default();
-            }
+            "weight" if set(&mut script.weight, parse_weight(&statement.words[1..])) => {}
             _ => statement.remark(LeftOut, "not supported", report),
         }
     }
@@ -134,7 +132,7 @@ fn empty(name: &str, line: usize) -> Script {
         timeout: None,
         rise: 1,
         fall: 1,
-        weight: Weight::default(),
+        weight: Weight { weight: 0, reverse: false },
     }
 }
 
