@@ -207,6 +207,7 @@ fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr>> {
 }
 
 const NOT_COUNTED: &str = "the kernel doesn't count connections before it forwards them";
+const CLIENT_DECIDES: &str = "the client decides how long it tries to connect";
 const REMOVE_ONE: &str = "remove one of them";
 
 /// Options that only the proxy has, with the reason.
@@ -222,6 +223,10 @@ const PROXY_ONLY: &[(&Setting, &str)] = &[
     (key::SERVICE_KEEPALIVE.setting, "the kernel adds nothing to connections"),
     (key::SERVICE_DRAIN_TIMEOUT.setting, "the new holder of the virtual IP continues all connections"),
     (key::SERVICE_LOG.setting, "the kernel doesn't report finished connections"),
+    (key::SERVICE_TIMEOUT_CONNECT.setting, CLIENT_DECIDES),
+    (key::SERVICE_TIMEOUT_QUEUE.setting, CLIENT_DECIDES),
+    (key::SERVICE_BACKEND_MAX_CONNECTIONS.setting, NOT_COUNTED),
+    (key::SERVICE_BACKEND_SEND_PROXY.setting, "the kernel adds nothing to the data"),
 ];
 
 /// Whether a service may have a backend with the same IP version as a listener. The addresses of names aren't known yet.
@@ -267,17 +272,12 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
         }
     }
     for service in enabled_services(file).filter(is_kernel) {
-        for &(key, reason) in PROXY_ONLY.iter().filter(|(key, _)| service.mentions(*key)) {
-            let message = format!("`service.{key}` excludes `forward = \"kernel\"`: {reason}");
-            findings.problem(&service.span_of(key), message, REMOVE_ONE);
-        }
-        let timeout = service.section(key::SERVICE_TIMEOUT);
-        for key in [key::SERVICE_TIMEOUT_CONNECT.setting, key::SERVICE_TIMEOUT_QUEUE.setting] {
-            if timeout.mentions(key) {
-                let message = format!(
-                    "`service.timeout.{key}` excludes `forward = \"kernel\"`: the client decides how long it tries to connect"
-                );
-                findings.problem(&timeout.span_of(key), message, REMOVE_ONE);
+        let backends = service.sections(key::SERVICE_BACKEND);
+        let own = [("service", service), ("service.timeout", service.section(key::SERVICE_TIMEOUT))];
+        for (table, section) in own.into_iter().chain(backends.iter().map(|backend| ("backend", backend))) {
+            for &(key, reason) in PROXY_ONLY.iter().filter(|(key, _)| section.mentions(*key)) {
+                let message = format!("`{table}.{key}` excludes `forward = \"kernel\"`: {reason}");
+                findings.problem(&section.span_of(key), message, REMOVE_ONE);
             }
         }
         let ranges = service.list_at(key::SERVICE_LISTEN).into_iter().filter(|at| at.value.is_range());
@@ -302,16 +302,6 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
             let message =
                 "`forward = \"kernel\"` needs `balance = \"roundrobin\"`: the kernel knows no other";
             findings.problem(&service.span_of(key::SERVICE_BALANCE), message, REMOVE_ONE);
-        }
-        let backends = service.sections(key::SERVICE_BACKEND);
-        for (key, reason) in [
-            (key::SERVICE_BACKEND_MAX_CONNECTIONS.setting, NOT_COUNTED),
-            (key::SERVICE_BACKEND_SEND_PROXY.setting, "the kernel adds nothing to the data"),
-        ] {
-            for backend in backends.iter().filter(|backend| backend.mentions(key)) {
-                let message = format!("`backend.{key}` excludes `forward = \"kernel\"`: {reason}");
-                findings.problem(&backend.span_of(key), message, REMOVE_ONE);
-            }
         }
         for backend in backends.iter().filter(|backend| is_on_node(backend, cluster)) {
             let message = "`backend.address`: the backend is on a node, whose kernel can't have both its connections and their copies";
