@@ -184,6 +184,7 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
         ("connect", _) => return Err("`connect` needs a number".into()),
         ("cut", [from, to]) => Action::Cut { from: (*from).into(), to: (*to).into() },
         ("heal", [from, to]) => Action::Heal { from: (*from).into(), to: (*to).into() },
+        ("cut" | "heal", _) => return Err(format!("`{verb}` needs the names of two machines")),
         ("expect", [what @ .., "within", time]) => Action::Expect(expectation(what)?, duration(time)?),
         ("expect", _) => return Err("`expect` needs `within` and a time at its end".into()),
         (verb, [machine]) => {
@@ -194,7 +195,6 @@ pub(super) fn parse_line(text: &str) -> Result<Option<Action>, String> {
             return Err(format!("`{verb}` needs the name of one machine"));
         }
         ("wait", _) => return Err("`wait` needs a time".into()),
-        ("cut" | "heal", _) => return Err(format!("`{verb}` needs the names of two machines")),
         (verb, _) => return Err(format!("there is no action `{verb}`")),
     };
     Ok(Some(action))
@@ -301,6 +301,16 @@ mod tests {
         let numbers: Vec<usize> = errors.iter().map(|error| error.number).collect();
         assert_eq!(numbers, [1, 3, 4, 5, 6, 7, 8, 9, 10, 11]);
         assert!(errors[0].to_string().contains("`kil`"), "{}", errors[0]);
+    }
+
+    #[test]
+    fn cut_and_heal_with_one_machine_ask_for_two() {
+        for verb in ["cut", "heal"] {
+            assert_eq!(
+                parse_line(&format!("{verb} ha1")),
+                Err(format!("`{verb}` needs the names of two machines"))
+            );
+        }
     }
 
     #[test]
