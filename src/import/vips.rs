@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use chinthe_core::Weight;
+
 use super::host::{Host, code_of, obstacle};
-use super::keepalived::{Instance, Node, Script, Weight, checks_process, without_prefix, without_signal};
+use super::keepalived::{Instance, Node, Script, checks_process, without_prefix, without_signal};
 use super::report::{Report, Severity};
 use super::words::{unique_name, valid_name};
 
@@ -37,14 +39,10 @@ impl Vip {
 /// An entry of `track`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Track {
-    pub(super) target: TrackTarget,
+    /// `service` or `check`.
+    pub(super) key: &'static str,
+    pub(super) name: String,
     pub(super) weight: Weight,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum TrackTarget {
-    Service(String),
-    Check(String),
 }
 
 pub(super) struct VipMerger<'a> {
@@ -55,7 +53,7 @@ pub(super) struct VipMerger<'a> {
     /// Scripts that become checks, by name.
     checks: BTreeMap<String, Script>,
     host: Host<'a>,
-    report: &'a mut Report,
+    reports: &'a mut [Report],
 }
 
 impl<'a> VipMerger<'a> {
@@ -63,9 +61,9 @@ impl<'a> VipMerger<'a> {
         names: &'a [String],
         services: Vec<String>,
         host: Host<'a>,
-        report: &'a mut Report,
+        reports: &'a mut [Report],
     ) -> Self {
-        Self { names, services, checks: BTreeMap::new(), host, report }
+        Self { names, services, checks: BTreeMap::new(), host, reports }
     }
 
     /// Returns the VIPs and the checks that they track.
@@ -81,7 +79,7 @@ impl<'a> VipMerger<'a> {
                 for (keyword, command) in &instance.notify {
                     let Some(reason) = obstacle(command, self.host) else { continue };
                     let text = format!("`{keyword}` of instance {}: {reason}", instance.name);
-                    self.report.for_file(index).left_out(instance.line, text);
+                    self.reports[index].left_out(instance.line, text);
                 }
                 let is_same = |vip: &&mut Vip| {
                     vip.first().name == instance.name
@@ -108,7 +106,7 @@ impl<'a> VipMerger<'a> {
         vips: &[Vip],
         seeds: &[IpAddr],
     ) -> Option<Vip> {
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let used: HashSet<&str> =
             vips.iter().flat_map(|vip| &vip.addresses).map(|address| without_prefix(address)).collect();
         let mut addresses = instance.addresses.clone();
@@ -132,7 +130,7 @@ impl<'a> VipMerger<'a> {
     /// Adds a node to the VIP of another node.
     fn add_node(&mut self, index: usize, instance: &Instance, track: &[Track], vip: &mut Vip) {
         let node = self.names[index].clone();
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let (line, name) = (instance.line, &instance.name);
         if vip.instances.iter().any(|(known, _)| *known == node) {
             let text =
@@ -174,7 +172,7 @@ impl<'a> VipMerger<'a> {
                     "removed `{}`: there is no such script, so keepalived ignores it, too",
                     tracked.name
                 );
-                self.report.for_file(index).repaired(tracked.line, text);
+                self.reports[index].repaired(tracked.line, text);
                 continue;
             };
             if script.line > tracked.line && !matches!(script.watched, Some(("interface", _))) {
@@ -182,17 +180,18 @@ impl<'a> VipMerger<'a> {
                     "`{}`: now counts; keepalived ignores it, because it is defined below",
                     tracked.name
                 );
-                self.report.for_file(index).left_out(tracked.line, text);
+                self.reports[index].left_out(tracked.line, text);
             }
             let weight = tracked.weight.unwrap_or(script.weight);
-            let targets = if self.needs_haproxy(script) && !self.services.is_empty() {
-                self.replace_by_services(index, script)
+            let (key, names) = if self.needs_haproxy(script) && !self.services.is_empty() {
+                self.report_replacement(index, script);
+                ("service", self.services.clone())
             } else {
-                vec![self.add_check(index, script)]
+                ("check", vec![self.add_check(index, script)])
             };
-            for target in targets {
-                if !track.iter().any(|known| known.target == target) {
-                    track.push(Track { target, weight });
+            for name in names {
+                if !track.iter().any(|known| known.key == key && known.name == name) {
+                    track.push(Track { key, name, weight });
                 }
             }
         }
@@ -212,10 +211,10 @@ impl<'a> VipMerger<'a> {
         text.to_ascii_lowercase().contains("haproxy")
     }
 
-    fn replace_by_services(&mut self, index: usize, script: &Script) -> Vec<TrackTarget> {
+    fn report_replacement(&mut self, index: usize, script: &Script) {
         let names: Vec<String> = self.services.iter().map(|service| format!("`{service}`")).collect();
         let names = names.join(", ");
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         if script.watched.is_some() || checks_process(&script.command) {
             let text = format!(
                 "script {}: replaced by tracking {names}, which also notices that all backends are down",
@@ -229,11 +228,11 @@ impl<'a> VipMerger<'a> {
             );
             report.left_out(script.line, text);
         }
-        self.services.iter().cloned().map(TrackTarget::Service).collect()
     }
 
-    fn add_check(&mut self, index: usize, script: &Script) -> TrackTarget {
-        let mut report = self.report.for_file(index);
+    /// Returns the name of the check.
+    fn add_check(&mut self, index: usize, script: &Script) -> String {
+        let report = &mut self.reports[index];
         let name = valid_name(&script.name);
         let is_secret = |path: &str| (self.host.file)(path).is_some_and(|file| file.is_secret);
         let (script, remark) = match without_signal(script) {
@@ -267,11 +266,11 @@ impl<'a> VipMerger<'a> {
             let text = format!("script {name}: another script has the same name, which is used");
             report.left_out(script.line, text);
         }
-        TrackTarget::Check(name)
+        name
     }
 
     fn report_unused_scripts(&mut self, index: usize, node: &Node) {
-        let mut report = self.report.for_file(index);
+        let report = &mut self.reports[index];
         let used: Vec<&String> =
             node.instances.iter().flat_map(|i| &i.tracked_scripts).map(|tracked| &tracked.name).collect();
         for script in node.scripts.iter().filter(|script| !used.contains(&&script.name)) {
@@ -292,7 +291,7 @@ impl<'a> VipMerger<'a> {
             vip.track.iter().map(|track| track.weight.weight.max(0)).fold(0, i16::saturating_add);
         let exceeds = self.services.len() > 1 && highest.saturating_add(added) > MAX_PRIORITY;
         let mut is_required = false;
-        for track in vip.track.iter_mut().filter(|track| matches!(track.target, TrackTarget::Service(_))) {
+        for track in vip.track.iter_mut().filter(|track| track.key == "service") {
             let weight = &mut track.weight.weight;
             if *weight == 0 {
                 is_required = true;
@@ -306,12 +305,12 @@ impl<'a> VipMerger<'a> {
             let text = format!(
                 "instance {name}: if a service fails on one node only, another node takes the address; if it fails on all nodes, the address stays"
             );
-            self.report.for_file(0).note(0, text);
+            self.reports[0].note(0, text);
         } else if exceeds {
             let text = format!(
                 "instance {name}: the weights of all services exceed the highest priority {MAX_PRIORITY}; they are now subtracted when a service fails"
             );
-            self.report.for_file(0).note(0, text);
+            self.reports[0].note(0, text);
         }
     }
 }

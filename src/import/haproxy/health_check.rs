@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use super::super::line::Line;
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
 use super::super::words::bytes;
@@ -13,7 +14,6 @@ use super::proxy::{CHECKS, Proxy};
 use super::request::Request;
 use super::rules::{self, CODES, Connect, OTHER_CHECK, Rule, codes_text, parse_address, send_step};
 use super::server::{Parameters, Server};
-use super::syntax::Line;
 use super::{Surroundings, parse_duration};
 use chinthe_config::options as key;
 
@@ -55,7 +55,7 @@ impl HealthCheck {
         timeouts: Timeouts,
         surroundings: Surroundings<'_>,
         service: &mut Service,
-        report: &mut FileReport<'_>,
+        report: &mut Report,
     ) -> Self {
         let mut check = Self::plain(timeouts);
         let option = lines

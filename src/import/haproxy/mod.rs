@@ -22,20 +22,13 @@ mod syntax;
 use std::time::Duration;
 
 use super::host::Host;
+use super::line::Line;
 use super::options::Options;
-use super::report::{FileReport, Severity};
+use super::report::{Report, Severity};
 use super::services::Service;
 use keywords::{Context, GLOBAL};
 use logs::is_log_server;
-use syntax::{Line, Section};
-
-/// What a file contains.
-#[derive(Debug, Default)]
-pub(super) struct Proxies {
-    /// Options of `[proxy]` and `[log]`.
-    pub(super) options: Options,
-    pub(super) services: Vec<Service>,
-}
+use syntax::Section;
 
 /// What servers use from outside their own section.
 #[derive(Clone, Copy)]
@@ -70,8 +63,8 @@ pub(super) fn check_keywords() -> Vec<String> {
     of_sections.chain(of_servers).chain(rules::keywords()).collect()
 }
 
-/// Reads one file.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> Proxies {
+/// Reads one file. Returns its services, and the options of `[proxy]` and `[log]`.
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> (Vec<Service>, Options) {
     let sections = syntax::read(text, host, report);
     let mut options = Options::default();
     for section in &sections {
@@ -93,10 +86,10 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> P
     let services =
         service::services(&proxies, Surroundings { host, sections: &sections }, &mut options, report);
     logs::report_differences(&sections, &options, report);
-    Proxies { options, services }
+    (services, options)
 }
 
-fn read_globals(section: &Section, options: &mut Options, report: &mut FileReport<'_>) {
+fn read_globals(section: &Section, options: &mut Options, report: &mut Report) {
     for line in &section.lines {
         let words: Vec<&str> = line.after(0).collect();
         let context = Context {

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 
 use chinthe_config::{Endpoint, parse_endpoint};
 
+use super::super::line::Line;
 use super::super::options::Options;
-use super::super::report::{FileReport, Severity, contains};
+use super::super::report::{Report, Severity, contains};
 use super::super::services::{Backend, Service};
 use super::super::words::{unique_name, valid_name};
 use super::Surroundings;
 use super::health_check::HealthCheck;
 use super::keywords::{self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
-use super::syntax::Line;
 use chinthe_config::options as key;
 
 /// A server, as far as its health check depends on it.
@@ -81,7 +81,7 @@ impl<'s> Parameters<'s> {
         owner: &str,
         service: &mut Service,
         options: &mut Options,
-        report: &mut FileReport<'_>,
+        report: &mut Report,
     ) {
         for Parameter { line, is_default, words } in &self.0 {
             let owner = if *is_default { "`default-server`" } else { owner };
@@ -133,7 +133,7 @@ pub(super) fn read(
     (position, port): (usize, u16),
     (check, surroundings): (&HealthCheck, Surroundings<'_>),
     service: &mut Service,
-    report: &mut FileReport<'_>,
+    report: &mut Report,
 ) {
     let name = if line.word(0) == "dispatch" { "dispatch" } else { line.word(1) };
     let owner = format!("server {name}");

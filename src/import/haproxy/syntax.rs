@@ -3,10 +3,9 @@
 use std::collections::HashMap;
 
 use super::super::host::Host;
-use super::super::report::{FileReport, Severity, contains};
-use super::super::words::{Escapes, Format, VARIABLE, Word, quote, split_words};
-
-const FORMAT: Format = Format { comments: &['#'], escapes: Escapes::Haproxy };
+use super::super::line::Line;
+use super::super::report::{Report, Severity, contains};
+use super::super::words::{Format, VARIABLE, split_words};
 
 const SECTIONS: &str = "global defaults frontend backend listen peers resolvers userlist mailers cache program \
                         http-errors ring log-forward log-profile fcgi-app crt-store traces acme healthcheck";
@@ -18,44 +17,12 @@ pub(super) struct Section {
     pub(super) lines: Vec<Line>,
 }
 
-/// A line that is not empty.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Line {
-    /// Starts at 1.
-    pub(super) number: usize,
-    /// Never empty.
-    pub(super) words: Vec<Word>,
-    /// A variable of the line whose value is unknown.
-    pub(super) unknown_variable: Option<String>,
-}
-
-impl Line {
-    /// The word at `index`, or an empty text.
-    pub(super) fn word(&self, index: usize) -> &str {
-        self.words.get(index).map_or("", |word| &word.text)
-    }
-
-    /// The words after the first `count`.
-    pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &str> {
-        self.words.iter().skip(count).map(|word| word.text.as_str())
-    }
-
-    pub(super) fn quote(&self) -> String {
-        quote(&self.words)
-    }
-
-    /// Reports the line with its words and a reason.
-    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut FileReport<'_>) {
-        report.add(self.number, severity, format!("{}: {reason}", self.quote()));
-    }
-}
-
 /// Reads all sections. Lines before the first section are reported.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> Vec<Section> {
+pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Vec<Section> {
     let mut variables = Variables { host, of_file: HashMap::new() };
     let mut sections: Vec<Section> = Vec::new();
     for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-        let mut words = split_words(line, FORMAT);
+        let mut words = split_words(line, Format::Haproxy);
         if words.is_empty() {
             continue;
         }
@@ -67,9 +34,9 @@ pub(super) fn read(text: &str, host: Host<'_>, report: &mut FileReport<'_>) -> V
             _ => None,
         };
         if let Some(name) = timeout {
-            words.splice(..1, split_words(&format!("timeout {name}"), FORMAT));
+            words.splice(..1, split_words(&format!("timeout {name}"), Format::Haproxy));
         }
-        let mut line = Line { number: index + 1, words, unknown_variable: None };
+        let mut line = Line { number: index + 1, words, ..Line::default() };
         variables.resolve(&mut line, report);
         variables.define(&line);
         if line.words.iter().any(|word| word.has_typographic_quotes) {
@@ -116,7 +83,7 @@ impl Variables<'_> {
     }
 
     /// Replaces the variables by their values. One without a value stays as it is.
-    fn resolve(&self, line: &mut Line, report: &mut FileReport<'_>) {
+    fn resolve(&self, line: &mut Line, report: &mut Report) {
         /// Variables that contain each other must not use up the memory.
         const LONGEST_WORD: usize = 16 * 1024;
         let address = match line.word(0) {
@@ -126,7 +93,7 @@ impl Variables<'_> {
         };
         // An address can have variables without quotes.
         if let Some(address) = address.filter(|address| !address.is_quoted && address.text.contains('$')) {
-            address.text = split_words(&format!("\"{}\"", address.text), FORMAT).swap_remove(0).text;
+            address.text = split_words(&format!("\"{}\"", address.text), Format::Haproxy).swap_remove(0).text;
         }
         for word in line.words.iter_mut().filter(|word| word.text.contains(VARIABLE)) {
             let parts = std::mem::take(&mut word.text);
