@@ -341,7 +341,8 @@ impl<const BUCKETS: usize> WorkerHistogram<BUCKETS> {
 
 /// Index of the bucket that counts `duration`: `bounds.len()` if it exceeds all bounds.
 fn bucket(bounds: &[Duration], duration: Duration) -> usize {
-    bounds.partition_point(|bound| *bound < duration)
+    // Most durations are short, so this is faster than a binary search.
+    bounds.iter().take_while(|bound| **bound < duration).count()
 }
 
 fn nanoseconds(duration: Duration) -> u64 {

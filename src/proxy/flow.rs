@@ -104,8 +104,11 @@ impl Flow {
         is_last: bool,
     ) -> Progress {
         // Usually only one direction has data. The other one needs no call.
-        let is_idle =
-            self.state == FlowState::Open && !from.readable && !to.is_reset && self.unsent.is_none();
+        let is_idle = match self.state {
+            FlowState::Open => !from.readable && !to.is_reset && self.unsent.is_none(),
+            FlowState::Ending => false,
+            FlowState::Done => true,
+        };
         if is_idle { Progress::default() } else { self.relay(from, to, buffers, is_last) }
     }
 

@@ -140,11 +140,15 @@ impl Side {
 
     /// Updates the readiness.
     pub(super) fn record_event(&mut self, event: &Event) {
-        self.read_closed |= event.is_read_closed();
-        self.has_error |= event.is_error();
+        self.readable |= event.is_readable();
+        self.writable |= event.is_writable() || event.is_write_closed();
         self.has_urgent_data |= event.is_priority();
-        self.readable |= event.is_readable() || event.is_read_closed() || event.is_error();
-        self.writable |= event.is_writable() || event.is_write_closed() || event.is_error();
+        if event.is_read_closed() {
+            (self.read_closed, self.readable) = (true, true);
+        }
+        if event.is_error() {
+            (self.has_error, self.readable, self.writable) = (true, true, true);
+        }
     }
 
     /// Whether the peer has sent its end of stream.

@@ -236,9 +236,9 @@ impl Worker {
             connections: self.connections.len(),
             was_spliced: std::mem::take(&mut self.context.buffers.was_spliced),
         };
-        let spin = self.spin.duration(stats).min(timeout);
+        let spin = self.spin.duration(stats);
         if !spin.is_zero() {
-            let end = now() + spin;
+            let end = now() + spin.min(timeout);
             while now() < end {
                 self.poll.poll(events, Some(Duration::ZERO))?;
                 if !events.is_empty() {
@@ -259,12 +259,13 @@ impl Worker {
         }
         // The connections of other workers can end without an event here.
         let mut waits_for_permit = self.context.has_clients_waiting_for_permits();
-        let listeners = if self.has_ready_listener { &self.listeners[..] } else { &[] };
-        for listener in listeners.iter().filter(|listener| listener.is_ready) {
-            if self.can_accept(listener) {
-                return Duration::ZERO;
+        if self.has_ready_listener {
+            for listener in self.listeners.iter().filter(|listener| listener.is_ready) {
+                if self.can_accept(listener) {
+                    return Duration::ZERO;
+                }
+                waits_for_permit |= self.context.is_service_full(listener.service);
             }
-            waits_for_permit |= self.context.is_service_full(listener.service);
         }
         let now = self.context.now;
         let mut until = now + if waits_for_permit { PERMIT_CHECK_INTERVAL } else { MAX_SLEEP };
