@@ -28,11 +28,11 @@ pub struct Check {
     pub interval: Duration,
     /// The longest run.
     pub timeout: Duration,
-    /// Successes in a row after which it succeeds again.
+    /// Successes in a row after which the check succeeds again.
     pub rise: u32,
-    /// Failures in a row after which it fails.
+    /// Failures in a row after which the check fails.
     pub fall: u32,
-    /// Whether it is meant to succeed on one node only.
+    /// Whether the check is meant to succeed on one node only.
     pub passes_on_one: bool,
 }
 

@@ -20,7 +20,7 @@ pub const OUTDATED_TIME: Duration = Duration::from_secs(2);
 const AFTER_CONFLICT: Duration = OUTDATED_TIME.saturating_add(Duration::from_millis(500));
 /// The first and the longest pause after a failure.
 const FAILURE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The same while the path checks fail. The commands may only send mail, and a firewall may be the cause.
+/// The first and the longest pause while the path checks fail. The commands may only send mail, and a firewall may be the cause.
 const PATH_PAUSES: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(3600));
 /// A node that is ready has this time to become a candidate: the first results of its checks may be missing.
 const FIRST_RESULTS: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// A guard that has sent nothing for this long is asked for a sign of life. Together with its time for the answer this is shorter
 /// than the rest of a lease, so a draining VIP keeps its addresses.
 const IDLE_TIME: Duration = Duration::from_millis(800);
-/// It has at least this time for the answer, because no client waits for it.
+/// An idle guard has at least this time for the answer, because no client waits for it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do with its guard process.

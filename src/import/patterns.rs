@@ -17,7 +17,7 @@ pub(super) fn literal(text: &str) -> String {
     text.chars().map(escape).collect()
 }
 
-/// The same expression in chinthe's syntax. `None` if there is none, as for back references.
+/// Converts an expression into chinthe's syntax. `None` if that is impossible, as for back references.
 pub(super) fn from_pcre(text: &str) -> Option<String> {
     let (mut out, mut rest) = (String::new(), text);
     let (mut is_in_class, mut needs_bytes) = (false, false);

@@ -114,7 +114,7 @@ impl ArpMonitor {
         self.record().double_answers
     }
 
-    /// Fails if two machines have answered the same request.
+    /// Checks that no two machines have answered the same request.
     pub(super) fn check_double_answers(&self) -> Result<(), LabError> {
         let reason = "two machines answered the same ARP question for the VIP";
         match self.double_answers() {

@@ -39,25 +39,25 @@ pub mod beacon {
 
 /// The tunnel between the nodes, for VIPs with `announce = "route"`.
 pub mod tunnel {
-    /// Its UDP port.
+    /// The tunnel's UDP port.
     pub const PORT: u16 = 7782;
 }
 
 /// What distinguishes a path check from a client.
 pub mod path_check {
-    /// The TTL or hop limit of its TCP packets. Operating systems begin with 64, 128 or 255.
+    /// The TTL or hop limit of a check's TCP packets. Operating systems begin with 64, 128 or 255.
     ///
     /// On a node that has the VIP itself, the ring's rules send such a packet along the default route.
     pub const HOP_LIMIT: u8 = 223;
 
-    /// The same for a packet that they send to the next node of the ring.
+    /// The hop limit of a packet that these rules send to the next node of the ring.
     pub const HOP_LIMIT_TO_NEXT: u8 = 224;
 
     /// The source ports of checks that need one. A forwarded connection keeps its client's port, and clients use higher ones. So a check
     /// doesn't take the port of a connection whose entry `conntrack -F` has removed.
     pub const PORTS: std::ops::RangeInclusive<u16> = 24_576..=28_671;
 
-    /// Its datagram to a UDP service.
+    /// A check's datagram to a UDP service.
     pub const QUESTION: &[u8] = b"chinthe path check?";
 
     /// The proxy's answer. It is no longer than the question, so a forged sender gains nothing.
@@ -67,8 +67,8 @@ pub mod path_check {
     /// `ENOPROTOOPT`.
     pub const PASSED_CODE: u8 = 2;
 
-    /// The same for IPv6: a code of "destination unreachable" that only low-power networks use (RFC 6554 section 6). A socket reports it as
-    /// `EPROTO`. Linux may send only one such message per second to each machine.
+    /// The kernel's answer with IPv6: a code of "destination unreachable" that only low-power networks use (RFC 6554 section 6). A socket
+    /// reports it as `EPROTO`. Linux may send only one such message per second to each machine.
     pub const PASSED_CODE_IPV6: u8 = 7;
 }
 

@@ -30,9 +30,9 @@ pub(super) const CHECKING_NODES: usize = 2;
 
 /// How long the checks have to fail before a hand-over. Meanwhile the nodes check each other's ports again.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// The same for a VIP with `notify`, whose repeated command can repair the path, and for one that a router has to find.
+/// The time before a hand-over for a VIP with `notify`, whose repeated command can repair the path, and for one that a router has to find.
 const PATIENCE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
-/// The same before the first success of a hold. A cloud provider can need this time to move an address.
+/// The time before a hand-over for such a VIP, until the first success of a hold. A cloud provider can need this time to move an address.
 const FIRST_PATIENCE_WITH_NOTIFY: Duration = Duration::from_secs(30);
 /// How much longer the second of two nodes has to fail before the VIP returns to the first.
 const RETURN_TIME: Duration = Duration::from_secs(30);

@@ -76,9 +76,9 @@ pub(crate) struct Membership {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Role {
     pub(super) mac: Mac,
-    /// It holds the VIP, or is about to.
+    /// This node holds the VIP, or is about to.
     pub(super) holds: bool,
-    /// Its kernel has the addresses without a hold.
+    /// This node's kernel has the addresses without a hold.
     pub(super) is_draining: bool,
     pub(super) is_candidate: bool,
 }

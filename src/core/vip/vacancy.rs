@@ -76,7 +76,7 @@ pub(super) struct VacancyCheck {
     required: u32,
     /// Confirmed probes since the last answer. The latest one may still be answered.
     unanswered: u32,
-    /// The same, including those that were repeated because of stalls.
+    /// Unanswered probes, including those that were repeated because of stalls.
     all_unanswered: u32,
     last_confirmed_at: Option<Time>,
     /// The highest number of probes from one answer to the next. Those before the last one were lost.

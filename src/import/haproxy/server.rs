@@ -17,9 +17,9 @@ use chinthe_config::options as key;
 /// A server, as far as its health check depends on it.
 pub(super) struct Server<'s> {
     pub(super) name: &'s str,
-    /// Its `id`, or its position in the section from 1 on.
+    /// The server's `id`, or its position in the section from 1 on.
     pub(super) id: usize,
-    /// `None` if it has a host name.
+    /// `None` if the server has a host name.
     pub(super) ip: Option<IpAddr>,
     pub(super) port: u16,
     /// Whether SRV records have the real port.

@@ -18,9 +18,9 @@ const TURNED_AWAY: Duration = Duration::from_secs(5);
 /// How long the proxy can need to learn that a backend is up, and to report the clients that it has closed until then.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
 /// Dropped packets count for this long unless later ones leave, because the clients of stalled connections repeat them less and less often.
-const STALLED: Duration = Duration::from_secs(60);
+const DROPS_COUNT_FOR: Duration = Duration::from_secs(60);
 /// A long stall counts for this long, so that an operator sees it.
-const LATE: Duration = Duration::from_secs(300);
+const STALL_COUNTS_FOR: Duration = Duration::from_secs(300);
 /// The time between two questions for other machines that use a VIP of this node.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// A peer is refused only if its messages arrive for this long. A single datagram proves little.
@@ -78,11 +78,11 @@ impl Incidents {
             Reject::Own => Problem::NameTaken { peer: peer_at(address) },
             _ => Problem::PeerRefused { peer: peer_at(address), reject },
         });
-        let drops_copies = self.copies_dropped_at.is_some_and(|at| now.since(at) < STALLED);
+        let drops_copies = self.copies_dropped_at.is_some_and(|at| now.since(at) < DROPS_COUNT_FOR);
         refused
             .chain(drops_copies.then_some(Problem::DrainingBlocked {}))
             .chain(self.is_out_of_resources(now).then_some(Problem::OutOfResources {}))
-            .chain(self.late_at.filter(|at| now.since(*at) < LATE).map(|_| Problem::NodeLate {}))
+            .chain(self.late_at.filter(|at| now.since(*at) < STALL_COUNTS_FOR).map(|_| Problem::NodeLate {}))
             .chain(self.reload_error.as_deref().map(|error| Problem::ReloadRefused { error }))
             .collect()
     }

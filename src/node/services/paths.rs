@@ -22,7 +22,7 @@ use chinthe_wire::{path_check, spread_check, vip_id};
 
 /// The time between two checks through a VIP. With the 1.8 s of a failure, a hand-over follows within 5 s of a fault.
 const VIP_INTERVAL: Duration = Duration::from_millis(1200);
-/// The same to a backend and to a node. They are multiples, so that the thread wakes once for all.
+/// The times between two checks of a backend and of a node. They are multiples, so that the thread wakes once for all.
 const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
 const NODE_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(4);
 /// So many checks of one kind begin together. With more, the interval grows.

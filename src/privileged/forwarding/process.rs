@@ -51,7 +51,7 @@ const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
 /// Within these limits, the process compares for one of so many parts of its time.
 const COMPARE_SHARE: u32 = 100;
-/// The same for comparisons after the kernel's reports, which other programs can cause at any rate.
+/// The share of the time for comparisons after the kernel's reports, which other programs can cause at any rate.
 const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.

@@ -31,7 +31,7 @@ const MTU: u32 = 1500;
 /// The packets of clients come through the tunnel, although the way back is another one.
 const LOOSE_REVERSE_PATH: i32 = 2;
 const LOCAL_TABLE: u8 = 255;
-/// It tells the local route of a VIP from the one that its address brings.
+/// This metric tells the local route of a VIP from the one that its address brings.
 const LOCAL_METRIC: u32 = 9;
 
 /// The link-layer address of a node's tunnel. It is locally administered, and follows from the node's address.
