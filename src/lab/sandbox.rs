@@ -33,9 +33,6 @@ const FOLDER: &str = "/run/lab";
 /// The mount options of that file system. 256 MB are enough for the logs of some dozens of nodes.
 const MOUNT_OPTIONS: &std::ffi::CStr = c"mode=0755,size=256m";
 
-/// The step that maps the user and the group to root in the new namespace.
-const MAP_USER: &str = "write /proc/self/uid_map";
-
 /// The exit status after a panic, as in every Rust program.
 const PANICKED: u8 = 101;
 
@@ -119,12 +116,12 @@ fn create_namespaces() -> Result<bool, LabError> {
         return Ok(false);
     }
     unshare(spaces | UnshareFlags::NEWUSER).map_err(|e| explain(UNSHARE, &e))?;
+    let write =
+        |file: &str, text: String| fs::write(file, text).map_err(|e| explain(&format!("write {file}"), &e));
     // Without privileges, the kernel only accepts a gid_map after setgroups is denied.
-    fs::write("/proc/self/setgroups", "deny").map_err(|e| explain("write /proc/self/setgroups", &e))?;
-    let uids = format!("0 {} 1", uid.as_raw());
-    fs::write("/proc/self/uid_map", uids).map_err(|e| explain(MAP_USER, &e))?;
-    let gids = format!("0 {} 1", gid.as_raw());
-    fs::write("/proc/self/gid_map", gids).map_err(|e| explain(MAP_USER, &e))?;
+    write("/proc/self/setgroups", "deny".into())?;
+    write("/proc/self/uid_map", format!("0 {} 1", uid.as_raw()))?;
+    write("/proc/self/gid_map", format!("0 {} 1", gid.as_raw()))?;
     Ok(true)
 }
 
