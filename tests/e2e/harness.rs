@@ -65,7 +65,7 @@ impl Test {
 const USUAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The tests mostly wait, so two cores are enough for this number.
-const TESTS_AT_ONCE: usize = 3;
+const TESTS_AT_ONCE: usize = 4;
 
 /// The first argument of a test's process. The second one is the test's name.
 const RUN_ONE: &str = "--run-one";
