@@ -249,6 +249,7 @@ mod tests {
                 acquiring: false,
                 reported_holder: None,
                 address_answered: false,
+                starting: false,
                 conflict: false,
                 reached_backends: 0,
                 backends_reached_ago: Some(Duration::ZERO),

@@ -93,6 +93,8 @@ pub struct VipAdvertisement {
     pub pinned: bool,
     /// The node is about to acquire the VIP. No other node may start to acquire it.
     pub acquiring: bool,
+    /// The node has just started, or is isolated. Worse nodes that start together with it leave the VIP to it.
+    pub starting: bool,
     /// The other member that holds the VIP. Of several, the one with the highest priority.
     pub reported_holder: Option<Holder>,
     /// The node suspects the holder, but the VIP has answered an ARP or ND probe: the holder's kernel still has it.

@@ -76,7 +76,7 @@ impl NodeState {
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
             services,
-            readiness: Readiness::new(settings.expected_peers, timing.interval, settings.sync_timeout, now),
+            readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
             transfers: TransferWait::default(),
             checked_ports: None,
             default_routes: 0,
@@ -106,7 +106,7 @@ impl NodeState {
             quorum.reload(settings.vips.iter().map(|vip| vip.id), timing, now);
         }
         self.services.reload(&settings);
-        self.readiness.expected_peers = settings.expected_peers;
+        self.readiness.reload(settings.expected_peers, timing);
         self.acquisition_time = acquisition_time(settings.vips.len());
         self.new_hold = timing.new_hold(settings.vips.len());
         (self.settings, self.timing, self.caught_up) = (settings, timing, false);

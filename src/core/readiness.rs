@@ -16,6 +16,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::time::Time;
+use super::timing::Timing;
 use super::transition::Cause;
 
 /// How long a node waits for peers that it has not seen, unless three advertisement intervals are longer.
@@ -31,7 +32,10 @@ const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 pub(super) struct Readiness {
     /// The number of configured peers. A settled membership stays settled when it changes.
     #[serde(skip)]
-    pub(super) expected_peers: usize,
+    expected_peers: usize,
+    /// The start of the cluster is over when no node has appeared or become ready for this time.
+    #[serde(skip)]
+    start_pause: Duration,
     /// The membership settles at this time at the latest.
     settles_at: Time,
     settled: bool,
@@ -78,17 +82,27 @@ pub(super) struct Facts {
 
 impl Readiness {
     /// The readiness of a node that starts `now`. It waits up to `sync_timeout` for the cluster's state.
-    pub(super) fn new(expected_peers: usize, interval: Duration, sync_timeout: Duration, now: Time) -> Self {
-        let settles_at = now + SETTLE_TIME.max(interval * 3);
-        Self {
-            expected_peers,
+    pub(super) fn new(expected_peers: usize, timing: Timing, sync_timeout: Duration, now: Time) -> Self {
+        let settles_at = now + SETTLE_TIME.max(timing.interval * 3);
+        let mut readiness = Self {
             settles_at,
             start_ends_at: settles_at,
             start_limit: now + LONGEST_START,
             sync_ends_at: now + sync_timeout,
             synced: sync_timeout.is_zero(),
             ..Self::default()
-        }
+        };
+        readiness.reload(expected_peers, timing);
+        readiness.record_start_progress(now);
+        readiness
+    }
+
+    pub(super) fn reload(&mut self, expected_peers: usize, timing: Timing) {
+        (self.expected_peers, self.start_pause) = (expected_peers, SETTLE_TIME.max(timing.hang_timeout));
+    }
+
+    fn record_start_progress(&mut self, now: Time) {
+        self.start_ends_at = self.start_ends_at.max((now + self.start_pause).min(self.start_limit));
     }
 
     /// Records that the cluster's state has arrived.
@@ -104,10 +118,10 @@ impl Readiness {
         let only_gone = self.expected_peers == 0 && facts.peers_gone;
         self.settled |= now >= self.settles_at || (all_seen && !only_gone);
 
-        let progress = facts.peers_seen + facts.peers_ready;
+        let progress = facts.peers_seen + facts.peers_ready + usize::from(self.ready);
         if self.has_just_started(now) && progress > self.start_progress {
             self.start_progress = progress;
-            self.start_ends_at = self.start_ends_at.max((now + SETTLE_TIME).min(self.start_limit));
+            self.record_start_progress(now);
         }
 
         // Dead peers can't send the cluster's state. If the holder dies while this node waits for it, this node has to
@@ -151,6 +165,11 @@ impl Readiness {
         now < self.start_ends_at
     }
 
+    /// Whether this node has just started, or will count as such when its network returns.
+    pub(super) fn is_starting(&self, now: Time) -> bool {
+        self.has_just_started(now) || self.isolated
+    }
+
     /// Whether all peers are lost, and that happened at about this time.
     pub(super) fn has_lost_peers_around(&self, time: Time) -> bool {
         self.peers_lost_at.is_some_and(|lost_at| have_common_cause(lost_at, time))
@@ -177,7 +196,8 @@ fn update_lost_at(lost_at: &mut Option<Time>, is_lost: bool, now: Time) {
 mod tests {
     use super::*;
 
-    const INTERVAL: Duration = Duration::from_millis(100);
+    const TIMING: Timing =
+        Timing { interval: Duration::from_millis(100), hang_timeout: Duration::from_secs(2) };
 
     /// A node in full order, with one peer.
     const HEALTHY: Facts = Facts {
@@ -197,7 +217,7 @@ mod tests {
     }
 
     fn node(expected_peers: usize, sync_timeout: Duration) -> Readiness {
-        Readiness::new(expected_peers, INTERVAL, sync_timeout, at(0))
+        Readiness::new(expected_peers, TIMING, sync_timeout, at(0))
     }
 
     #[test]

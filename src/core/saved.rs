@@ -72,7 +72,7 @@ impl Core {
         let node = &mut self.node;
         (node.sequence, node.fence_closes_at) = (state.sequence, state.fence_opened_at + node.timing.fence());
         node.readiness = state.readiness;
-        node.readiness.expected_peers = node.settings.expected_peers;
+        node.readiness.reload(node.settings.expected_peers, node.timing);
         if let Some((quorum, votes)) = node.quorum.as_mut().zip(state.votes) {
             quorum.restore(votes, now);
         }

@@ -207,9 +207,10 @@ fn put_vip(out: &mut Vec<u8>, vip: &VipAdvertisement) {
         put_address(out, address);
     }
     out.push(vip.obstacle.map_or(0, |cause| cause as u8 + 1));
-    // One bit for the ring, two each for the path checks and for their failure, and one for the share.
+    // One bit for the ring, two each for the path checks and for their failure, and one each for the share and the start.
     let failure = vip.path_failure.map_or(0, |failure| failure as u8 + 1);
-    out.push(u8::from(vip.in_ring) | (vip.path as u8) << 1 | failure << 3 | u8::from(vip.serves) << 5);
+    let last_bits = u8::from(vip.serves) << 5 | u8::from(vip.starting) << 6;
+    out.push(u8::from(vip.in_ring) | (vip.path as u8) << 1 | failure << 3 | last_bits);
     let seconds = vip.delayed_hand_back.map_or(0, |delayed| delayed.seconds);
     out.extend(seconds.to_be_bytes());
     if let Some(delayed) = vip.delayed_hand_back.filter(|_| seconds > 0) {
@@ -257,6 +258,7 @@ fn take_vip(input: &mut Input<'_>) -> Result<VipAdvertisement, Reject> {
         held_for,
         pinned,
         acquiring,
+        starting: more >> 6 & 1 == 1,
         reported_holder,
         address_answered,
         conflict,
@@ -397,6 +399,7 @@ mod tests {
                 pinned: true,
                 reported_holder: Some(Holder { member: MemberId(3), term: 3 }),
                 address_answered: true,
+                starting: false,
                 conflict: true,
                 reached_backends: 300,
                 backends_reached_ago: Some(Duration::from_millis(7)),

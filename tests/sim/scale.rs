@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
+use chinthe_core::Input;
+
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::machine::{Common, Node};
+use crate::faults::{Fault, draw_stalls};
+use crate::machine::{Common, Node, SERVICE_ID};
 use crate::takeover::{STEP, cluster_with};
 use crate::trace::Trace;
 use crate::world::{Traffic, World};
@@ -102,4 +104,82 @@ fn a_cluster_whose_best_node_starts_last_moves_the_vip_once() {
         let term = world.daemon_mut(0).core.vips()[0].term();
         assert!(term <= 2, "{nodes} nodes, {pause} ms apart: {term} terms");
     }
+}
+
+/// Starts the nodes within 0.3 s. They stall for up to half a second at a time, and each listens from some time within 2 s on.
+/// Returns the machines that have answered for the VIP, in their order.
+fn start_on_busy_machines(nodes: usize, majority: bool, seed: u64) -> Vec<usize> {
+    let settings: Vec<Node> = (0..nodes).map(|index| Node::plain(200 - index as u8)).collect();
+    let common = Common { backends: 1, ..Common::defaults(majority) };
+    let mut world = World::new(seed, &settings, &common, &vec![0; nodes], Trace::silent());
+    let (begin, mut faults, mut listen_times) = (world.now, Vec::new(), Vec::new());
+    for machine in 0..nodes {
+        let at = world.random.up_to(SECOND * 3 / 10);
+        let slow_kernel = |delay| Fault::SlowKernel { machine, delay };
+        faults.push((at, Fault::Start(machine)));
+        faults.extend([(SECOND, slow_kernel(SECOND / 10)), (SECOND * 3 / 2, slow_kernel(Duration::ZERO))]);
+        let stalls = draw_stalls(&mut world.random, machine, true, SECOND / 2, SECOND * 4);
+        faults.extend(stalls.into_iter().map(|(after, fault)| (at + after, fault)));
+        listen_times.push(begin + world.random.between(at + STEP, SECOND * 2));
+    }
+    faults.sort_by_key(|(at, _)| *at);
+    let listening = |listening| Input::Listening { service: SERVICE_ID, listening };
+    let (mut faults, mut holders) = (faults.into_iter().peekable(), Vec::new());
+    while world.now < begin + SECOND * 8 {
+        while let Some((_, fault)) = faults.next_if(|(at, _)| begin + *at <= world.now) {
+            world.inject(&fault);
+            if let Fault::Start(machine) = fault {
+                world.handle(machine, listening(false));
+            }
+        }
+        for (machine, at) in listen_times.iter().enumerate() {
+            if (*at..*at + STEP).contains(&world.now) {
+                world.send_input_now(machine, listening(true));
+            }
+        }
+        world.run_to(world.now + STEP);
+        holders.extend((0..nodes).filter(|machine| world.machines[*machine].answers(0)));
+        holders.dedup();
+    }
+    assert_eq!(world.invariants.violations, []);
+    holders
+}
+
+#[test]
+fn of_busy_nodes_that_start_together_the_best_one_gets_the_vip_without_a_move_in_99_of_100_starts() {
+    let mut moves = 0;
+    for (nodes, majority, seeds) in [(2, false, 100), (5, false, 100), (5, true, 70), (16, false, 30)] {
+        for seed in 0..seeds {
+            let holders = start_on_busy_machines(nodes, majority, seed);
+            // Another node goes first if the best one needs more than `hang_timeout` for the acquisition.
+            assert!(matches!(*holders, [0] | [_, 0]), "{nodes} nodes, {majority}, seed {seed}: {holders:?}");
+            moves += holders.len() - 1;
+        }
+    }
+    assert!(moves <= 3, "{moves} moves in 300 starts");
+}
+
+#[test]
+fn a_holder_hands_the_vip_to_no_node_while_a_still_better_one_is_late() {
+    let mut world = cluster_with(3, 1, &Common::defaults(false));
+    [0, 1].into_iter().for_each(|machine| world.inject(&Fault::PowerOff(machine)));
+    world.run_to(world.now + SECOND * 5);
+    let term = world.daemon_mut(2).core.vips()[0].term();
+    // The holder receives the best node, which is no candidate yet.
+    world.inject_for(&Fault::Start(0), STEP * 50);
+    world.inject(&Fault::Stop { machine: 0, daemon: true, guard: true });
+    world.inject_for(&Fault::Start(1), SECOND * 3 / 2);
+    world.inject_for(&Fault::Continue(0), SECOND * 3);
+    assert_eq!(converged(&world), Ok(vec![Some(0)]));
+    assert_eq!(world.daemon_mut(2).core.vips()[0].term(), term + 1);
+}
+
+#[test]
+fn a_node_that_restarts_waits_for_no_better_one_that_has_long_been_unable_to_hold_the_vip() {
+    let mut world = cluster_with(2, 1, &Common { backends: 1, ..Common::defaults(false) });
+    world.send_input_now(0, Input::Listening { service: SERVICE_ID, listening: false });
+    world.run_to(world.now + SECOND);
+    world.inject_for(&Fault::Terminate(1), SECOND);
+    world.inject_for(&Fault::Start(1), SECOND / 2);
+    assert!(world.machines[1].answers(0));
 }

@@ -453,14 +453,15 @@ impl Members {
             .filter(move |(_, member, vip)| vip.state == VipState::Backup && member.is_responsive(now))
     }
 
-    /// The alive members that are not candidates for the VIP yet.
-    pub fn initializing(
+    /// The members that are starting, late ones included. Their guards may have resigned for them.
+    pub(super) fn starting(
         &self,
         vip: VipId,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member, &VipAdvertisement)> {
-        self.advertising(vip)
-            .filter(move |(_, member, vip)| vip.state == VipState::Initialize && member.is_alive(now))
+        self.advertising(vip).filter(move |(_, member, vip)| {
+            vip.starting && now < member.dead_at() && !member.advertisement.leaving
+        })
     }
 
     /// The highest term of the VIP that any member has advertised.
@@ -656,6 +657,11 @@ impl Member {
         now < self.unresponsive_at && !self.confirmed_dead && !self.advertisement.leaving
     }
 
+    /// When the member counts as dead if it stays silent.
+    fn dead_at(&self) -> Time {
+        self.unresponsive_at.max(self.last_seen_at + self.advertisement.hang_timeout)
+    }
+
     /// The member's state.
     pub fn state(&self, now: Time) -> MemberState {
         if self.advertisement.leaving {
@@ -664,7 +670,7 @@ impl Member {
             MemberState::Dead
         } else if now < self.suspect_at() {
             MemberState::Alive
-        } else if now < self.unresponsive_at.max(self.last_seen_at + self.advertisement.hang_timeout) {
+        } else if now < self.dead_at() {
             MemberState::Suspect
         } else {
             MemberState::Dead

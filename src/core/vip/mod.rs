@@ -106,6 +106,8 @@ pub struct VipInstance {
     held_since: Option<Time>,
     /// When the latest hold of any node began, as far as this node has followed it.
     latest_hold_began_at: Time,
+    /// A node has held the VIP since this one became a candidate.
+    has_had_holder: bool,
     /// When the last hold ended.
     resigned_at: Option<Time>,
     /// Since when this holder knows of a second one.
@@ -200,6 +202,7 @@ impl VipInstance {
             membership: Membership::default(),
             held_since: None,
             latest_hold_began_at: Time::ZERO,
+            has_had_holder: false,
             resigned_at: None,
             contested_since: None,
             outputs: Vec::new(),
@@ -506,6 +509,7 @@ impl VipInstance {
             mac: own.mac,
             held_for: self.held_for(context.now),
             acquiring: self.is_acquiring(),
+            starting: context.node.readiness.is_starting(context.now),
             pinned: own.pinned_to() == Some(context.me),
             reported_holder,
             address_answered: self.is_address_answered(),

@@ -4,10 +4,10 @@
 //!
 //! | situation | first is | method of [`Ranking`] |
 //! |---|---|---|
-//! | the holder chooses a successor | the highest rank that is suitable (`standing`) | `best` |
+//! | the holder chooses a successor | the highest rank that is suitable (`standing`) | `best`, `expects_node_above` |
 //! | the holder has resigned | its successor, then by rank; the higher address if two don't receive each other | `turn`, `wait_for`, `successor_acts_until` |
 //! | the holder is silent | by rank, in [slots](delay_of); no node begins while a better one is at work | `check_conditions`, `is_better_busy` |
-//! | the whole cluster starts | by rank, also among the nodes that are not ready yet | `waits_for_starting_node` |
+//! | the whole cluster starts | by rank, also among the nodes that are late or not ready yet | `has_better_starting_node` |
 //! | the VIP needs path checks | the two best candidates; without any, all other nodes | `checks_path` |
 //! | two nodes claim the VIP | by rank | `other_claims` |
 //! | two machines without contact probe the address | the lower link-layer address | `first_competitor` |
@@ -28,6 +28,7 @@ use crate::members::{Member, Members};
 use crate::message::{Mac, PathFailure, VipAdvertisement};
 use crate::time::Time;
 use crate::timing::Timing;
+use crate::transition::VipState;
 
 /// How long each candidate has to acquire a released VIP before the next one tries.
 pub(super) const TURN_TIME: Duration = Duration::from_millis(20);
@@ -155,6 +156,21 @@ impl<'a> Ranking<'a> {
             .map(|(id, _, _)| id)
     }
 
+    /// Whether a member would soon take the VIP from `successor`: it is late, or may not know this node's new hold yet. `held_for` is the
+    /// age of that hold.
+    pub(super) fn expects_node_above(&self, successor: MemberId, held_for: Duration) -> bool {
+        let Some(successor) = self.members.advertised(successor, self.vip) else { return false };
+        let is_new = held_for < self.context.node.timing.hang_timeout;
+        self.members.alive_or_suspect(self.now).any(|(_, member)| {
+            let is_above = member.advertised(self.vip).is_some_and(|vip| {
+                (vip.state == VipState::Backup || vip.starting)
+                    && vip.preempts_steady_holder()
+                    && vip.effective_priority > successor.effective_priority
+            });
+            is_above && (is_new || !member.is_alive(self.now))
+        })
+    }
+
     /// Whose turn it is after a resignation that names this successor.
     pub(super) fn turn(&self, successor: Option<MemberId>) -> Turn {
         // Two nodes that don't receive each other both seem to be the best candidate. The one with the lower address waits.
@@ -221,11 +237,10 @@ impl<'a> Ranking<'a> {
         })
     }
 
-    /// Whether a better node is starting together with this one. When a whole cluster starts, its best node then
-    /// becomes the first holder. The wait ends soon after the last node has started.
-    pub(super) fn waits_for_starting_node(&self) -> bool {
+    /// Whether a better node, or one that this node doesn't know yet, starts together with this one.
+    pub(super) fn has_better_starting_node(&self) -> bool {
         self.context.node.readiness.has_just_started(self.now)
-            && (self.members.initializing(self.vip, self.now).any(|other| self.is_better(&other))
+            && (self.members.starting(self.vip, self.now).any(|other| self.is_better(&other))
                 || self.members.has_unseen_node(self.context.me, self.now))
     }
 

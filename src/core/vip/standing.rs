@@ -241,6 +241,7 @@ impl Candidate {
     pub(super) fn hand_over_to(
         &mut self,
         term: u32,
+        held_for: Duration,
         agreement: Agreement,
         context: &ElectionContext<'_>,
     ) -> Option<(Cause, MemberId)> {
@@ -290,8 +291,9 @@ impl Candidate {
             let connections: u64 =
                 context.node.services.tracked_by(&self.settings).map(Service::connections).sum();
             let is_damped = self.is_hand_back_delayed(target, now);
-            // While the cluster starts, a still better node may follow.
-            let is_early = context.node.readiness.has_just_started(now);
+            // A still better node may follow.
+            let is_early =
+                context.node.readiness.has_just_started(now) || ranking.expects_node_above(target, held_for);
             if is_damped || is_early || policy.connections_below.is_some_and(|limit| connections >= limit) {
                 return None;
             }

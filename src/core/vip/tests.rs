@@ -178,6 +178,7 @@ fn on_other_node(state: VipState, term: u32) -> VipAdvertisement {
         acquiring: false,
         reported_holder: None,
         address_answered: false,
+        starting: false,
         conflict: false,
         delayed_hand_back: None,
         in_ring: false,

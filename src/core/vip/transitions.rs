@@ -135,7 +135,9 @@ impl VipInstance {
         mac: Option<Mac>,
         context: &ElectionContext<'_>,
     ) {
-        let is_doubtful = self.doubts_resignation(successor == Some(context.me), context);
+        // A guard also resigns if it was too late to complete an acquisition.
+        let is_doubtful = self.doubts_resignation(successor == Some(context.me), context)
+            || self.waits_for_starting_node(context);
         match &self.state {
             Following { .. } | Suspecting(_) | AwaitingTurn { .. } if was_holder && is_doubtful => {
                 self.state = self.follow_or_suspect(context);
@@ -260,6 +262,13 @@ impl VipInstance {
             self.term = self.term.max(context.members.highest_term(self.id()));
         }
         self.update_standing(context);
+        self.has_had_holder = match self.state() {
+            VipState::Initialize => false,
+            VipState::Backup => {
+                self.has_had_holder || context.members.holder(self.id(), context.now).is_some()
+            }
+            VipState::Active => true,
+        };
         let other_holder = context.members.alive_holder(self.id(), context.now);
         let rival = self.rival(other_holder, context);
         self.contested_since = rival.map(|_| self.contested_since.unwrap_or(context.now));
@@ -416,8 +425,8 @@ impl VipInstance {
         let is_free = check.is_free(now);
         let needs_reports = is_free || check.is_postponed();
         let has_holder = needs_reports && context.members.report_holder(self.id(), context.me, now);
-        let waits_for_others = needs_reports
-            && (self.waits_for_claim(context) || check.holder.is_none() && ranking.waits_for_starting_node());
+        let waits_for_others =
+            needs_reports && (self.waits_for_claim(context) || self.waits_for_starting_node(context));
         if has_holder || waits_for_others || ranking.is_better_busy() {
             self.agreement.end_attempt();
             if has_holder {
@@ -540,6 +549,11 @@ impl VipInstance {
         }
     }
 
+    /// When a whole cluster starts, its best node becomes the first holder, even if it is late. Later holders are replaced at once.
+    fn waits_for_starting_node(&self, context: &ElectionContext<'_>) -> bool {
+        !self.has_had_holder && self.ranking(context).has_better_starting_node()
+    }
+
     fn waits_for_claim(&self, context: &ElectionContext<'_>) -> bool {
         self.agreement.waits_for(self.ranking(context).other_claims())
     }
@@ -608,7 +622,8 @@ impl VipInstance {
         if let Some(other) = rival {
             return (self.contest(other, context) == Contest::Lost).then_some((Cause::Conflict, Some(other)));
         }
-        let (cause, better) = self.candidate.hand_over_to(self.term, self.agreement, context)?;
+        let (cause, better) =
+            self.candidate.hand_over_to(self.term, self.held_for(context.now), self.agreement, context)?;
         Some((cause, Some(better)))
     }
 
