@@ -3,7 +3,7 @@
 use std::env;
 use std::fs;
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,6 +62,10 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
     Test::inside("survive::connections_continue_after_a_flush_of_both_rules_and_entries", both_flushes),
     Test::inside("survive::a_udp_session_gets_its_port_back_after_a_flush", same_udp_port),
+    Test::inside(
+        "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
+        answers_in_a_flush,
+    ),
     Test::inside("survive::a_connection_that_no_node_knows_finds_its_only_backend", unknown_connection),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
 ];
@@ -652,6 +656,66 @@ fn same_udp_port(sandbox: Sandbox) -> Outcome {
     })?;
     second.send_to(b"a", (VIP, 81))?;
     assert_ne!(backend.recv_from(&mut [0])?.1, first_source);
+    Ok(())
+}
+
+/// Half of the clients ask again before their entries are back, and so may get the other backend. Both answers have to arrive.
+fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
+    const CLIENTS: u8 = 8;
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let service = "[[service]]\nname = 'slow'\nlisten = ['0.0.0.0:81', '[::]:81']\nprotocol = 'udp'\nforward = 'kernel'\n\
+                   check = { type = 'none' }\nbackend = [{ name = 'a', address = '192.168.56.11:81' }, \
+                   { name = 'b', address = '192.168.56.12:81' }, { name = 'c', address = '[fd56::11]:81' }]\n";
+    let lab = scene::post(sandbox).config(ConfigSource::Kernel).without_daemons().start()?;
+    let bind = |machine, port| -> Result<UdpSocket, Box<dyn std::error::Error>> {
+        let socket =
+            lab.machine(machine)?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)))?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    };
+    let backends = [bind("web1", 81)?, bind("web2", 81)?];
+    let clients: Vec<UdpSocket> = (0..CLIENTS).map(|_| bind("client", 0)).collect::<Result<_, _>>()?;
+    for node in lab.nodes() {
+        fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let mut questions = Vec::new();
+    let mut ask = |number: u8| -> Outcome {
+        let vip: IpAddr = if number % CLIENTS < 6 { VIP.into() } else { "fd56::69".parse()? };
+        let client = &clients[usize::from(number % CLIENTS)];
+        client.connect((vip, 81))?;
+        client.send(&[number])?;
+        Ok(lab.wait_for("the question to arrive", PATIENCE, || {
+            let question =
+                backends.iter().find_map(|socket| Some((socket, socket.recv_from(&mut [0]).ok()?.1)));
+            questions.extend(question.map(|(backend, source)| (number, backend, source)));
+            question.is_some()
+        })?)
+    };
+    (0..CLIENTS).try_for_each(&mut ask)?;
+    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
+    kill_process(forwarder, Signal::STOP)?;
+    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    (CLIENTS..CLIENTS * 2).step_by(2).try_for_each(&mut ask)?;
+    for (number, backend, source) in &questions {
+        // The first answer needs several fragments.
+        backend.send_to(&vec![*number; if *number == 0 { 3000 } else { 1 }], source)?;
+    }
+    kill_process(forwarder, Signal::CONT)?;
+    let mut answers = Vec::new();
+    lab.wait_for("all answers", PATIENCE, || {
+        for (client, socket) in (0..CLIENTS).zip(&clients) {
+            let mut answer = [0];
+            answers.extend(socket.recv(&mut answer).ok().map(|_| (answer[0], client)));
+        }
+        answers.len() >= questions.len()
+    })?;
+    answers.sort_unstable();
+    assert_eq!(answers, questions.iter().map(|(number, ..)| (*number, number % CLIENTS)).collect::<Vec<_>>());
     Ok(())
 }
 

@@ -8,10 +8,12 @@
 //! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`), and copies the kernel's
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
 //! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
-//! kernel's entries with what should be, and repairs the difference (`reconcile`).
+//! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP answers that have met no entry
+//! meanwhile are sent again (`answers`).
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
+mod answers;
 mod conntrack;
 mod process;
 mod protocol;
@@ -57,6 +59,7 @@ pub fn fuzz(bytes: &[u8]) {
         let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes()));
     }
     let _ = conntrack::KernelEntry::read(bytes);
+    let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packet());
 }
 
 /// The daemon's handle on its forwarder process.

@@ -17,9 +17,11 @@ use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
 use crate::netlink::{adopt_socket, drops, messages, open_socket, port, read_reports, request};
+use chinthe_config::Transport;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
+use super::answers::{Answers, DeletedSessions};
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Task};
 use super::reconcile::{Expected, Repair};
@@ -56,16 +58,31 @@ const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
+    let answers = Answers::open(open_for_reports(0)?);
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
-    Forwarder::open(Channel::new(socket))?.run()
+    Forwarder::open(Channel::new(socket), answers)?.run()
 }
 
-/// Rewrites a table, or replaces it if the kernel refuses that.
-fn write(socket: &OwnedFd, table: Batch) -> io::Result<()> {
+/// Opens a socket with room for many reports. `groups` is a bit mask of the multicast groups that it receives.
+fn open_for_reports(groups: u32) -> io::Result<OwnedFd> {
+    let socket = open_socket(Some(NETFILTER), groups)?;
+    if set_socket_recv_buffer_size_force(&socket, REPORT_BUFFER).is_err() {
+        // In a user namespace the kernel reduces the size to `net.core.rmem_max`.
+        set_socket_recv_buffer_size(&socket, REPORT_BUFFER)?;
+    }
+    Ok(socket)
+}
+
+/// Rewrites a table, or replaces it if the kernel refuses that. If the kernel can't copy packets to a `group`, the rules do without.
+fn write(socket: &OwnedFd, name: &TableName, task: &Task, group: Option<u16>) -> io::Result<()> {
+    let table = table::install(name, &task.frontends, group);
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
-    send(&table).or_else(|_| send(&table.after_removal()))
+    match send(&table).or_else(|_| send(&table.after_removal())) {
+        Err(_) if group.is_some() => write(socket, name, task, None),
+        result => result,
+    }
 }
 
 /// The changes that add each connection after the removal of the entries with these keys.
@@ -103,6 +120,8 @@ struct Forwarder {
     rule_changes: OwnedFd,
     task: Task,
     replica: Replica,
+    answers: Answers,
+    deleted_sessions: DeletedSessions,
     has_rules: bool,
     /// The socket for the spare table, from the daemon.
     spare_owner: Option<OwnedFd>,
@@ -137,18 +156,13 @@ struct Forwarder {
 }
 
 impl Forwarder {
-    fn open(channel: Channel) -> io::Result<Self> {
+    fn open(channel: Channel, answers: Answers) -> io::Result<Self> {
         let requests = open_socket(Some(NETFILTER), 0)?;
-        let reports = open_socket(Some(NETFILTER), CONNECTION_REPORTS)?;
-        if set_socket_recv_buffer_size_force(&reports, REPORT_BUFFER).is_err() {
-            // In a user namespace the kernel reduces the size to `net.core.rmem_max`.
-            set_socket_recv_buffer_size(&reports, REPORT_BUFFER)?;
-        }
         Ok(Self {
             channel,
             port: port(&requests)?,
             requests,
-            reports: Rc::new(reports),
+            reports: Rc::new(open_for_reports(CONNECTION_REPORTS)?),
             rule_changes: watch_changes()?,
             has_rules: false,
             spare_owner: None,
@@ -164,6 +178,8 @@ impl Forwarder {
             removals: Vec::new(),
             task: Task::default(),
             replica: Replica::default(),
+            answers,
+            deleted_sessions: DeletedSessions::default(),
             missing: Some(Missing::starting()),
             dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
             check_at: Instant::now(),
@@ -185,6 +201,7 @@ impl Forwarder {
             self.read_reports()?;
             self.maintain_rules();
             self.change_kernel()?;
+            self.send_dropped_answers()?;
             self.send();
             if self.is_comparison_due() {
                 self.compare()?;
@@ -217,10 +234,11 @@ impl Forwarder {
 
     fn wait(&self) -> io::Result<()> {
         let is_busy = self.replica.unconfirmed() > 0 || self.replica.has_young() || !self.removals.is_empty();
-        let sockets = [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd()];
+        let sockets =
+            [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd(), self.answers.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
         poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
-        if !polled[2].revents().is_empty() {
+        if polled[2..].iter().any(|socket| !socket.revents().is_empty()) {
             poll_for(&mut polled[..2], GATHERING_TIME)?;
         }
         Ok(())
@@ -282,12 +300,27 @@ impl Forwarder {
     fn read_reports(&mut self) -> io::Result<()> {
         let (socket, own_port, now) = (Rc::clone(&self.reports), self.port, Instant::now());
         let has_lost = read_reports(&socket, |packet| {
-            // Not what this process has changed itself.
-            let foreign = messages(packet).filter(|report| report.port != own_port);
-            for entry in foreign.filter_map(|report| KernelEntry::of_report(&report)) {
-                self.handle_report(&entry, now);
+            for report in messages(packet) {
+                let is_foreign = report.port != own_port;
+                // A holder's own changes count for the answers: it deletes an entry that is in the way of an older one.
+                let is_needed = is_foreign || !self.expected.is_standby();
+                let Some(entry) = is_needed.then(|| KernelEntry::of_report(&report)).flatten() else {
+                    continue;
+                };
+                if let Some(forwarded) = entry.forwarded() {
+                    self.deleted_sessions.record(forwarded, now);
+                }
+                if is_foreign {
+                    self.handle_report(&entry, now);
+                }
             }
         })?;
+        if has_lost && !self.findings.has_lost_reports {
+            // Any entry may have been deleted.
+            for connection in self.replica.connections() {
+                self.deleted_sessions.record(Entry { connection, state: EntryState::Deleted }, now);
+            }
+        }
         self.findings.has_lost_reports |= has_lost;
         Ok(())
     }
@@ -314,6 +347,27 @@ impl Forwarder {
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
     }
 
+    /// Sends the UDP answers again that were dropped because the entries of their sessions had been deleted.
+    fn send_dropped_answers(&mut self) -> io::Result<()> {
+        let mut answers = self.answers.read();
+        if answers.is_empty() {
+            return Ok(());
+        }
+        // The kernel has reported each deletion before it dropped the answer.
+        self.read_reports()?;
+        self.change_kernel()?;
+        let (now, mut changes) = (Instant::now(), Vec::new());
+        answers.retain(|answer| {
+            let session = self.deleted_sessions.find(answer, now);
+            changes.extend(session.map(KernelChange::PassLastAnswers));
+            session.is_some()
+        });
+        // The kernel refuses the change for a session whose entry is back. Other clients have begun a new session meanwhile.
+        self.apply(&changes)?;
+        answers.iter().for_each(|answer| self.answers.send(answer));
+        Ok(())
+    }
+
     fn is_comparison_due(&self) -> bool {
         let (now, is_urgent) =
             (Instant::now(), self.findings.has_lost_reports || self.findings.has_deletions);
@@ -326,6 +380,7 @@ impl Forwarder {
         let began = Instant::now();
         self.read_reports()?;
         self.change_kernel()?;
+        self.deleted_sessions.remove_old(began);
         let mut findings = std::mem::take(&mut self.findings);
         let mut entries = Vec::new();
         for list in
@@ -405,7 +460,8 @@ impl Forwarder {
     }
 
     fn install_rules(&mut self) {
-        let installed = write(&self.requests, table::install(&self.table(), &self.task.frontends));
+        let group = self.answer_group();
+        let installed = write(&self.requests, &self.table(), &self.task, group);
         self.install_spare();
         self.has_rules = installed.is_ok();
         self.is_flowtable_due = self.has_rules;
@@ -419,9 +475,15 @@ impl Forwarder {
 
     /// The rules work without the spare table, which an old kernel refuses.
     fn install_spare(&mut self) {
+        let group = self.answer_group();
         let Some(owner) = &self.spare_owner else { return };
-        let installed = write(owner, table::install(&self.table().spare(), &self.task.frontends));
+        let installed = write(owner, &self.table().spare(), &self.task, group);
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    }
+
+    fn answer_group(&mut self) -> Option<u16> {
+        let has_udp = self.task.frontends.iter().any(|frontend| frontend.transport == Transport::Udp);
+        has_udp.then(|| self.answers.group()).flatten()
     }
 
     fn check_settings(&mut self) {

@@ -223,6 +223,11 @@ impl Replica {
         self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
     }
 
+    /// All open connections, in no order.
+    pub(super) fn connections(&self) -> impl Iterator<Item = Connection> {
+        self.open.values().map(|known| known.connection)
+    }
+
     /// Whether a connection of the same client port is open, but with another backend or source port.
     pub(super) fn has_other(&self, connection: &Connection) -> bool {
         self.open.get(&connection.key()).is_some_and(|known| known.connection != *connection)

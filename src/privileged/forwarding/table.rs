@@ -153,7 +153,9 @@ impl Traffic {
 }
 
 /// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows the rules.
-pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
+///
+/// `group` gets copies of the UDP answers that fit no entry: see `answers`.
+pub(super) fn install(table: &TableName, frontends: &[Frontend], group: Option<u16>) -> Batch {
     let mut batch = Batch::rewrite(FAMILY, table);
     // Name, type, hook and priority.
     let chains = [
@@ -178,7 +180,7 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     let mut rules = tracking_rules();
     for version in Version::ALL {
         for transport in [Transport::Tcp, Transport::Udp] {
-            rules.extend(add_traffic(&mut batch, Traffic { version, transport }, frontends));
+            rules.extend(add_traffic(&mut batch, Traffic { version, transport }, frontends, group));
         }
         // Packets leave by the interface by which they came, so the kernel would tell clients the direct way to the backend.
         let redirect = icmp_message(version, version.redirect);
@@ -221,7 +223,12 @@ pub(super) fn try_flowtable(table: &TableName) -> Batch {
 }
 
 /// Adds the sets, and returns the rules that are the same for all services, each with its chain.
-fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> Vec<(&'static str, Rule)> {
+fn add_traffic(
+    batch: &mut Batch,
+    traffic: Traffic,
+    frontends: &[Frontend],
+    group: Option<u16>,
+) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
     let frontends = || frontends.iter().filter(|frontend| frontend.transport == traffic.transport);
     let listening: BTreeSet<SocketAddr> = frontends().map(|frontend| frontend.address).collect();
@@ -234,7 +241,7 @@ fn add_traffic(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend]) -> V
     let vips: BTreeSet<_> = listening.iter().map(SocketAddr::ip).filter(|vip| version.has(*vip)).collect();
     batch.add_fixed_set(&traffic.vips(), version.address, version.elements(vips.iter().copied()));
     // Each rule costs time for all packets, also for those that it does not match.
-    if vips.is_empty() { Vec::new() } else { rules(traffic) }
+    if vips.is_empty() { Vec::new() } else { rules(traffic, group) }
 }
 
 /// The version of a frontend, and a packet to it.
@@ -324,7 +331,7 @@ fn tracking_rules() -> Vec<(&'static str, Rule)> {
 }
 
 /// The rules for the services of one IP version and one transport.
-fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
+fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
     let version = traffic.version;
     // Not a connection that another program has sent elsewhere.
     let from_vip = |rule: Rule, is_random| {
@@ -362,6 +369,13 @@ fn rules(traffic: Traffic) -> Vec<(&'static str, Rule)> {
         ]);
     } else {
         rules.push(("path_checks", check.reject(path_check::PASSED_CODE_IPV6)));
+    }
+    if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
+        rules.extend([
+            ("unknown", stray.clone().copy_to_group(group)),
+            // An answer that the forwarder sends again must not begin an entry, nor return to the forwarder.
+            ("track_from_here", stray.clone().only_to_this_host().verdict(Verdict::Drop)),
+        ]);
     }
     rules.extend([
         ("unmatched", stray.clone().mark_as_unknown()),

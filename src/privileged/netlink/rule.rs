@@ -518,6 +518,11 @@ impl Rule {
         self.expression("reject", &Attributes::new().number(1, NFT_REJECT_ICMP_UNREACH).bytes(2, &[code]))
     }
 
+    /// Gives a copy of the packet to the program that has joined this group of `nfnetlink_log`.
+    pub(crate) fn copy_to_group(self, group: u16) -> Self {
+        self.expression("log", &Attributes::new().bytes(1, &group.to_be_bytes()))
+    }
+
     pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {
         self.expression("immediate", &Attributes::new().number(1, NFT_REG_VERDICT).nested(2, &verdict.data()))
     }

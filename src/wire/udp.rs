@@ -1,0 +1,95 @@
+//! UDP datagrams (RFC 768) in packets of IPv4 (RFC 791) or IPv6 (RFC 8200).
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::{checksum, octets};
+
+const UDP: u8 = 17;
+const UDP_HEADER: usize = 8;
+const IPV4_HEADER: usize = 20;
+const IPV6_HEADER: usize = 40;
+const HOP_LIMIT: u8 = 64;
+
+/// A datagram with its addresses, which have the same IP version. It fits into one IP packet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Datagram {
+    source: SocketAddr,
+    target: SocketAddr,
+    payload: Vec<u8>,
+}
+
+impl Datagram {
+    /// Reads a whole IP packet. `None` for another protocol, also behind an extension header of IPv6.
+    ///
+    /// The checksum is ignored: a virtual network card leaves it incomplete.
+    pub fn parse(packet: &[u8]) -> Option<Self> {
+        let ipv4 = |at| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
+        let ipv6 = |at| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<16>()?));
+        let first = *packet.first()?;
+        let (protocol, source, target, header) = match first >> 4 {
+            4 => (*packet.get(9)?, ipv4(12)?, ipv4(16)?, usize::from(first & 0x0f) * 4),
+            6 => (*packet.get(6)?, ipv6(8)?, ipv6(24)?, IPV6_HEADER),
+            _ => return None,
+        };
+        let udp = packet.get(header..).filter(|_| protocol == UDP)?;
+        let number = |at| Some(u16::from_be_bytes(*udp.get(at..)?.first_chunk()?));
+        let length = usize::from(number(4)?);
+        u16::try_from(length + IPV4_HEADER).ok()?;
+        Some(Self {
+            source: SocketAddr::new(source, number(0)?),
+            target: SocketAddr::new(target, number(2)?),
+            payload: udp.get(UDP_HEADER..length)?.into(),
+        })
+    }
+
+    /// The sender.
+    pub fn source(&self) -> SocketAddr {
+        self.source
+    }
+
+    /// The recipient.
+    pub fn target(&self) -> SocketAddr {
+        self.target
+    }
+
+    /// The IP packet for a raw socket. The kernel completes the header of IPv4 with its id and its checksum.
+    pub fn packet(&self) -> Vec<u8> {
+        let length = (UDP_HEADER + self.payload.len()) as u16;
+        let addresses = [octets(self.source.ip()), octets(self.target.ip())].concat();
+        let mut udp = [self.source.port(), self.target.port(), length, 0].map(u16::to_be_bytes).concat();
+        udp.extend(&self.payload);
+        // The pseudo headers of both versions have the same sum. A checksum of 0 would mean that there is none.
+        let sum = checksum(&[&addresses[..], &[0, UDP], &length.to_be_bytes(), &udp].concat());
+        udp[6..UDP_HEADER].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_be_bytes());
+        let header = if self.source.is_ipv4() {
+            let [high, low] = (length + IPV4_HEADER as u16).to_be_bytes();
+            vec![0x45, 0, high, low, 0, 0, 0, 0, HOP_LIMIT, UDP, 0, 0]
+        } else {
+            let [high, low] = length.to_be_bytes();
+            vec![0x60, 0, 0, 0, high, low, UDP, HOP_LIMIT]
+        };
+        [header, addresses, udp].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_datagram_is_read_from_its_whole_packet_and_from_no_part_of_it(
+            ip: IpAddr,
+            ports: [u16; 2],
+            payload in prop::collection::vec(any::<u8>(), 0..20),
+        ) {
+            let [source, target] = ports.map(|port| SocketAddr::new(ip, port));
+            let datagram = Datagram { source, target, payload };
+            let packet = datagram.packet();
+            prop_assert_eq!(Datagram::parse(&packet), Some(datagram));
+            prop_assert!((0..packet.len()).all(|end| Datagram::parse(&packet[..end]).is_none()));
+        }
+    }
+}
