@@ -247,6 +247,10 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
     }
     world.run_to(start + WARM_UP + common.interval * 6);
     scenario.wait_for_election(world);
+    if converged(world).is_err() {
+        // The first holder waits for `hang_timeout` after the last start, and the warm-up includes only a second of that.
+        world.run_to(world.now + common.hang_timeout.saturating_sub(Duration::from_secs(1)));
+    }
     let begin = world.now;
     converged(world).map_err(|error| format!("before any fault: {error}"))?;
 

@@ -468,9 +468,12 @@ impl VipInstance {
     /// Whether the member that resigned may not have been the only holder, or not the latest one. A late daemon keeps its VIPs.
     fn has_other_holder(&self, context: &ElectionContext<'_>) -> bool {
         let holder = context.members.holder(self.id(), context.now).and_then(|id| context.members.get(id));
+        // The node that replaced a late holder may have been cut off from it. With ARP, a check for that costs little.
+        let checks_late = self.settings().probe_method == ProbeMethod::Arp && !self.agreement.is_exclusive();
         let may_still_hold = |holder: &Member| {
             // Terms don't order the holds of nodes that were late or cut off.
             holder.is_responsive(context.now)
+                || checks_late && holder.is_present(context.now)
                 || holder.has_advertised_since(self.latest_hold_began_at)
                 || holder.advertised(self.id()).is_some_and(|vip| vip.term >= self.term)
         };
