@@ -162,7 +162,9 @@ fn of_busy_nodes_that_start_together_the_best_one_gets_the_vip_without_a_move_in
 #[test]
 fn a_holder_hands_the_vip_to_no_node_while_a_still_better_one_is_late() {
     let mut world = cluster_with(3, 1, &Common::defaults(false));
-    [0, 1].into_iter().for_each(|machine| world.inject(&Fault::PowerOff(machine)));
+    for machine in [0, 1] {
+        world.inject(&Fault::PowerOff(machine));
+    }
     world.run_to(world.now + SECOND * 5);
     let term = world.daemon_mut(2).core.vips()[0].term();
     // The holder receives the best node, which is no candidate yet.

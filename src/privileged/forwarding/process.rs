@@ -364,7 +364,9 @@ impl Forwarder {
         });
         // The kernel refuses the change for a session whose entry is back. Other clients have begun a new session meanwhile.
         self.apply(&changes)?;
-        answers.iter().for_each(|answer| self.answers.send(answer));
+        for answer in &answers {
+            self.answers.send(answer);
+        }
         Ok(())
     }
 
