@@ -546,7 +546,7 @@ impl VipInstance {
         let of_state = match &self.state {
             Initialize => self.candidate.barred_at(context.now).map(|(until, _)| until),
             Following { suspect_at, .. } => Some(*suspect_at),
-            Suspecting(check) => Some(check.deadline(context.now)),
+            Suspecting(check) => Some(check.deadline()),
             AwaitingTurn { turn_at, .. } => Some(*turn_at),
             Claiming(claim, _) => Some(claim.query_at),
             Acquiring { give_up_at, .. } => Some(*give_up_at),

@@ -226,6 +226,7 @@ impl<'a> Ranking<'a> {
                 || node.stalled_at.is_some_and(|at| self.now.since(at) < node.timing.longest_lease()),
             better_candidates: self.better_candidates(),
             acquisition_time: node.acquisition_time,
+            new_hold: node.new_hold,
         }
     }
 

@@ -85,7 +85,7 @@ impl VipInstance {
         if let Suspecting(check) = &mut self.state {
             check.probe_confirmed(conditions, context.now);
             if let Some(mac) = first
-                && check.competitor_probed(context.now)
+                && check.competitor_probed(conditions, context.now)
             {
                 self.outputs.push(Output::Conflict { vip: self.id(), by: Claimant::Address(mac) });
             }
@@ -422,7 +422,7 @@ impl VipInstance {
         let (now, ranking) = (context.now, self.ranking(context));
         let conditions = ranking.check_conditions();
         // The members' reports are as old as this node's own knowledge when the check begins. So they count only after it.
-        let is_free = check.is_free(now);
+        let is_free = check.is_free();
         let needs_reports = is_free || check.is_postponed();
         let has_holder = needs_reports && context.members.report_holder(self.id(), context.me, now);
         let waits_for_others =

@@ -13,8 +13,8 @@
 //!
 //! Two nodes that don't receive each other's messages can check the same address at the same time. Each then receives the
 //! other's ARP or ND probes. The standards let both give up (RFC 5227 section 2.1.1, RFC 4862 section 5.4.3), and no node would
-//! hold the VIP. Here the one with the lower link-layer address goes first. The other one waits until its probes have stopped,
-//! and continues to probe: if the address is in use by then, it gets an answer.
+//! hold the VIP. Here the one with the lower link-layer address goes first. The other one waits until the first has stopped
+//! its probes and had the time to add the address. Only its probes after that count.
 //!
 //! Without ARP and ND probes (`probe = "none"`) the queries begin when a dead holder's address must be gone: until the time
 //! for which a holder keeps a VIP without renewing it, and the lifetime of the address in its kernel, have passed. A node that
@@ -46,9 +46,7 @@ const PROBES_PER_QUERY: u32 = 8;
 const FREE_INTERVAL: Duration = Duration::from_millis(250);
 /// Gives the candidate before this one time to advertise that it has acquired the VIP.
 const ADVERTISEMENT_TIME: Duration = Duration::from_millis(10);
-/// A competitor that has sent no probe for this long has acquired the address, or has stopped.
-const COMPETITOR_SILENCE: Duration = Duration::from_millis(100);
-/// Any machine can send probes. So all competitors together delay an acquisition by this time at most, unless the address
+/// Any machine can send probes. So this node waits for all competitors together for this time at most, unless the address
 /// answers again in between.
 const LONGEST_COMPETITION: Duration = Duration::from_secs(1);
 /// A probe that the guard hasn't confirmed within this time is requested again.
@@ -109,14 +107,10 @@ enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Competition {
     first_probe_at: Time,
-    last_probe_at: Time,
-}
-
-impl Competition {
-    /// Until when this node waits.
-    fn ends_at(self) -> Time {
-        (self.last_probe_at + COMPETITOR_SILENCE).min(self.first_probe_at + LONGEST_COMPETITION)
-    }
+    /// Until when a competitor can add the address.
+    ends_at: Time,
+    /// This node's confirmed probes since then.
+    later_probes: u32,
 }
 
 /// What the length of a vacancy check depends on.
@@ -133,6 +127,8 @@ pub(super) struct Conditions {
     pub(super) better_candidates: u32,
     /// How long each of them may need to acquire all VIPs.
     pub(super) acquisition_time: Duration,
+    /// How long after a node's decision its guard can add the address.
+    pub(super) new_hold: Duration,
 }
 
 /// The machines that have answered for the address.
@@ -183,10 +179,9 @@ impl VacancyCheck {
         (self.unanswered, self.all_unanswered) = (0, 0);
     }
 
-    /// When the next probe is due, or the check may end.
-    pub(super) fn deadline(&self, now: Time) -> Time {
-        let competition_ends_at = self.competition.map(Competition::ends_at).filter(|at| now < *at);
-        competition_ends_at.map_or(self.due_at, |at| at.min(self.due_at))
+    /// When the next probe is due.
+    pub(super) fn deadline(&self) -> Time {
+        self.due_at
     }
 
     /// Whether a probe is due. It counts as requested.
@@ -243,18 +238,22 @@ impl VacancyCheck {
         self.unanswered = self.unanswered.saturating_add(1);
         self.all_unanswered = self.all_unanswered.saturating_add(1);
         self.required = self.required_probes(conditions);
-        self.due_at = now
-            + match self.competition {
-                None if self.is_free(now) => FREE_INTERVAL,
-                _ if self.has_just_answered() || self.unanswered > self.required => ANSWERED_INTERVAL,
-                _ => interval,
-            };
+        if let Some(competition) = self.competition.as_mut().filter(|competition| now >= competition.ends_at)
+        {
+            competition.later_probes = competition.later_probes.saturating_add(1);
+        }
+        self.due_at = match self.competition {
+            _ if self.is_free() => now + FREE_INTERVAL,
+            Some(Competition { ends_at, .. }) if now < ends_at => ends_at.min(now + ANSWERED_INTERVAL),
+            _ if self.has_just_answered() => now + ANSWERED_INTERVAL,
+            _ => now + interval,
+        };
     }
 
-    /// Whether enough probes have stayed unanswered, and the competitors that go first have stopped.
-    pub(super) fn is_free(&self, now: Time) -> bool {
+    /// Whether enough probes have stayed unanswered since the last answer, and since the wait for competitors.
+    pub(super) fn is_free(&self) -> bool {
         self.unanswered > self.required
-            && self.competition.is_none_or(|competition| now >= competition.ends_at())
+            && self.competition.is_none_or(|competition| competition.later_probes > self.required)
     }
 
     pub(super) fn is_probing(&self) -> bool {
@@ -299,10 +298,14 @@ impl VacancyCheck {
     }
 
     /// A competitor that goes first has sent a probe. Returns whether it is the first one of this check.
-    pub(super) fn competitor_probed(&mut self, now: Time) -> bool {
+    pub(super) fn competitor_probed(&mut self, conditions: Conditions, now: Time) -> bool {
         let is_first = self.competition.is_none();
-        let competition = Competition { first_probe_at: now, last_probe_at: now };
-        self.competition.get_or_insert(competition).last_probe_at = now;
+        let first_probe_at = self.competition.map_or(now, |competition| competition.first_probe_at);
+        let ends_at = (now + conditions.new_hold).min(first_probe_at + LONGEST_COMPETITION);
+        if now < ends_at {
+            self.competition = Some(Competition { first_probe_at, ends_at, later_probes: 0 });
+            self.due_at = self.due_at.min(now + ANSWERED_INTERVAL);
+        }
         is_first
     }
 
@@ -406,6 +409,7 @@ mod tests {
         holder_may_be_unknown: false,
         better_candidates: 0,
         acquisition_time: Duration::ZERO,
+        new_hold: Duration::from_millis(260),
     };
 
     fn check(holder: Option<MemberId>, method: ProbeMethod) -> VacancyCheck {
@@ -421,7 +425,7 @@ mod tests {
 
     /// What the state machine of the VIP does with a check.
     fn step(check: &mut VacancyCheck, conditions: Conditions, now: Time) -> Step {
-        if check.is_free(now) {
+        if check.is_free() {
             Step::Acquire
         } else if check.take_probe(conditions, now) {
             Step::Probe
@@ -461,7 +465,7 @@ mod tests {
                     probes += 1;
                     check.probe_confirmed(conditions, now);
                 }
-                Step::Wait => now = check.deadline(now),
+                Step::Wait => now = check.deadline(),
             }
         }
         None
@@ -492,7 +496,7 @@ mod tests {
             broadcasts.push(check.target(Some(Mac([2; 6]))).is_broadcast);
             assert!(check.target(None).is_broadcast);
             check.probe_confirmed(NO_LOSS, now);
-            now = check.deadline(now);
+            now = check.deadline();
         }
         assert_eq!(broadcasts, [&[false; 7][..], &[true; 4]].concat());
     }
@@ -561,26 +565,37 @@ mod tests {
         );
     }
 
-    #[test]
-    fn a_check_waits_until_a_competitor_has_stopped_but_not_longer_than_a_second() {
-        for (probes, expected) in [(1, 100), (40, 415), (10_000, 1000)] {
-            let mut check = check(None, ProbeMethod::Arp);
-            let (mut now, mut sent) = (START, 0);
-            loop {
-                match step(&mut check, NO_LOSS, now) {
-                    Step::Acquire => break,
-                    Step::Probe => {
-                        check.probe_confirmed(NO_LOSS, now);
-                        sent += 1;
-                        if sent <= probes {
-                            assert_eq!(check.competitor_probed(now), sent == 1);
-                        }
+    /// Runs a check whose guard reports a competitor until `last_probe`, and confirms nothing during `guard_stall`. All times are
+    /// milliseconds since the start. Returns how much longer the check took than one without a competitor.
+    fn delay_by_competitor(last_probe: u128, guard_stall: std::ops::Range<u128>) -> u128 {
+        let mut check = check(None, ProbeMethod::Arp);
+        let mut now = START;
+        loop {
+            let time = now.since(START).as_millis();
+            match step(&mut check, NO_LOSS, now) {
+                Step::Acquire => return time - duration(None, NO_LOSS, |_| None).unwrap().as_millis(),
+                Step::Probe if guard_stall.contains(&time) => {}
+                Step::Probe => {
+                    check.probe_confirmed(NO_LOSS, now);
+                    if time <= last_probe {
+                        assert_eq!(check.competitor_probed(NO_LOSS, now), time == 0);
                     }
-                    Step::Wait => now = check.deadline(now),
                 }
+                Step::Wait => now = check.deadline(),
             }
-            assert_eq!(now.since(START).as_millis(), expected, "{probes} probes");
         }
+    }
+
+    #[test]
+    fn a_check_waits_until_a_competitor_can_no_longer_add_the_address_but_not_longer_than_a_second() {
+        for (last_probe, expected) in [(0, 260), (402, 662), (10_000, 1000)] {
+            assert_eq!(delay_by_competitor(last_probe, 0..0), expected, "last probe at {last_probe} ms");
+        }
+    }
+
+    #[test]
+    fn a_late_guard_does_not_make_a_competitor_seem_silent() {
+        assert_eq!(delay_by_competitor(400, 300..800), 802);
     }
 
     #[test]
@@ -599,7 +614,7 @@ mod tests {
             let mut now = START;
             while step(&mut check, conditions, now) != Step::Acquire {
                 assert!(check.probes == 0 || now.since(START).as_millis() >= expected);
-                now = if check.is_free(now) { now } else { check.deadline(now) };
+                now = if check.is_free() { now } else { check.deadline() };
             }
             let queries = Duration::from_micros(2500) * check.required;
             assert_eq!((now - queries).since(START).as_millis(), expected);
@@ -625,7 +640,7 @@ mod tests {
         let mut now = START;
         for _ in 0..10 {
             assert_eq!(step(&mut check, NO_LOSS, now), Step::Probe);
-            now = check.deadline(now);
+            now = check.deadline();
         }
         (0..10).for_each(|_| check.probe_confirmed(NO_LOSS, now));
         assert_ne!(step(&mut check, NO_LOSS, now), Step::Acquire);
@@ -637,7 +652,7 @@ mod tests {
             let (mut check, mut now) = (check(HOLDER, ProbeMethod::Arp), START);
             while step(&mut check, NO_LOSS, now) == Step::Probe {
                 check.probe_confirmed(NO_LOSS, now);
-                now = check.deadline(now);
+                now = check.deadline();
             }
             if is_postponed {
                 check.postpone(NO_LOSS, now);
@@ -653,7 +668,7 @@ mod tests {
         let mut now = START;
         for _ in 0..100 {
             assert_ne!(step(&mut check, NO_LOSS, now), Step::Acquire);
-            now = check.deadline(now);
+            now = check.deadline();
         }
     }
 }
