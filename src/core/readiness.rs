@@ -141,7 +141,7 @@ impl Readiness {
 
         if was_isolated && !self.isolated {
             // The other nodes may have been isolated, too. As at a start, the best one should become the holder.
-            self.start_ends_at = now + SETTLE_TIME;
+            self.start_ends_at = now + self.start_pause;
         }
 
         self.has_started |= self.settled && self.synced && facts.listening && !facts.is_receiving;
@@ -283,6 +283,16 @@ mod tests {
         assert_eq!(readiness.obstacle(), Some(Cause::Ineligible), "the new round is not complete");
         readiness.update(&HEALTHY, at(8000));
         assert_eq!(readiness.obstacle(), None);
+    }
+
+    #[test]
+    fn the_end_of_an_isolation_counts_as_a_start() {
+        let mut readiness = node(1, Duration::ZERO);
+        readiness.update(&HEALTHY, at(0));
+        let no_peers = Facts { peers_gone: true, peers_lost: true, peers_ready: 0, ..HEALTHY };
+        readiness.update(&Facts { backends_reached: false, backends_failed: true, ..no_peers }, at(20_000));
+        readiness.update(&Facts { peers_ready: 0, ..HEALTHY }, at(30_000));
+        assert!(readiness.has_just_started(at(31_999)) && !readiness.has_just_started(at(32_000)));
     }
 
     #[test]
