@@ -480,6 +480,14 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_node_can_advertise_that_it_is_starting() {
+        let mut advertisement = advertisement();
+        advertisement.vips[0].starting = true;
+        let message = Message::Advertisement(advertisement);
+        assert_eq!(decode(&encode(&message)), Ok(message));
+    }
+
     /// That version reads a message of this one if the new bytes only follow the old ones.
     #[test]
     fn the_messages_of_version_0_2_0_are_read_and_written() {
