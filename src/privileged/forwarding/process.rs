@@ -80,7 +80,10 @@ fn write(socket: &OwnedFd, name: &TableName, task: &Task, group: Option<u16>) ->
     let table = table::install(name, &task.frontends, group);
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
     match send(&table).or_else(|_| send(&table.after_removal())) {
-        Err(_) if group.is_some() => write(socket, name, task, None),
+        // So the kernel reports a missing module.
+        Err(error) if group.is_some() && error.kind() == io::ErrorKind::NotFound => {
+            write(socket, name, task, None)
+        }
         result => result,
     }
 }
@@ -362,7 +365,8 @@ impl Forwarder {
             changes.extend(session.map(KernelChange::PassLastAnswers));
             session.is_some()
         });
-        // The kernel refuses the change for a session whose entry is back. Other clients have begun a new session meanwhile.
+        // A client that has sent again has a new session, so the old one needs an entry only for its answers. If the old entry is back,
+        // the kernel refuses this one.
         self.apply(&changes)?;
         for answer in &answers {
             self.answers.send(answer);
