@@ -131,7 +131,10 @@ pub(crate) fn check_shares(world: &World, holders: &[Option<usize>]) -> Result<(
     for most in &equals {
         for least in &equals {
             let can_move = vips_of(*most).any(|vip| !is_pinned(world, vip, *most));
-            let is_delayed = (0..holders.len()).any(|vip| is_hand_back_delayed(world, vip, *most, *least));
+            // Only one of the nodes with the most gives a VIP at a time, so the others wait for its delay, too.
+            let mut givers = equals.iter().filter(|giver| vips_of(**giver).count() >= vips_of(*most).count());
+            let is_delayed = givers
+                .any(|giver| (0..holders.len()).any(|vip| is_hand_back_delayed(world, vip, *giver, *least)));
             if vips_of(*most).count() > vips_of(*least).count() + 1
                 && world.machines[*least].node.preempt
                 && can_move
