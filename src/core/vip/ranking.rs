@@ -10,7 +10,7 @@
 //! | the whole cluster starts | by rank, also among the nodes that are late or not ready yet | `has_better_starting_node` |
 //! | the VIP needs path checks | the two best candidates; without any, all other nodes | `checks_path` |
 //! | two nodes claim the VIP | by rank | `other_claims` |
-//! | two machines without contact probe the address | the lower link-layer address | `first_competitor` |
+//! | two machines without contact probe the address | the lower link-layer address | `competitors` |
 //! | two nodes hold the VIP | the higher priority, then the higher address; but the older hold if that node may not preempt | `contest`, `unreachable_holder` |
 //!
 //! Where a majority has to agree, its votes overrule the last two: see `agreement`.
@@ -257,12 +257,11 @@ impl<'a> Ranking<'a> {
         claims
     }
 
-    /// Of the machines that probe the address, the one that goes before this node. The rank decides between members that exchange
+    /// Of the machines that probe the address, those that go before this node. The rank decides between members that exchange
     /// messages, so they don't count here.
-    pub(super) fn first_competitor(&self, senders: &[Mac]) -> Option<Mac> {
-        let competitors =
-            senders.iter().filter(|mac| !self.members.is_connected_mac(self.vip, **mac, self.now));
-        competitors.copied().min().filter(|mac| *mac < self.own.mac)
+    pub(super) fn competitors(&self, senders: &[Mac]) -> Vec<Mac> {
+        let is_member = |mac: Mac| self.members.is_connected_mac(self.vip, mac, self.now);
+        senders.iter().copied().filter(|mac| *mac < self.own.mac && !is_member(*mac)).collect()
     }
 
     /// Which node keeps the VIP when `other` holds it as well: the one with the higher priority (RFC 9568 section 6.4.3), unless it

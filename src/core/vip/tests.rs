@@ -206,6 +206,18 @@ fn a_node_waits_for_a_competitor_with_a_lower_link_layer_address() {
     assert!(delay > INTERVAL && delay <= Duration::from_secs(1), "{delay:?}");
 }
 
+/// Both would begin their checks at the same time otherwise.
+#[test]
+fn of_two_nodes_that_wait_for_a_third_machine_the_second_waits_longer() {
+    let time = |probed_by: &[Mac]| {
+        let mut node = Node::new(None);
+        node.probed_by = probed_by.to_vec();
+        node.time_until_active()
+    };
+    let (first, second) = (time(&[Mac([0; 6]), HIGHER_MAC]), time(&[Mac([0; 6]), LOWER_MAC]));
+    assert_eq!(second, first + Duration::from_secs(1));
+}
+
 #[test]
 fn probes_of_a_member_that_sends_messages_delay_nothing() {
     let time = |probed_by: &[Mac]| {

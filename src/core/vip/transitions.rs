@@ -80,12 +80,12 @@ impl VipInstance {
     /// themselves.
     pub(crate) fn address_probed(&mut self, senders: &[Mac], context: &ElectionContext<'_>) {
         let conditions = self.ranking(context).check_conditions();
-        let first =
-            self.ranking(context).first_competitor(senders).filter(|_| !self.agreement.is_exclusive());
+        let competitors = self.ranking(context).competitors(senders);
         if let Suspecting(check) = &mut self.state {
             check.probe_confirmed(conditions, context.now);
-            if let Some(mac) = first
-                && check.competitor_probed(conditions, context.now)
+            if let Some(&mac) = competitors.iter().min()
+                && !self.agreement.is_exclusive()
+                && check.competitors_probed(competitors.len(), conditions, context.now)
             {
                 self.outputs.push(Output::Conflict { vip: self.id(), by: Claimant::Address(mac) });
             }

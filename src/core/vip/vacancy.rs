@@ -14,7 +14,8 @@
 //! Two nodes that don't receive each other's messages can check the same address at the same time. Each then receives the
 //! other's ARP or ND probes. The standards let both give up (RFC 5227 section 2.1.1, RFC 4862 section 5.4.3), and no node would
 //! hold the VIP. Here the one with the lower link-layer address goes first. The other one waits until the first has stopped
-//! its probes and had the time to add the address. Only its probes after that count.
+//! its probes and had the time to add the address. Only its probes after that count. Machines that go first are
+//! *competitors* (`ranking`). The wait for them is limited, because any machine can send probes.
 //!
 //! Without ARP and ND probes (`probe = "none"`) the queries begin when a dead holder's address must be gone: until the time
 //! for which a holder keeps a VIP without renewing it, and the lifetime of the address in its kernel, have passed. A node that
@@ -46,9 +47,11 @@ const PROBES_PER_QUERY: u32 = 8;
 const FREE_INTERVAL: Duration = Duration::from_millis(250);
 /// Gives the candidate before this one time to advertise that it has acquired the VIP.
 const ADVERTISEMENT_TIME: Duration = Duration::from_millis(10);
-/// Any machine can send probes. So this node waits for all competitors together for this time at most, unless the address
-/// answers again in between.
-const LONGEST_COMPETITION: Duration = Duration::from_secs(1);
+/// The longest wait for each competitor, unless the address answers again in between. A node has more competitors than those before
+/// it, so their waits don't end together.
+const WAIT_PER_COMPETITOR: Duration = Duration::from_secs(1);
+/// Further competitors don't lengthen the wait: their addresses can be forged.
+const MAX_COMPETITORS: usize = 4;
 /// A probe that the guard hasn't confirmed within this time is requested again.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -107,6 +110,8 @@ enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Competition {
     first_probe_at: Time,
+    /// The most competitors that have probed together.
+    competitors: usize,
     /// Until when a competitor can add the address.
     ends_at: Time,
     /// This node's confirmed probes since then.
@@ -297,16 +302,18 @@ impl VacancyCheck {
         }
     }
 
-    /// A competitor that goes first has sent a probe. Returns whether it is the first one of this check.
-    pub(super) fn competitor_probed(&mut self, conditions: Conditions, now: Time) -> bool {
-        let is_first = self.competition.is_none();
-        let first_probe_at = self.competition.map_or(now, |competition| competition.first_probe_at);
-        let ends_at = (now + conditions.new_hold).min(first_probe_at + LONGEST_COMPETITION);
+    /// So many competitors have just sent a probe. Returns whether they are the first ones of this check.
+    pub(super) fn competitors_probed(&mut self, count: usize, conditions: Conditions, now: Time) -> bool {
+        let before = self.competition;
+        let first_probe_at = before.map_or(now, |before| before.first_probe_at);
+        let competitors = before.map_or(count, |before| before.competitors.max(count)).min(MAX_COMPETITORS);
+        let ends_at =
+            (now + conditions.new_hold).min(first_probe_at + WAIT_PER_COMPETITOR * competitors as u32);
         if now < ends_at {
-            self.competition = Some(Competition { first_probe_at, ends_at, later_probes: 0 });
+            self.competition = Some(Competition { first_probe_at, competitors, ends_at, later_probes: 0 });
             self.due_at = self.due_at.min(now + ANSWERED_INTERVAL);
         }
-        is_first
+        before.is_none()
     }
 
     /// Whether the address has answered lately: at most half of the required probes have stayed unanswered since.
@@ -578,7 +585,7 @@ mod tests {
                 Step::Probe => {
                     check.probe_confirmed(NO_LOSS, now);
                     if time <= last_probe {
-                        assert_eq!(check.competitor_probed(NO_LOSS, now), time == 0);
+                        assert_eq!(check.competitors_probed(1, NO_LOSS, now), time == 0);
                     }
                 }
                 Step::Wait => now = check.deadline(),
