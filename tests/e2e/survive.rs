@@ -61,7 +61,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
     Test::inside("survive::connections_continue_after_a_flush_of_both_rules_and_entries", both_flushes),
-    Test::inside("survive::a_udp_session_gets_its_port_back_after_a_flush", same_udp_port),
+    Test::inside("survive::a_udp_stream_gets_its_port_back_after_a_flush_but_no_idle_session", same_udp_port),
     Test::inside(
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
         answers_in_a_flush,
@@ -634,28 +634,40 @@ fn same_udp_port(sandbox: Sandbox) -> Outcome {
     let (lab, ha1, client) = (&scene.lab, scene.node("ha1")?, scene.lab.machine("client")?);
     let backend = lab.machine("web1")?.namespace().within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
     backend.set_read_timeout(Some(PATIENCE))?;
+    for host in [151, 152] {
+        client.add_address(Ipv4Addr::new(192, 168, 56, host), 24)?;
+    }
     // A client, and its address as the backend sees it.
-    let open = |host: u8| -> Result<_, Box<dyn std::error::Error>> {
-        let address = Ipv4Addr::new(192, 168, 56, host);
-        client.add_address(address, 24)?;
-        let socket = client.namespace().within(|| UdpSocket::bind((address, 20_000)))?;
+    let open = |host: u8, port: u16| -> Result<_, Box<dyn std::error::Error>> {
+        let socket =
+            client.namespace().within(|| UdpSocket::bind((Ipv4Addr::new(192, 168, 56, host), port)))?;
         socket.set_nonblocking(true)?;
         socket.send_to(b"a", (VIP, 81))?;
         Ok((socket, backend.recv_from(&mut [0])?.1))
     };
-    let (first, first_source) = open(151)?;
-    await_copies(lab, "ha2", 1)?;
+    let ((stream, stream_source), (_, idle_source)) = (open(151, 20_000)?, open(151, 20_001)?);
+    let reaches = |client: &UdpSocket, source, text: u8| {
+        let mut received = [0];
+        backend.send_to(&[text], source).is_ok() && client.recv(&mut received).is_ok() && received == [text]
+    };
+    lab.wait_for("the kernel to see a stream", PATIENCE, || {
+        let list =
+            || ha1.machine().command("conntrack").args(["-L", "-p", "udp", "--sport", "20000"]).output();
+        reaches(&stream, stream_source, b'b')
+            && list().is_ok_and(|list| String::from_utf8_lossy(&list.stdout).contains("ASSURED"))
+    })?;
+    await_copies(lab, "ha2", 2)?;
     let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
     kill_process(forwarder, Signal::STOP)?;
     ha1.machine().command("conntrack").arg("--flush").succeed()?;
-    let (second, second_source) = open(152)?;
-    assert_eq!(first_source, second_source);
+    let ((second, second_source), (third, third_source)) = (open(152, 20_000)?, open(152, 20_001)?);
+    assert_eq!((second_source, third_source), (stream_source, idle_source));
     kill_process(forwarder, Signal::CONT)?;
-    lab.wait_for("the first client to get its datagrams", PATIENCE, || {
-        backend.send_to(b"b", first_source).is_ok() && first.recv(&mut [0]).is_ok()
-    })?;
+    lab.wait_for("the stream to continue", PATIENCE, || reaches(&stream, stream_source, b'c'))?;
+    backend.send_to(b"d", third_source)?;
+    lab.wait_for("the third client to get its answer", PATIENCE, || third.recv(&mut [0]).is_ok())?;
     second.send_to(b"a", (VIP, 81))?;
-    assert_ne!(backend.recv_from(&mut [0])?.1, first_source);
+    assert_ne!(backend.recv_from(&mut [0])?.1, stream_source);
     Ok(())
 }
 

@@ -113,13 +113,18 @@ pub(super) struct DeletedSessions(HashMap<Key, (Connection, Instant)>);
 
 impl DeletedSessions {
     pub(super) fn record(&mut self, Entry { connection, state }: Entry, now: Instant) {
+        let key = connection.reply_key();
         match state {
             _ if connection.transport != Transport::Udp => {}
             EntryState::Deleted if self.0.len() < MAX_SESSIONS => {
-                self.0.insert(connection.reply_key(), (connection, now));
+                self.0.insert(key, (connection, now));
             }
             // Another client may have had the source port meanwhile. Its late answers must not go to the earlier one.
-            EntryState::Deleted | EntryState::Expired => _ = self.0.remove(&connection.reply_key()),
+            EntryState::Deleted | EntryState::Expired => _ = self.0.remove(&key),
+            // Nor must the earlier client's answers go to a later one.
+            EntryState::Open if self.0.get(&key).is_some_and(|(session, _)| *session != connection) => {
+                self.0.remove(&key);
+            }
             EntryState::Opening | EntryState::Open | EntryState::Ended => {}
         }
     }

@@ -96,6 +96,8 @@ pub(super) struct KernelEntry {
     pub(super) state: EntryState,
     /// The target has sent a packet.
     pub(super) is_answered: bool,
+    /// A UDP session has had an answer, and more datagrams after its first two seconds.
+    pub(super) is_stream: bool,
     /// The first packet that the kernel saw was no SYN.
     pub(super) is_guessed: bool,
     /// One side has ended its direction, and the other one has acknowledged that. Only lists have this.
@@ -142,6 +144,7 @@ impl KernelEntry {
             source,
             state,
             is_answered: status & IPS_SEEN_REPLY != 0,
+            is_stream: transport == Transport::Udp && status & IPS_ASSURED != 0,
             is_guessed: mark & GUESSED != 0,
             is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
             time_left: number(entry, CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),

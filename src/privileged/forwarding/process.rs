@@ -343,8 +343,10 @@ impl Forwarder {
             }
             return;
         };
-        self.findings.has_deletions |=
-            entry.state == EntryState::Deleted && self.replica.has(&entry.connection);
+        if entry.state == EntryState::Deleted && self.replica.has(&entry.connection) {
+            self.findings.has_deletions = true;
+            self.replica.record_stream(&entry.connection, reported.is_stream);
+        }
         self.replica.handle_entry(&entry, now);
         self.has_closed_connections |=
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
@@ -358,15 +360,13 @@ impl Forwarder {
         }
         // The kernel has reported each deletion before it dropped the answer.
         self.read_reports()?;
-        self.change_kernel()?;
         let (now, mut changes) = (Instant::now(), Vec::new());
         answers.retain(|answer| {
             let session = self.deleted_sessions.find(answer, now);
             changes.extend(session.map(KernelChange::PassLastAnswers));
             session.is_some()
         });
-        // A client that has sent again has a new session, so the old one needs an entry only for its answers. If the old entry is back,
-        // the kernel refuses this one.
+        // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
         self.apply(&changes)?;
         for answer in &answers {
             self.answers.send(answer);
@@ -538,11 +538,14 @@ impl Forwarder {
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
             let replacements = replacements(&self.apply(changes)?, &[Connection::key]);
             without_port.extend(self.apply(&replacements)?);
+            // All entries can take seconds, and clients wait for these answers.
+            self.send_dropped_answers()?;
         }
         if without_port.is_empty() {
             return Ok(());
         }
         // Another client has got the source port. Or a backend's packet has begun an entry, before the rules existed.
+        self.read_reports()?;
         let owners = self.replica.port_owners();
         without_port.retain(|connection| {
             let owner = owners.get(&connection.reply_key());

@@ -136,6 +136,7 @@ mod tests {
             source: if target == frontend { client } else { SocketAddr::new(frontend.ip(), 40_000) },
             state: EntryState::Open,
             is_answered: true,
+            is_stream: false,
             is_guessed: false,
             is_half_closed: false,
             time_left: Some(Duration::from_secs(100)),

@@ -92,9 +92,15 @@ struct Known {
     began: Option<Instant>,
     /// The other nodes don't have it yet.
     is_young: bool,
+    /// `None` until another program deletes the entry.
+    is_stream: Option<bool>,
 }
 
 impl Known {
+    fn copy(connection: Connection) -> Self {
+        Self { connection, began: None, is_young: false, is_stream: None }
+    }
+
     /// Whether this node's kernel has established the connection so recently that a transfer of that time may lack it.
     fn is_newer_than(&self, transfer: Instant) -> bool {
         self.began.is_some_and(|began| began + TRANSFER_LAG > transfer)
@@ -176,7 +182,7 @@ impl Replica {
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
-                self.begin(Known { connection, began: Some(now), is_young: is_held }, true);
+                self.begin(Known { began: Some(now), is_young: is_held, ..Known::copy(connection) }, true);
             }
             // The kernel has guessed a backend for a packet that came before the copy.
             _ if !self.has(&connection) => {}
@@ -209,10 +215,7 @@ impl Replica {
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
-            self.begin(
-                Known { connection: *connection, began, is_young: false },
-                has_listed && began.is_some(),
-            );
+            self.begin(Known { began, ..Known::copy(*connection) }, has_listed && began.is_some());
         }
         let listed: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
         self.open.iter().filter(|(key, _)| !listed.contains(key)).map(|(_, known)| known.connection).collect()
@@ -233,19 +236,23 @@ impl Replica {
         self.open.get(&connection.key()).is_some_and(|known| known.connection != *connection)
     }
 
+    /// Records whether a connection was a UDP stream when its entry was deleted. Only the kernel's own entry tells: an added one always
+    /// seems to be a stream.
+    pub(super) fn record_stream(&mut self, connection: &Connection, is_stream: bool) {
+        let known = self.open.get_mut(&connection.key());
+        if let Some(known) = known.filter(|known| known.connection == *connection && known.began.is_some()) {
+            known.is_stream.get_or_insert(is_stream);
+        }
+    }
+
     /// The connection that may use each [source port](Connection::reply_key). While an entry is missing, a new client can get its port.
-    /// A TCP backend accepts that only if the older connection has ended. A UDP backend can't tell, and continues the older session.
+    ///
+    /// The newest one keeps it. A TCP backend accepts it only if the older connection has ended, and a new UDP client waits for its
+    /// answer. But a UDP stream gets its port back, or the new client would receive the rest of it.
     pub(super) fn port_owners(&self) -> HashMap<Key, Key> {
         let mut all: Vec<&Known> = self.open.values().collect();
-        all.sort_unstable_by_key(|known| (known.began, known.connection));
-        let mut owners = HashMap::new();
-        for Known { connection, .. } in all {
-            let owner = owners.entry(connection.reply_key()).or_insert(connection.key());
-            if connection.transport == Transport::Tcp {
-                *owner = connection.key();
-            }
-        }
-        owners
+        all.sort_unstable_by_key(|known| (known.is_stream == Some(true), known.began, known.connection));
+        all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
     }
 
     /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted it yet.
@@ -353,7 +360,7 @@ impl Replica {
                         || transfer.or(is_held.then_some(now)).is_some_and(|at| known.is_newer_than(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
-                    self.insert(Known { connection, began: None, is_young: false });
+                    self.insert(Known::copy(connection));
                     self.kernel_changes.push(KernelChange::Add(connection));
                     if is_held && transfer.is_none() {
                         // This node's last transfer may have removed the connection from a third node.
@@ -393,7 +400,7 @@ impl Replica {
         let key = connection.key();
         let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
         if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
-            self.insert(Known { connection, began: None, is_young: false });
+            self.insert(Known::copy(connection));
             self.kernel_changes.push(KernelChange::Add(connection));
             // This node's transfer may have removed it from the other nodes.
             self.send_to_peers(&Change::Open(connection));
