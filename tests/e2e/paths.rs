@@ -2,11 +2,11 @@
 
 use std::error::Error;
 use std::fs;
-use std::io::ErrorKind;
 use std::net::{Ipv6Addr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, Machine, Sandbox, holds_within};
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, Machine, Sandbox, TARGET_IPV6, holds_within};
+use chinthe_wire::path_check;
 use rustix::process::{Signal, kill_process};
 
 use crate::firewall;
@@ -227,8 +227,16 @@ fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
         accept_packets(lab.machine(holder)?)?;
         await_none(lab, &["ha1", "ha2"])?;
     }
-    backend.set_nonblocking(true)?;
-    assert_eq!(backend.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    // A backup can acquire the VIP between two attempts of a check. The backend gets the client's datagram first.
+    let holder = lab.machine("ha1")?.namespace();
+    let socket = holder.within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))?;
+    for _ in 0..2 {
+        let _ = socket.send_to(path_check::QUESTION, (VIP, 514));
+        let _ = socket.send_to(path_check::QUESTION, (TARGET_IPV6, 514));
+    }
+    socket.send_to(b"a", (TARGET_IPV6, 514))?;
+    backend.set_read_timeout(Some(PATIENCE))?;
+    assert_eq!(backend.recv(&mut [0; 32])?, 1);
     Ok(())
 }
 

@@ -370,6 +370,11 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
     } else {
         rules.push(("path_checks", check.reject(path_check::PASSED_CODE_IPV6)));
     }
+    if traffic.transport == Transport::Udp {
+        // A node can acquire the VIP during its check. The datagram would then go to the backend without passing `path_checks`.
+        let own_check = traffic.to(traffic.path_check(traffic.packet())).in_set(&traffic.frontends());
+        rules.push(("track_from_here", own_check.only_to_this_host().verdict(Verdict::Drop)));
+    }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
         rules.extend([
             ("unknown", stray.clone().copy_to_group(group)),
