@@ -61,7 +61,12 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
     Test::inside("survive::connections_continue_after_a_flush_of_both_rules_and_entries", both_flushes),
-    Test::inside("survive::a_udp_stream_gets_its_port_back_after_a_flush_but_no_idle_session", same_udp_port),
+    Test::inside("survive::a_udp_stream_gets_its_port_back_after_a_flush_but_no_idle_session", |sandbox| {
+        same_udp_port(sandbox, "ha1")
+    }),
+    Test::inside("survive::a_new_holder_tells_a_udp_stream_from_an_idle_session", |sandbox| {
+        same_udp_port(sandbox, "ha2")
+    }),
     Test::inside(
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
         answers_in_a_flush,
@@ -624,7 +629,8 @@ fn same_ports(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-fn same_udp_port(sandbox: Sandbox) -> Outcome {
+/// The sessions begin on ha1, and the entries of `holder` are flushed.
+fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
@@ -657,9 +663,16 @@ fn same_udp_port(sandbox: Sandbox) -> Outcome {
             && list().is_ok_and(|list| String::from_utf8_lossy(&list.stdout).contains("ASSURED"))
     })?;
     await_copies(lab, "ha2", 2)?;
-    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
+    let holder = scene.node(holder)?;
+    if holder.name() != ha1.name() {
+        ha1.command().args(["move", "vi_1", holder.name()]).succeed()?;
+        scene.await_holder(holder.name(), PATIENCE)?;
+        while stream.recv(&mut [0]).is_ok() {}
+        lab.wait_for("the stream to move", PATIENCE, || reaches(&stream, stream_source, b'b'))?;
+    }
+    let forwarder = holder.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
-    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    holder.machine().command("conntrack").arg("--flush").succeed()?;
     let ((second, second_source), (third, third_source)) = (open(152, 20_000)?, open(152, 20_001)?);
     assert_eq!((second_source, third_source), (stream_source, idle_source));
     kill_process(forwarder, Signal::CONT)?;

@@ -96,7 +96,7 @@ pub(super) struct KernelEntry {
     pub(super) state: EntryState,
     /// The target has sent a packet.
     pub(super) is_answered: bool,
-    /// A UDP session has had an answer, and more datagrams after its first two seconds.
+    /// A UDP session has had an answer, and more datagrams after its first two seconds. For an added entry any datagram counts.
     pub(super) is_stream: bool,
     /// The first packet that the kernel saw was no SYN.
     pub(super) is_guessed: bool,
@@ -251,10 +251,12 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
 /// Completes the entry of a connection that has begun elsewhere. `status` has further bits of `CTA_STATUS`.
 fn established(entry: Attributes, connection: &Connection, status: u32) -> Attributes {
     let Connection { transport, client, frontend, backend, source_port } = *connection;
+    // For UDP the bit marks a stream, and the kernel sets it.
+    let assured = if transport == Transport::Tcp { IPS_ASSURED } else { 0 };
     entry
         // The answer as it is without translation. The kernel applies the two translations to it.
         .append(&tuple(CTA_TUPLE_REPLY, transport, frontend, client))
-        .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED | status)
+        .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_CONFIRMED | assured | status)
         .append(&state(transport, Attributes::new().bytes(1, &[TCP_CONNTRACK_ESTABLISHED])))
         .nested(CTA_NAT_DST, &translation(backend))
         .nested(CTA_NAT_SRC, &translation(SocketAddr::new(frontend.ip(), source_port)))

@@ -49,6 +49,9 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two signs of life.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The errors with which a kernel refuses a rule that it doesn't know, for example because it lacks a module.
+const UNKNOWN_RULE: [i32; 3] = [libc::ENOENT, libc::EOPNOTSUPP, libc::EINVAL];
+
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry for 60 s.
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
 /// Within these limits, the process compares for one of so many parts of its time.
@@ -80,8 +83,9 @@ fn write(socket: &OwnedFd, name: &TableName, task: &Task, group: Option<u16>) ->
     let table = table::install(name, &task.frontends, group);
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
     match send(&table).or_else(|_| send(&table.after_removal())) {
-        // So the kernel reports a missing module.
-        Err(error) if group.is_some() && error.kind() == io::ErrorKind::NotFound => {
+        Err(error)
+            if group.is_some() && error.raw_os_error().is_some_and(|code| UNKNOWN_RULE.contains(&code)) =>
+        {
             write(socket, name, task, None)
         }
         result => result,
@@ -345,7 +349,9 @@ impl Forwarder {
         };
         if entry.state == EntryState::Deleted && self.replica.has(&entry.connection) {
             self.findings.has_deletions = true;
-            self.replica.record_stream(&entry.connection, reported.is_stream);
+        }
+        if reported.is_stream {
+            self.replica.record_stream(&entry.connection);
         }
         self.replica.handle_entry(&entry, now);
         self.has_closed_connections |=
@@ -398,6 +404,10 @@ impl Forwarder {
         entries.retain(|entry| !self.is_wrong_guess(entry));
         let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
+        // The report of a stream's deletion can be lost.
+        for stream in entries.iter().filter(|entry| entry.is_stream).filter_map(KernelEntry::forwarded) {
+            self.replica.record_stream(&stream.connection);
+        }
         for entry in entries.iter().filter(|entry| entry.state != EntryState::Ended) {
             if self.expected.is_overridden(entry) {
                 findings.overridden = Some(entry.key.frontend);

@@ -92,13 +92,13 @@ struct Known {
     began: Option<Instant>,
     /// The other nodes don't have it yet.
     is_young: bool,
-    /// `None` until another program deletes the entry.
-    is_stream: Option<bool>,
+    /// This node's kernel has reported it as a UDP stream.
+    is_stream: bool,
 }
 
 impl Known {
-    fn copy(connection: Connection) -> Self {
-        Self { connection, began: None, is_young: false, is_stream: None }
+    fn new(connection: Connection, began: Option<Instant>) -> Self {
+        Self { connection, began, is_young: false, is_stream: false }
     }
 
     /// Whether this node's kernel has established the connection so recently that a transfer of that time may lack it.
@@ -182,7 +182,7 @@ impl Replica {
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
-                self.begin(Known { began: Some(now), is_young: is_held, ..Known::copy(connection) }, true);
+                self.begin(Known { is_young: is_held, ..Known::new(connection, Some(now)) }, true);
             }
             // The kernel has guessed a backend for a packet that came before the copy.
             _ if !self.has(&connection) => {}
@@ -215,7 +215,7 @@ impl Replica {
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
-            self.begin(Known { began, ..Known::copy(*connection) }, has_listed && began.is_some());
+            self.begin(Known::new(*connection, began), has_listed && began.is_some());
         }
         let listed: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
         self.open.iter().filter(|(key, _)| !listed.contains(key)).map(|(_, known)| known.connection).collect()
@@ -236,12 +236,10 @@ impl Replica {
         self.open.get(&connection.key()).is_some_and(|known| known.connection != *connection)
     }
 
-    /// Records whether a connection was a UDP stream when its entry was deleted. Only the kernel's own entry tells: an added one always
-    /// seems to be a stream.
-    pub(super) fn record_stream(&mut self, connection: &Connection, is_stream: bool) {
-        let known = self.open.get_mut(&connection.key());
-        if let Some(known) = known.filter(|known| known.connection == *connection && known.began.is_some()) {
-            known.is_stream.get_or_insert(is_stream);
+    /// Records that a connection is a UDP stream.
+    pub(super) fn record_stream(&mut self, connection: &Connection) {
+        if let Some(known) = self.open.get_mut(&connection.key()) {
+            known.is_stream |= known.connection == *connection;
         }
     }
 
@@ -251,7 +249,7 @@ impl Replica {
     /// answer. But a UDP stream gets its port back, or the new client would receive the rest of it.
     pub(super) fn port_owners(&self) -> HashMap<Key, Key> {
         let mut all: Vec<&Known> = self.open.values().collect();
-        all.sort_unstable_by_key(|known| (known.is_stream == Some(true), known.began, known.connection));
+        all.sort_unstable_by_key(|known| (known.is_stream, known.began, known.connection));
         all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
     }
 
@@ -360,7 +358,7 @@ impl Replica {
                         || transfer.or(is_held.then_some(now)).is_some_and(|at| known.is_newer_than(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
-                    self.insert(Known::copy(connection));
+                    self.insert(Known::new(connection, None));
                     self.kernel_changes.push(KernelChange::Add(connection));
                     if is_held && transfer.is_none() {
                         // This node's last transfer may have removed the connection from a third node.
@@ -400,7 +398,7 @@ impl Replica {
         let key = connection.key();
         let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
         if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
-            self.insert(Known::copy(connection));
+            self.insert(Known::new(connection, None));
             self.kernel_changes.push(KernelChange::Add(connection));
             // This node's transfer may have removed it from the other nodes.
             self.send_to_peers(&Change::Open(connection));
