@@ -128,7 +128,13 @@ impl Sessions {
 }
 
 async fn use_all(streams: Vec<BlockingStream>, shared: Arc<Shared>) -> Vec<io::Result<Duration>> {
-    let use_one = |(index, stream)| use_connection(stream, index, Arc::clone(&shared));
+    let use_one = |(index, stream): (usize, BlockingStream)| {
+        let (target, outcome) = (stream.peer_addr(), use_connection(stream, index, Arc::clone(&shared)));
+        async move {
+            let target = target?;
+            outcome.await.map_err(|error| io::Error::new(error.kind(), format!("{target}: {error}")))
+        }
+    };
     streams.into_iter().enumerate().map(use_one).collect::<JoinSet<_>>().join_all().await
 }
 
