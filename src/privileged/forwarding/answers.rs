@@ -140,3 +140,35 @@ impl DeletedSessions {
         self.0.shrink_to_fit();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use EntryState::{Deleted, Expired, Open};
+
+    #[test]
+    fn an_answer_belongs_to_a_deleted_session_until_another_client_has_had_its_port() {
+        let session = |host| Connection {
+            transport: Transport::Udp,
+            client: ([192, 0, 2, host], 4000).into(),
+            frontend: ([192, 0, 2, 100], 53).into(),
+            backend: ([192, 0, 2, 200], 53).into(),
+            source_port: 4000,
+        };
+        let now = Instant::now();
+        for (later, expected) in [
+            (&[][..], Some(1)),
+            (&[(1, Open)], Some(1)),
+            (&[(1, Open), (1, Expired)], None),
+            (&[(2, Open)], None),
+            (&[(2, Open), (2, Deleted)], Some(2)),
+        ] {
+            let mut sessions = DeletedSessions::default();
+            for &(host, state) in [(1, Deleted)].iter().chain(later) {
+                sessions.record(Entry { connection: session(host), state }, now);
+            }
+            let found = sessions.0.get(&session(1).reply_key()).map(|(session, _)| *session);
+            assert_eq!(found, expected.map(session), "{later:?}");
+        }
+    }
+}
