@@ -145,10 +145,10 @@ impl Node {
         }
     }
 
-    /// How long it takes until this node holds the VIP. It may take 5 s.
+    /// How long it takes until this node holds the VIP. It may take 10 s.
     fn time_until_active(&mut self) -> Duration {
         let start = self.now;
-        while self.state() != VipState::Active && self.now.since(start) < Duration::from_secs(5) {
+        while self.state() != VipState::Active && self.now.since(start) < Duration::from_secs(10) {
             self.run_for(STEP);
         }
         self.now.since(start)
@@ -192,13 +192,16 @@ fn on_other_node(state: VipState, term: u32) -> VipAdvertisement {
     }
 }
 
+/// How long a node needs for a free VIP while these machines probe its address.
+fn time_beside(other: Option<VipAdvertisement>, probed_by: &[Mac]) -> Duration {
+    let mut node = Node::new(other);
+    node.probed_by = probed_by.to_vec();
+    node.time_until_active()
+}
+
 #[test]
 fn a_node_waits_for_a_competitor_with_a_lower_link_layer_address() {
-    let time = |probed_by: &[Mac]| {
-        let mut node = Node::new(None);
-        node.probed_by = probed_by.to_vec();
-        node.time_until_active()
-    };
+    let time = |probed_by| time_beside(None, probed_by);
     let alone = time(&[]);
     assert_eq!(time(&[HIGHER_MAC]), alone);
     let delayed = time(&[HIGHER_MAC, LOWER_MAC]);
@@ -209,22 +212,20 @@ fn a_node_waits_for_a_competitor_with_a_lower_link_layer_address() {
 /// Both would begin their checks at the same time otherwise.
 #[test]
 fn of_two_nodes_that_wait_for_a_third_machine_the_second_waits_longer() {
-    let time = |probed_by: &[Mac]| {
-        let mut node = Node::new(None);
-        node.probed_by = probed_by.to_vec();
-        node.time_until_active()
-    };
+    let time = |probed_by| time_beside(None, probed_by);
     let (first, second) = (time(&[Mac([0; 6]), HIGHER_MAC]), time(&[Mac([0; 6]), LOWER_MAC]));
     assert_eq!(second, first + Duration::from_secs(1));
 }
 
 #[test]
+fn forged_probes_of_many_machines_delay_a_node_by_four_seconds() {
+    let forged: Vec<Mac> = (0..16).map(|last| Mac([0, 0, 0, 0, 0, last])).collect();
+    assert_eq!(time_beside(None, &forged), time_beside(None, &forged[..1]) + Duration::from_secs(3));
+}
+
+#[test]
 fn probes_of_a_member_that_sends_messages_delay_nothing() {
-    let time = |probed_by: &[Mac]| {
-        let mut node = Node::new(Some(on_other_node(VipState::Backup, 0)));
-        node.probed_by = probed_by.to_vec();
-        node.time_until_active()
-    };
+    let time = |probed_by| time_beside(Some(on_other_node(VipState::Backup, 0)), probed_by);
     assert_eq!(time(&[LOWER_MAC]), time(&[]));
 }
 

@@ -50,8 +50,8 @@ const ADVERTISEMENT_TIME: Duration = Duration::from_millis(10);
 /// The longest wait for each competitor, unless the address answers again in between. A node has more competitors than those before
 /// it, so their waits don't end together.
 const WAIT_PER_COMPETITOR: Duration = Duration::from_secs(1);
-/// Further competitors don't lengthen the wait: their addresses can be forged.
-const MAX_COMPETITORS: usize = 4;
+/// The longest wait for all competitors together. Their addresses can be forged.
+const MAX_WAIT: Duration = Duration::from_secs(4);
 /// A probe that the guard hasn't confirmed within this time is requested again.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -306,9 +306,9 @@ impl VacancyCheck {
     pub(super) fn competitors_probed(&mut self, count: usize, conditions: Conditions, now: Time) -> bool {
         let before = self.competition;
         let first_probe_at = before.map_or(now, |before| before.first_probe_at);
-        let competitors = before.map_or(count, |before| before.competitors.max(count)).min(MAX_COMPETITORS);
-        let ends_at =
-            (now + conditions.new_hold).min(first_probe_at + WAIT_PER_COMPETITOR * competitors as u32);
+        let competitors = before.map_or(count, |before| before.competitors.max(count));
+        let longest_wait = WAIT_PER_COMPETITOR.saturating_mul(competitors as u32).min(MAX_WAIT);
+        let ends_at = (now + conditions.new_hold).min(first_probe_at + longest_wait);
         if now < ends_at {
             self.competition = Some(Competition { first_probe_at, competitors, ends_at, later_probes: 0 });
             self.due_at = self.due_at.min(now + ANSWERED_INTERVAL);
