@@ -86,9 +86,9 @@ impl Switch {
         let here = Namespace::current().map_err(LabError::system("open the hub's namespaces"))?;
         let links = Links::open(&runtime, &here)?;
         links.up("lo")?;
-        links.add_bridge(Self::NAME)?;
-        links.add_bridge(Self::ISLAND)?;
-        links.add_bridge(Self::NOWHERE)?;
+        for name in [Self::NAME, Self::ISLAND, Self::NOWHERE] {
+            links.add_bridge(name, mac(hub))?;
+        }
         links.add_address(Self::NAME, hub.into(), PREFIX)?;
         links.add_address(Self::NAME, ipv6(hub).into(), PREFIX_IPV6)?;
         Ok(Self { links, runtime, permanent })

@@ -47,9 +47,10 @@ impl Links {
         Ok(Self { runtime: Arc::clone(runtime), handle })
     }
 
-    /// Adds a switch that forwards at once.
-    pub(super) fn add_bridge(&self, name: &str) -> Result<(), LabError> {
-        let bridge = LinkBridge::new(name).mcast_snooping(false).forward_delay(0).up().build();
+    /// Adds a switch that forwards at once. Without `mac` it would use a port's address, and change it when machines come and go.
+    pub(super) fn add_bridge(&self, name: &str, mac: Mac) -> Result<(), LabError> {
+        let bridge = LinkBridge::new(name).address(mac.to_vec());
+        let bridge = bridge.mcast_snooping(false).forward_delay(0).up().build();
         self.wait(format!("add the bridge {name}"), self.handle.link().add(bridge).execute())
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ClientPlan, ExchangeFailure, Lab, LabError, Machine, Sandbox};
 
 use crate::harness::{Outcome, Test};
+use crate::racks::on_hub;
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("lab::two_machines_reach_each_other", two_machines_reach_each_other),
@@ -26,6 +27,7 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("lab::the_client_measures_the_gap_of_a_pulled_cable", a_lost_cable_is_a_gap_for_the_prober),
     Test::inside("lab::a_machine_boots_with_an_empty_run_folder", a_machine_boots_with_nothing_left),
+    Test::inside("lab::the_hub_keeps_its_link_layer_address_when_machines_leave", the_hub_keeps_its_address),
     Test::inside("lab::more_machines_than_addresses_are_refused", more_machines_than_addresses_are_refused),
     Test::inside("lab::a_big_lab_comes_up", a_big_lab_comes_up),
 ];
@@ -196,6 +198,18 @@ fn a_machine_boots_with_nothing_left(sandbox: Sandbox) -> Outcome {
     lab.wait_for("ten questions", PATIENCE, || arp_monitor.requests() > asked + 10)?;
     assert_eq!(arp_monitor.holder(), None);
     assert!(!ha1.machine().run_folder().join("stale").exists());
+    Ok(())
+}
+
+/// The hub is the router in some tests. Machines would send to its former address for half a minute.
+fn the_hub_keeps_its_address(sandbox: Sandbox) -> Outcome {
+    let lab = machines_alone(sandbox)?;
+    let address = || on_hub("ip -o link show switch | grep -o 'link/ether [^ ]*'");
+    // Ports have random addresses, and a bridge prefers the lowest.
+    on_hub("ip link set ha1 address 00:00:00:00:00:01")?;
+    let before = address()?;
+    lab.machine("ha1")?.remove_interface()?;
+    assert_eq!(address()?, before);
     Ok(())
 }
 
