@@ -8,13 +8,18 @@ const UDP: u8 = 17;
 const UDP_HEADER: usize = 8;
 const IPV4_HEADER: usize = 20;
 const IPV6_HEADER: usize = 40;
-const HOP_LIMIT: u8 = 64;
+/// The type of IPv6's fragment header (RFC 8200 section 4.5).
+const FRAGMENT: u8 = 44;
+/// The bytes of a datagram in one fragment. With both headers that is 1,280, which every link of IPv6 carries.
+const FRAGMENT_PAYLOAD: usize = 1232;
 
 /// A datagram with its addresses, which have the same IP version. It fits into one IP packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Datagram {
     source: SocketAddr,
     target: SocketAddr,
+    /// The hop limit of IPv6, or the time to live of IPv4.
+    pub hop_limit: u8,
     payload: Vec<u8>,
 }
 
@@ -26,9 +31,9 @@ impl Datagram {
         let ipv4 = |at| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
         let ipv6 = |at| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<16>()?));
         let first = *packet.first()?;
-        let (protocol, source, target, header) = match first >> 4 {
-            4 => (*packet.get(9)?, ipv4(12)?, ipv4(16)?, usize::from(first & 0x0f) * 4),
-            6 => (*packet.get(6)?, ipv6(8)?, ipv6(24)?, IPV6_HEADER),
+        let (protocol, hop_limit, source, target, header) = match first >> 4 {
+            4 => (*packet.get(9)?, *packet.get(8)?, ipv4(12)?, ipv4(16)?, usize::from(first & 0x0f) * 4),
+            6 => (*packet.get(6)?, *packet.get(7)?, ipv6(8)?, ipv6(24)?, IPV6_HEADER),
             _ => return None,
         };
         let udp = packet.get(header..).filter(|_| protocol == UDP)?;
@@ -38,6 +43,7 @@ impl Datagram {
         Some(Self {
             source: SocketAddr::new(source, number(0)?),
             target: SocketAddr::new(target, number(2)?),
+            hop_limit,
             payload: udp.get(UDP_HEADER..length)?.into(),
         })
     }
@@ -52,8 +58,9 @@ impl Datagram {
         self.target
     }
 
-    /// The IP packet for a raw socket. The kernel completes the header of IPv4 with its id and its checksum.
-    pub fn packet(&self) -> Vec<u8> {
+    /// The IP packets for a raw socket. The kernel completes the header of IPv4 with its id and its checksum, and makes fragments.
+    /// For IPv6 it makes none, so a long datagram has several packets, which carry `id`.
+    pub fn packets(&self, id: u32) -> Vec<Vec<u8>> {
         let length = (UDP_HEADER + self.payload.len()) as u16;
         let addresses = [octets(self.source.ip()), octets(self.target.ip())].concat();
         let mut udp = [self.source.port(), self.target.port(), length, 0].map(u16::to_be_bytes).concat();
@@ -61,14 +68,24 @@ impl Datagram {
         // The pseudo headers of both versions have the same sum. A checksum of 0 would mean that there is none.
         let sum = checksum(&[&addresses[..], &[0, UDP], &length.to_be_bytes(), &udp].concat());
         udp[6..UDP_HEADER].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_be_bytes());
-        let header = if self.source.is_ipv4() {
+        if self.source.is_ipv4() {
             let [high, low] = (length + IPV4_HEADER as u16).to_be_bytes();
-            vec![0x45, 0, high, low, 0, 0, 0, 0, HOP_LIMIT, UDP, 0, 0]
-        } else {
-            let [high, low] = length.to_be_bytes();
-            vec![0x60, 0, 0, 0, high, low, UDP, HOP_LIMIT]
+            let header = vec![0x45, 0, high, low, 0, 0, 0, 0, self.hop_limit, UDP, 0, 0];
+            return vec![[header, addresses, udp].concat()];
+        }
+        let ipv6 = |kind: u8, content: &[u8]| {
+            let [high, low] = (content.len() as u16).to_be_bytes();
+            [&[0x60, 0, 0, 0, high, low, kind, self.hop_limit], &addresses[..], content].concat()
         };
-        [header, addresses, udp].concat()
+        if udp.len() <= FRAGMENT_PAYLOAD {
+            return vec![ipv6(UDP, &udp)];
+        }
+        let fragment = |(part, offset): (&[u8], usize)| {
+            let has_more = offset + part.len() < udp.len();
+            let [high, low] = (offset as u16 | u16::from(has_more)).to_be_bytes();
+            ipv6(FRAGMENT, &[&[UDP, 0, high, low], &id.to_be_bytes(), part].concat())
+        };
+        udp.chunks(FRAGMENT_PAYLOAD).zip((0..).step_by(FRAGMENT_PAYLOAD)).map(fragment).collect()
     }
 }
 
@@ -83,11 +100,12 @@ mod tests {
         fn a_datagram_is_read_from_its_whole_packet_and_from_no_part_of_it(
             ip: IpAddr,
             ports: [u16; 2],
+            hop_limit: u8,
             payload in prop::collection::vec(any::<u8>(), 0..20),
         ) {
             let [source, target] = ports.map(|port| SocketAddr::new(ip, port));
-            let datagram = Datagram { source, target, payload };
-            let packet = datagram.packet();
+            let datagram = Datagram { source, target, hop_limit, payload };
+            let packet = datagram.packets(0).concat();
             prop_assert_eq!(Datagram::parse(&packet), Some(datagram));
             prop_assert!((0..packet.len()).all(|end| Datagram::parse(&packet[..end]).is_none()));
         }

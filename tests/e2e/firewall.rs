@@ -33,7 +33,7 @@ pub(crate) const TESTS: &[Test] = &[
 const CONNECTIONS: usize = 20;
 
 /// Runs nft(8), which has to succeed. Returns its output.
-fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
+pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
     let output = machine.command("nft").args(words).output()?;
     assert!(
         output.status.success(),
@@ -50,7 +50,7 @@ fn tables(machine: &Machine) -> Vec<String> {
     all.lines().filter(|line| line.ends_with(" chinthe")).map(str::to_owned).collect()
 }
 
-fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
+pub(crate) fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
     let is_listed = || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
     Ok(scene.lab.wait_for(table, PATIENCE, is_listed)?)
 }

@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
 use rustix::process::{Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use crate::firewall::{await_table, nft, save_rules};
 use crate::harness::{Outcome, Test, is_installed};
 use crate::host;
 use crate::problems::await_problem;
@@ -67,6 +68,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::a_new_holder_tells_a_udp_stream_from_an_idle_session", |sandbox| {
         same_udp_port(sandbox, "ha2")
     }),
+    Test::inside("survive::no_udp_client_gets_the_port_of_a_waiting_one_in_a_flush", reserved_ports),
     Test::inside(
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
         answers_in_a_flush,
@@ -670,6 +672,8 @@ fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
         while stream.recv(&mut [0]).is_ok() {}
         lab.wait_for("the stream to move", PATIENCE, || reaches(&stream, stream_source, b'b'))?;
     }
+    let is_reserved = || nft(holder.machine(), &["list", "ruleset"]).map(|rules| rules.contains(" . 2000"));
+    lab.wait_for("the reservations to end", PATIENCE, || is_reserved().is_ok_and(|is| !is))?;
     let forwarder = holder.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     holder.machine().command("conntrack").arg("--flush").succeed()?;
@@ -684,6 +688,80 @@ fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
     Ok(())
 }
 
+/// The clients on web2 have the same ports as those that wait for an answer. Their datagrams need fragments.
+/// The timeout of the second service must not shorten the reservations of the first.
+fn reserved_ports(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let service = "[[service]]\nname = 'slow'\nlisten = ['0.0.0.0:81', '[::]:81']\nprotocol = 'udp'\nforward = 'kernel'\n\
+                   check = { type = 'none' }\n\
+                   backend = [{ name = 'a', address = '192.168.56.11:82' }, { name = 'b', address = '[fd56::11]:82' }]\n\
+                   [[service]]\nname = 'short'\nlisten = ['0.0.0.0:83', '[::]:83']\nprotocol = 'udp'\nforward = 'kernel'\n\
+                   timeout = { client = '1s', server = '1s' }\ncheck = { type = 'none' }\n\
+                   backend = [{ name = 'a', address = '192.168.56.11:83' }, { name = 'b', address = '[fd56::11]:83' }]\n";
+    let scene = start_with_service(sandbox, service)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let bind = |machine, port| -> Result<UdpSocket, Box<dyn std::error::Error>> {
+        let socket =
+            lab.machine(machine)?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)))?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        Ok(socket)
+    };
+    let backend = bind("web1", 82)?;
+    let receive = |socket: &UdpSocket| {
+        let mut text = [0];
+        socket.recv_from(&mut text).map(|(_, from)| (text[0], from))
+    };
+    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        let (first, second) = (bind("client", port)?, bind("web2", port)?);
+        first.send_to(&[1], (vip, 81))?;
+        let (_, first_source) = receive(&backend)?;
+        save_rules(lab, ha1)?;
+        first.send_to(&[2], (vip, 81))?;
+        assert_eq!(receive(&backend)?, (2, first_source));
+        // The reservation has to outlast new rules.
+        nft(ha1.machine(), &["flush", "ruleset"])?;
+        await_table(&scene, ha1, "inet chinthe\n")?;
+
+        let forwarder = ha1.forwarder()?;
+        kill_process(forwarder, Signal::STOP)?;
+        ha1.machine().command("conntrack").arg("--flush").succeed()?;
+        second.send_to(&[3; 3000], (vip, 81))?;
+        backend.send_to(&[4], first_source)?;
+        // The session's own client needs no forwarder to keep its port.
+        first.send_to(&[5], (vip, 81))?;
+        assert_eq!(receive(&backend)?, (5, first_source));
+        kill_process(forwarder, Signal::CONT)?;
+        let (text, second_source) = receive(&backend)?;
+        backend.send_to(&[6], second_source)?;
+        assert_eq!((text, receive(&first)?.0, receive(&second)?.0), (3, 4, 6));
+    }
+    // A port must be free when its entry has expired, or ordinary traffic would depend on the forwarder.
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=2").succeed()?;
+    let rules = || nft(ha1.machine(), &["list", "ruleset"]).unwrap_or_default();
+    lab.wait_for("shorter reservations", PATIENCE, || rules().contains("proto-src timeout 2s"))?;
+    // The kernel would report a dropped datagram to a client on the holder.
+    let (remote, local) = (bind("client", 20_002)?, bind("ha1", 20_002)?);
+    remote.send_to(&[7], (VIP, 81))?;
+    assert_eq!(receive(&backend)?.0, 7);
+    kill_process(ha1.forwarder()?, Signal::STOP)?;
+    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    local.send_to(&[8], (VIP, 81))?;
+    assert_eq!(receive(&backend)?.0, 8);
+    Ok(kill_process(ha1.forwarder()?, Signal::CONT)?)
+}
+
+/// Starts nodes that forward in the kernel, with this further service.
+fn start_with_service(sandbox: Sandbox, service: &str) -> Result<Scene, Box<dyn std::error::Error>> {
+    let lab = scene::post(sandbox).config(ConfigSource::Kernel).without_daemons().start()?;
+    for node in lab.nodes() {
+        fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
+        node.start()?;
+    }
+    Ok(Scene::watch(lab)?)
+}
+
 /// Half of the clients ask again before their entries are back, and so may get the other backend. Both answers have to arrive.
 fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
     const CLIENTS: u8 = 8;
@@ -693,7 +771,8 @@ fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
     let service = "[[service]]\nname = 'slow'\nlisten = ['0.0.0.0:81', '[::]:81']\nprotocol = 'udp'\nforward = 'kernel'\n\
                    check = { type = 'none' }\nbackend = [{ name = 'a', address = '192.168.56.11:81' }, \
                    { name = 'b', address = '192.168.56.12:81' }, { name = 'c', address = '[fd56::11]:81' }]\n";
-    let lab = scene::post(sandbox).config(ConfigSource::Kernel).without_daemons().start()?;
+    let scene = start_with_service(sandbox, service)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     let bind = |machine, port| -> Result<UdpSocket, Box<dyn std::error::Error>> {
         let socket =
             lab.machine(machine)?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)))?;
@@ -702,12 +781,6 @@ fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
     };
     let backends = [bind("web1", 81)?, bind("web2", 81)?];
     let clients: Vec<UdpSocket> = (0..CLIENTS).map(|_| bind("client", 0)).collect::<Result<_, _>>()?;
-    for node in lab.nodes() {
-        fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
-        node.start()?;
-    }
-    let scene = Scene::watch(lab)?;
-    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     let mut questions = Vec::new();
     let mut ask = |number: u8| -> Outcome {
         let vip: IpAddr = if number % CLIENTS < 6 { VIP.into() } else { "fd56::69".parse()? };
@@ -727,8 +800,8 @@ fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
     ha1.machine().command("conntrack").arg("--flush").succeed()?;
     (CLIENTS..CLIENTS * 2).step_by(2).try_for_each(&mut ask)?;
     for (number, backend, source) in &questions {
-        // The first answer needs several fragments.
-        backend.send_to(&vec![*number; if *number == 0 { 3000 } else { 1 }], source)?;
+        // One answer of each IP version needs several fragments.
+        backend.send_to(&vec![*number; if [0, 7].contains(number) { 3000 } else { 1 }], source)?;
     }
     kill_process(forwarder, Signal::CONT)?;
     let mut answers = Vec::new();

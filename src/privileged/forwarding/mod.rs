@@ -8,13 +8,13 @@
 //! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`), and copies the kernel's
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
 //! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
-//! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP answers that have met no entry
-//! meanwhile are sent again (`answers`).
+//! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP datagrams that the rules have dropped
+//! meanwhile are sent again (`dropped`).
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
-mod answers;
 mod conntrack;
+mod dropped;
 mod process;
 mod protocol;
 mod reconcile;
@@ -59,7 +59,7 @@ pub fn fuzz(bytes: &[u8]) {
         let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes()));
     }
     let _ = conntrack::KernelEntry::read(bytes);
-    let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packet());
+    let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packets(0));
 }
 
 /// The daemon's handle on its forwarder process.

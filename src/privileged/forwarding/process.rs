@@ -21,12 +21,12 @@ use chinthe_config::Transport;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
-use super::answers::{Answers, DeletedSessions};
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
+use super::dropped::{DeletedSessions, DroppedDatagrams};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
-use super::settings::{has_flowtables, missing_setting};
+use super::settings::{has_flowtables, missing_setting, udp_timeout};
 use super::table::{self, FAMILY};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
@@ -61,11 +61,11 @@ const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
-    let answers = Answers::open(open_for_reports(0)?);
+    let dropped = DroppedDatagrams::open(open_for_reports(0)?);
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
-    Forwarder::open(Channel::new(socket), answers)?.run()
+    Forwarder::open(Channel::new(socket), dropped)?.run()
 }
 
 /// Opens a socket with room for many reports. `groups` is a bit mask of the multicast groups that it receives.
@@ -80,7 +80,7 @@ fn open_for_reports(groups: u32) -> io::Result<OwnedFd> {
 
 /// Rewrites a table, or replaces it if the kernel refuses that. If the kernel can't copy packets to a `group`, the rules do without.
 fn write(socket: &OwnedFd, name: &TableName, task: &Task, group: Option<u16>) -> io::Result<()> {
-    let table = table::install(name, &task.frontends, group);
+    let table = table::install(name, &task.frontends, group, udp_timeout());
     let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
     match send(&table).or_else(|_| send(&table.after_removal())) {
         Err(error)
@@ -127,9 +127,11 @@ struct Forwarder {
     rule_changes: OwnedFd,
     task: Task,
     replica: Replica,
-    answers: Answers,
+    dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
     has_rules: bool,
+    /// The kernel's timeout of UDP sessions when the rules were installed.
+    udp_timeout: Option<Duration>,
     /// The socket for the spare table, from the daemon.
     spare_owner: Option<OwnedFd>,
     /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
@@ -163,7 +165,7 @@ struct Forwarder {
 }
 
 impl Forwarder {
-    fn open(channel: Channel, answers: Answers) -> io::Result<Self> {
+    fn open(channel: Channel, dropped: DroppedDatagrams) -> io::Result<Self> {
         let requests = open_socket(Some(NETFILTER), 0)?;
         Ok(Self {
             channel,
@@ -172,6 +174,7 @@ impl Forwarder {
             reports: Rc::new(open_for_reports(CONNECTION_REPORTS)?),
             rule_changes: watch_changes()?,
             has_rules: false,
+            udp_timeout: None,
             spare_owner: None,
             is_spare_due: false,
             is_flowtable_due: false,
@@ -185,7 +188,7 @@ impl Forwarder {
             removals: Vec::new(),
             task: Task::default(),
             replica: Replica::default(),
-            answers,
+            dropped,
             deleted_sessions: DeletedSessions::default(),
             missing: Some(Missing::starting()),
             dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
@@ -208,7 +211,7 @@ impl Forwarder {
             self.read_reports()?;
             self.maintain_rules();
             self.change_kernel()?;
-            self.send_dropped_answers()?;
+            self.send_dropped()?;
             self.send();
             if self.is_comparison_due() {
                 self.compare()?;
@@ -242,7 +245,7 @@ impl Forwarder {
     fn wait(&self) -> io::Result<()> {
         let is_busy = self.replica.unconfirmed() > 0 || self.replica.has_young() || !self.removals.is_empty();
         let sockets =
-            [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd(), self.answers.as_fd()];
+            [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd(), self.dropped.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
         poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
         if polled[2..].iter().any(|socket| !socket.revents().is_empty()) {
@@ -358,26 +361,31 @@ impl Forwarder {
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
     }
 
-    /// Sends the UDP answers again that were dropped because the entries of their sessions had been deleted.
-    fn send_dropped_answers(&mut self) -> io::Result<()> {
-        let mut answers = self.answers.read();
-        if answers.is_empty() {
+    /// Sends the UDP datagrams again that were dropped because entries had been deleted.
+    fn send_dropped(&mut self) -> io::Result<()> {
+        let mut datagrams = self.dropped.read();
+        if datagrams.is_empty() {
             return Ok(());
         }
         // The kernel has reported each deletion before it dropped the answer.
         self.read_reports()?;
         let (now, mut changes) = (Instant::now(), Vec::new());
-        answers.retain(|answer| {
-            let session = self.deleted_sessions.find(answer, now);
+        datagrams.retain(|datagram| {
+            let session = self.deleted_sessions.find(datagram, now);
             changes.extend(session.map(KernelChange::PassLastAnswers));
-            session.is_some()
+            session.is_some() || self.udp_frontends().any(|frontend| frontend == datagram.target())
         });
         // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
         self.apply(&changes)?;
-        for answer in &answers {
-            self.answers.send(answer);
+        for datagram in datagrams {
+            self.dropped.send(datagram);
         }
         Ok(())
+    }
+
+    fn udp_frontends(&self) -> impl Iterator<Item = SocketAddr> {
+        let udp = self.task.frontends.iter().filter(|frontend| frontend.transport == Transport::Udp);
+        udp.map(|frontend| frontend.address)
     }
 
     fn is_comparison_due(&self) -> bool {
@@ -446,7 +454,7 @@ impl Forwarder {
         read_changes(&self.rule_changes, &[self.table()], &[self.port]).contains(&FAMILY)
     }
 
-    /// Installs the rules again if another program has changed them, or if the kernel has refused them.
+    /// Installs the rules again if another program has changed them or a setting that they follow, or if the kernel has refused them.
     fn maintain_rules(&mut self) {
         let was_changed = self.has_foreign_change();
         // Before the first task, the name of the table and its content are unknown.
@@ -454,7 +462,8 @@ impl Forwarder {
             return;
         }
         let is_due = Instant::now() >= self.check_at;
-        if was_changed || (is_due && !self.has_rules) {
+        let is_outdated = || self.udp_frontends().next().is_some() && self.udp_timeout != udp_timeout();
+        if was_changed || (is_due && (!self.has_rules || is_outdated())) {
             self.install_rules();
         } else if is_due {
             self.check_settings();
@@ -476,7 +485,8 @@ impl Forwarder {
     }
 
     fn install_rules(&mut self) {
-        let group = self.answer_group();
+        self.udp_timeout = udp_timeout();
+        let group = self.copy_group();
         let installed = write(&self.requests, &self.table(), &self.task, group);
         self.install_spare();
         self.has_rules = installed.is_ok();
@@ -491,15 +501,15 @@ impl Forwarder {
 
     /// The rules work without the spare table, which an old kernel refuses.
     fn install_spare(&mut self) {
-        let group = self.answer_group();
+        let group = self.copy_group();
         let Some(owner) = &self.spare_owner else { return };
         let installed = write(owner, &self.table().spare(), &self.task, group);
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 
-    fn answer_group(&mut self) -> Option<u16> {
-        let has_udp = self.task.frontends.iter().any(|frontend| frontend.transport == Transport::Udp);
-        has_udp.then(|| self.answers.group()).flatten()
+    fn copy_group(&mut self) -> Option<u16> {
+        let has_udp = self.udp_frontends().next().is_some();
+        has_udp.then(|| self.dropped.group()).flatten()
     }
 
     fn check_settings(&mut self) {
@@ -548,8 +558,8 @@ impl Forwarder {
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
             let replacements = replacements(&self.apply(changes)?, &[Connection::key]);
             without_port.extend(self.apply(&replacements)?);
-            // All entries can take seconds, and clients wait for these answers.
-            self.send_dropped_answers()?;
+            // All entries can take seconds, and clients wait for these datagrams.
+            self.send_dropped()?;
         }
         if without_port.is_empty() {
             return Ok(());

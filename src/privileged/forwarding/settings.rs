@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
@@ -45,6 +46,14 @@ pub(super) fn missing_setting<'a>(
         reason: format!("`{setting}` is 0"),
         hint: format!("`sysctl -w {all}=1`, and the same in /etc/sysctl.d"),
     })
+}
+
+/// The shortest time that the kernel keeps the entry of a silent UDP session, if its service has no timeout. `None` if it is unknown.
+pub(super) fn udp_timeout() -> Option<Duration> {
+    let seconds =
+        |name| fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok();
+    let names = ["nf_conntrack_udp_timeout", "nf_conntrack_udp_timeout_stream"];
+    names.into_iter().filter_map(seconds).min().map(Duration::from_secs)
 }
 
 /// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.

@@ -5,6 +5,7 @@
 //!   tcp_backends4, udp_backends6, …     the backends with their ports
 //!   tcp_vips4, udp_vips6, …             the VIPs
 //!   reset_ports                         the ports of clients that have just reset a handshake
+//!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
@@ -70,6 +71,7 @@ const NEW: u32 = 1 << 3;
 const INVALID: u32 = 1;
 /// Bits of [`Tracked::Status`].
 const ASSURED: u32 = 1 << 2;
+const CONFIRMED: u32 = 1 << 3;
 const TARGET_TRANSLATED: u32 = 1 << 5;
 
 /// The kernel's numbers for the timeouts of a UDP session without and with answers.
@@ -78,6 +80,12 @@ const UDP_TIMEOUTS: [u16; 2] = [1, 2];
 const RESET_PORTS: &str = "reset_ports";
 /// A client repeats its first packet within this time.
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
+/// How long a UDP session's source port stays reserved after a datagram, also without an entry. Resolvers wait so long for an answer.
+const PORT_RESERVATION: Duration = Duration::from_secs(5);
+const SOURCE_PORTS: &str = "source_ports";
+/// The hop limit counts how often the forwarder has sent a datagram. Clients' packets don't arrive with these values.
+pub(super) const FIRST_ATTEMPT: u8 = 208;
+pub(super) const LAST_ATTEMPT: u8 = 201;
 
 /// The first translation of each kind counts, so these chains have the lowest priority that the kernel allows. Masquerading has 100.
 const FIRST_TRANSLATION: i32 = -199;
@@ -135,6 +143,30 @@ impl Traffic {
         }
     }
 
+    /// Loads the backend's address, the source port, the VIP and the backend's port.
+    fn port_key(self, rule: Rule) -> Rule {
+        let (version, port) = (self.version, self.version.next_register());
+        let rule = self.source_port(rule).load_of_answers(version.original_target, port + 1);
+        rule.load_of_answers(Tracked::SourcePort, 2 * port + 1)
+    }
+
+    /// Loads the backend's address, the source port, and the client's address and port.
+    fn session_key(self, rule: Rule) -> Rule {
+        let (version, port) = (self.version, self.version.next_register());
+        let rule = self.source_port(rule).load_tracked(version.original_source, port + 1);
+        rule.load_tracked(Tracked::SourcePort, 2 * port + 1)
+    }
+
+    /// Loads the backend's address, and the source port that it sees.
+    fn source_port(self, rule: Rule) -> Rule {
+        let backend = rule.load_of_answers(self.version.original_source, 0);
+        backend.load_of_answers(Tracked::TargetPort, self.version.next_register())
+    }
+
+    fn has(self, frontend: &Frontend) -> bool {
+        frontend.transport == self.transport && self.version.has(frontend.address.ip())
+    }
+
     fn name(self, what: &str) -> String {
         self.version.named(&format!("{}_{what}", self.transport.as_str()))
     }
@@ -154,8 +186,14 @@ impl Traffic {
 
 /// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows the rules.
 ///
-/// `group` gets copies of the UDP answers that fit no entry: see `answers`.
-pub(super) fn install(table: &TableName, frontends: &[Frontend], group: Option<u16>) -> Batch {
+/// `group` gets copies of the UDP datagrams that the rules drop because an entry is missing: see `dropped`. `udp_timeout` is the
+/// kernel's timeout of UDP sessions.
+pub(super) fn install(
+    table: &TableName,
+    frontends: &[Frontend],
+    group: Option<u16>,
+    udp_timeout: Option<Duration>,
+) -> Batch {
     let mut batch = Batch::rewrite(FAMILY, table);
     // Name, type, hook and priority.
     let chains = [
@@ -195,6 +233,16 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend], group: Option<u
         // reports their removal.
         if table.is_spare() {
             add_session_timeout(&mut batch, frontend);
+        }
+    }
+    // The sets of the spare table outlast a reload of the firewall.
+    if let Some(group) = group.filter(|_| table.is_spare()) {
+        for version in Version::ALL {
+            let traffic = Traffic { version, transport: Transport::Udp };
+            if frontends.iter().any(|frontend| traffic.has(frontend)) {
+                avoid_reserved_ports(&mut batch, traffic, group);
+                reserve_ports(&mut batch, traffic, frontends, udp_timeout);
+            }
         }
     }
     batch
@@ -299,6 +347,61 @@ fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
     batch.add_rule("timeouts", &to.use_timeouts(&name));
 }
 
+/// Keeps the source port of a UDP session from other clients while its entry is missing. They would receive its answers.
+///
+/// The kernel chooses a port only by its entries. So the rules check its choice, and give the client's datagram to the forwarder if the
+/// port is reserved. The forwarder sends the datagram again, and the kernel then chooses at random.
+fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
+    let version = traffic.version;
+    let [ports, sessions, reserved] = ["ports", "sessions", "reserved"].map(|what| traffic.name(what));
+    let (kind, length) = with_port(version);
+    for set in [&ports, &sessions] {
+        batch.keep_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, (kind << 12 | kind, 2 * length), None);
+    }
+    batch.add_chain(&reserved);
+    // The forwarder's last attempt passes. So does a client on this host, to which the kernel would report an error.
+    let from_here = version.ttl(traffic.packet().only_to_socket_of_program());
+    batch.add_rule(
+        &reserved,
+        &from_here.outside(&[LAST_ATTEMPT + 1], &[FIRST_ATTEMPT]).verdict(Verdict::Accept),
+    );
+    let mut original = traffic.packet();
+    for (what, header, offset, length) in [
+        (version.original_source, Header::Network, version.source_offset, version.address.1),
+        (version.original_target, Header::Network, version.target_offset, version.address.1),
+        (Tracked::SourcePort, Header::Transport, 0, 2),
+        (Tracked::TargetPort, Header::Transport, 2, 2),
+    ] {
+        original = original.load_tracked(what, 0).store(header, offset, length);
+    }
+    batch.add_rule(&reserved, &original.copy_to_group(group).verdict(Verdict::Drop));
+
+    batch.add_base_chain(SOURCE_PORTS, "filter", &batch.hook(DEPARTURE, AFTER_FIREWALL));
+    let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
+    let is_reserved = traffic.port_key(translated(traffic, first)).in_set(&ports);
+    let by_other = traffic.session_key(is_reserved).not_in_set(&sessions);
+    batch.add_rule(SOURCE_PORTS, &by_other.verdict(Verdict::Jump(&reserved)));
+}
+
+/// Lets each UDP datagram reserve its session's source port, but not for longer than the session lasts.
+fn reserve_ports(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend], udp_timeout: Option<Duration>) {
+    let lifetime = |timeout: Option<Duration>| {
+        timeout.or(udp_timeout).unwrap_or(PORT_RESERVATION).clamp(Duration::from_secs(1), PORT_RESERVATION)
+    };
+    let mut reserve = |rule: Rule, lifetime: Duration| {
+        let rule = traffic.port_key(translated(traffic, rule)).renew_in(&traffic.name("ports"), lifetime);
+        let rule = traffic.session_key(rule).renew_in(&traffic.name("sessions"), lifetime);
+        batch.add_rule(SOURCE_PORTS, &rule.verdict(Verdict::Accept));
+    };
+    for frontend in frontends.iter().filter(|own| traffic.has(own) && lifetime(own.timeout) != lifetime(None))
+    {
+        let own = traffic.packet().tracked_is(Tracked::TargetPort, &frontend.address.port().to_be_bytes());
+        let own = own.tracked_is(traffic.version.original_target, &octets(frontend.address.ip()));
+        reserve(own, lifetime(frontend.timeout));
+    }
+    reserve(traffic.packet(), lifetime(None));
+}
+
 /// Loads the flags of a TCP packet after the comparisons of `rule`.
 fn tcp_flags(rule: Rule) -> Rule {
     rule.load(Header::Transport, 13, 1, 0)
@@ -374,6 +477,9 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
         // A node can acquire the VIP during its check. The datagram would then go to the backend without passing `path_checks`.
         let own_check = traffic.to(traffic.path_check(traffic.packet())).in_set(&traffic.frontends());
         rules.push(("track_from_here", own_check.only_to_this_host().verdict(Verdict::Drop)));
+        // The forwarder sends a client's datagram again.
+        let sent_again = version.ttl(traffic.packet()).within(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
+        rules.push(("from_vip", from_vip(sent_again, true)));
     }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
         rules.extend([

@@ -256,6 +256,12 @@ impl Batch {
 
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and length. An existing one is emptied.
     pub(crate) fn add_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
+        self.keep_set(name, flags, key, value);
+        self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
+    }
+
+    /// Like [`add_set`](Self::add_set), but an existing one keeps its elements.
+    pub(crate) fn keep_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
         let flags = if value.is_some() { flags | NFT_SET_MAP } else { flags };
         let mut set = Attributes::new().name(2, name).number(3, flags).number(4, key.0).number(5, key.1);
         if let Some((kind, length)) = value {
@@ -263,7 +269,6 @@ impl Batch {
         }
         let number = self.next_set_number();
         self.add(Operation::AddSet, &set.number(10, number));
-        self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
     }
 
     /// Adds a set whose elements stay. It replaces those of an existing one.

@@ -62,6 +62,12 @@ pub(crate) enum Tracked {
     Mark = 3,
     /// The kinds of changes that the kernel reports, as a bit mask.
     Events = 18,
+    /// The IPv4 address of the client.
+    Source4 = 19,
+    /// The IPv6 address of the client.
+    Source6 = 21,
+    /// The port of the client.
+    SourcePort = 11,
     /// The IPv4 address that the client connected to.
     Target4 = 20,
     /// The IPv6 address that the client connected to.
@@ -73,7 +79,7 @@ pub(crate) enum Tracked {
 impl Tracked {
     /// Whether the value differs between the two directions of a connection.
     const fn has_direction(self) -> bool {
-        matches!(self, Self::Target4 | Self::Target6 | Self::TargetPort)
+        !matches!(self, Self::State | Self::Direction | Self::Status | Self::Mark | Self::Events)
     }
 }
 
@@ -268,7 +274,7 @@ impl Rule {
         self.expression("socket", &Attributes::new().number(1, key).number(2, NFT_REG32_00))
     }
 
-    /// Continues if the socket that an earlier expression has found belongs to a program, or is half-open.
+    /// Continues if the socket that has sent the packet, or that an earlier expression has found, belongs to a program or is half-open.
     pub(crate) fn only_to_socket_of_program(self) -> Self {
         self.load_meta(Meta::SocketUser, 0).differs_from(&[0xff; 4])
     }
@@ -325,6 +331,12 @@ impl Rule {
         let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what as u32);
         let load = if what.has_direction() { load.bytes(3, &[0]) } else { load };
         self.expression("ct", &load)
+    }
+
+    /// Like [`load_tracked`](Self::load_tracked), for an address or a port as it is in the answers before their translation.
+    pub(crate) fn load_of_answers(self, what: Tracked, register: u32) -> Self {
+        let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what as u32);
+        self.expression("ct", &load.bytes(3, &[1]))
     }
 
     /// Compares what is known of the connection.

@@ -1,7 +1,10 @@
-//! The answers of UDP backends that arrive while the entry of their session is missing, for example after `conntrack -F`.
+//! The UDP datagrams that the rules drop while entries are missing, for example after `conntrack -F`.
 //!
-//! Unlike TCP, a UDP backend does not repeat them. So the rule that drops such an answer gives the forwarder a copy, through a group of
-//! `nfnetlink_log`. If the entry was deleted lately, the forwarder makes sure that one exists, and hands the answer to the kernel again.
+//! Unlike TCP, UDP does not repeat them. So the rules give the forwarder a copy, through a group of `nfnetlink_log`, and the forwarder hands
+//! it to the kernel again. There are two kinds:
+//!
+//! - A backend's answer that fits no entry. If its entry was deleted lately, the forwarder first makes sure that one exists.
+//! - A client's first datagram, for which the kernel has chosen the source port of another session.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,10 +18,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::netlink::{Attributes, NLM_F_ACK, attributes, message, messages, request};
 use chinthe_config::Transport;
+use chinthe_wire::random;
 use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{Entry, EntryState};
 use super::protocol::{Connection, Key};
+use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT};
 
 /// The names and values of the kernel's `linux/netfilter/nfnetlink_log.h`.
 const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
@@ -41,8 +46,8 @@ const MAX_READS: usize = 200;
 /// The longest IP packet, and room for the kernel's description of it.
 const MAX_COPY: usize = 66 * 1024;
 
-/// The way of the dropped answers to this process, and back into the kernel.
-pub(super) struct Answers {
+/// The way of the dropped datagrams to this process, and back into the kernel.
+pub(super) struct DroppedDatagrams {
     copies: OwnedFd,
     /// The group that `copies` receives.
     group: Option<u16>,
@@ -51,7 +56,7 @@ pub(super) struct Answers {
     ipv6: Option<Socket>,
 }
 
-impl Answers {
+impl DroppedDatagrams {
     /// `copies` is a socket for the kernel's firewall. Needs `CAP_NET_RAW`; the other methods don't.
     pub(super) fn open(copies: OwnedFd) -> Self {
         let open = |domain| {
@@ -78,30 +83,34 @@ impl Answers {
         request(&self.copies, &join)?.accepted().map(drop)
     }
 
-    /// The next answers that the rules have dropped.
+    /// The next datagrams that the rules have dropped.
     pub(super) fn read(&self) -> Vec<Datagram> {
-        let (mut packet, mut answers) = (vec![0; MAX_COPY], Vec::new());
+        let (mut packet, mut datagrams) = (vec![0; MAX_COPY], Vec::new());
         for _ in 0..MAX_READS {
             let Ok((length, _)) = recv(&self.copies, &mut *packet, RecvFlags::DONTWAIT) else { break };
             // Family, version and group come first.
             let bodies = messages(&packet[..length.min(MAX_COPY)]).filter_map(|copy| copy.body.get(4..));
-            answers
+            datagrams
                 .extend(bodies.flat_map(|body| attributes(body, NFULA_PAYLOAD)).filter_map(Datagram::parse));
         }
-        answers
+        datagrams
     }
 
-    /// Hands an answer to the kernel, which translates it by its session's entry. One that can't be sent is lost.
-    pub(super) fn send(&self, answer: &Datagram) {
-        let to = SocketAddr::new(answer.target().ip(), 0);
+    /// Hands a datagram to the kernel, which translates it. One that can't be sent is lost.
+    pub(super) fn send(&self, mut datagram: Datagram) {
+        let is_repeated = (LAST_ATTEMPT + 1..=FIRST_ATTEMPT).contains(&datagram.hop_limit);
+        datagram.hop_limit = if is_repeated { datagram.hop_limit - 1 } else { FIRST_ATTEMPT };
+        let to = SocketAddr::new(datagram.target().ip(), 0);
         if let Some(socket) = if to.is_ipv4() { &self.ipv4 } else { &self.ipv6 } {
-            let _ = socket.send_to(&answer.packet(), &to.into());
+            for packet in datagram.packets(u32::from_ne_bytes(random())) {
+                let _ = socket.send_to(&packet, &to.into());
+            }
         }
     }
 }
 
-/// Readable when the rules have dropped an answer.
-impl AsFd for Answers {
+/// Readable when the rules have dropped a datagram.
+impl AsFd for DroppedDatagrams {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.copies.as_fd()
     }
