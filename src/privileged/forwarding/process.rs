@@ -26,13 +26,15 @@ use super::dropped::{DeletedSessions, DroppedDatagrams};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
-use super::settings::{has_flowtables, missing_setting, udp_timeout};
+use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
 use super::table::{self, FAMILY};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
-/// Room for the reports of some 50,000 connections.
-const REPORT_BUFFER: usize = 32 << 20;
+/// The room for one report in a socket, in bytes. The kernel doubles it.
+const REPORT_SIZE: usize = 672;
+/// Within these limits, a socket has room for as many reports as the kernel can have entries. `conntrack -F` causes them all at once.
+const REPORT_COUNT: (usize, usize) = (50_000, 400_000);
 /// After a report the process waits this long for more reports, which saves most of its work under load. So other nodes get a new
 /// connection this much later.
 const GATHERING_TIME: Duration = Duration::from_millis(5);
@@ -61,19 +63,20 @@ const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
-    let dropped = DroppedDatagrams::open(open_for_reports(0)?);
+    let dropped = DroppedDatagrams::open(open_for_reports(0, REPORT_COUNT.0)?);
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
     Forwarder::open(Channel::new(socket), dropped)?.run()
 }
 
-/// Opens a socket with room for many reports. `groups` is a bit mask of the multicast groups that it receives.
-fn open_for_reports(groups: u32) -> io::Result<OwnedFd> {
+/// Opens a socket with room for `count` reports. `groups` is a bit mask of the multicast groups that it receives.
+fn open_for_reports(groups: u32, count: usize) -> io::Result<OwnedFd> {
     let socket = open_socket(Some(NETFILTER), groups)?;
-    if set_socket_recv_buffer_size_force(&socket, REPORT_BUFFER).is_err() {
+    let size = REPORT_SIZE * count.clamp(REPORT_COUNT.0, REPORT_COUNT.1);
+    if set_socket_recv_buffer_size_force(&socket, size).is_err() {
         // In a user namespace the kernel reduces the size to `net.core.rmem_max`.
-        set_socket_recv_buffer_size(&socket, REPORT_BUFFER)?;
+        set_socket_recv_buffer_size(&socket, size)?;
     }
     Ok(socket)
 }
@@ -171,7 +174,7 @@ impl Forwarder {
             channel,
             port: port(&requests)?,
             requests,
-            reports: Rc::new(open_for_reports(CONNECTION_REPORTS)?),
+            reports: Rc::new(open_for_reports(CONNECTION_REPORTS, max_entries().unwrap_or(0))?),
             rule_changes: watch_changes()?,
             has_rules: false,
             udp_timeout: None,

@@ -50,10 +50,17 @@ pub(super) fn missing_setting<'a>(
 
 /// The shortest time that the kernel keeps the entry of a silent UDP session, if its service has no timeout. `None` if it is unknown.
 pub(super) fn udp_timeout() -> Option<Duration> {
-    let seconds =
-        |name| fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok();
     let names = ["nf_conntrack_udp_timeout", "nf_conntrack_udp_timeout_stream"];
-    names.into_iter().filter_map(seconds).min().map(Duration::from_secs)
+    names.into_iter().filter_map(tracking_setting).min().map(Duration::from_secs)
+}
+
+/// How many entries the kernel can have. `None` if that is unknown.
+pub(super) fn max_entries() -> Option<usize> {
+    tracking_setting("nf_conntrack_max")?.try_into().ok()
+}
+
+fn tracking_setting(name: &str) -> Option<u64> {
+    fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok()
 }
 
 /// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
