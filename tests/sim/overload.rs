@@ -68,6 +68,19 @@ fn a_power_off_during_the_stalls_costs_little_more_than_the_longest_stall() {
 }
 
 #[test]
+fn packet_loss_that_begins_while_both_nodes_stall_makes_no_second_holder() {
+    let stop = |machine| Fault::Stop { machine, daemon: true, guard: true };
+    for seed in 0..1500 {
+        let mut world = cluster_with(2, seed, &Common::defaults(false));
+        world.inject_for(&stop(1), milliseconds(200));
+        world.inject_for(&stop(0), milliseconds(200));
+        world.network.quality.loss = 500;
+        world.inject_for(&Fault::Continue(1), milliseconds(200));
+        assert_eq!([0, 1].map(|machine| world.machines[machine].answers(0)), [true, false], "seed {seed}");
+    }
+}
+
+#[test]
 fn a_daemon_that_is_late_by_almost_the_hang_timeout_keeps_its_vip() {
     for seed in 0..80 {
         let (majority, guard) = (seed & 1 == 1, seed & 2 == 2);

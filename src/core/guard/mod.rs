@@ -29,6 +29,9 @@ const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::f
 const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
 /// Packets for hundreds of addresses take long. In between, the guard reports that it still works.
 const ADDRESSES_PER_ACTION: usize = 100;
+/// The last probes of a vacancy check are broadcasts, and each also goes so often to the suspected holder. If 40 % of the packets are lost
+/// in each direction, all 35 probes of the shortest check stay unanswered in one of six million cases.
+const REPETITIONS_OF_LAST_PROBES: usize = 6;
 
 /// Something that has happened to the guard. VIPs are given by their index in [`Guard::vips`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -436,11 +439,16 @@ impl Guard {
             (0..count).step_by(ADDRESSES_PER_ACTION).map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
         let probes = ranges.clone().map(|range| Step::Act(Action::Probe(vip, range, target)));
         // A packet loss that has just begun is not measured yet, and a late daemon answers no query. So each probe to one machine is
-        // sent twice, unless the guard is busy with many VIPs.
-        let second = (target.mac.is_some() && self.vips.len() <= ADDRESSES_PER_ACTION).then(|| {
+        // repeated, but less often if the guard is busy with many VIPs.
+        let repetitions = match target {
+            ProbeTarget { mac: None, .. } => 0,
+            ProbeTarget { is_broadcast: true, .. } => REPETITIONS_OF_LAST_PROBES,
+            ProbeTarget { is_broadcast: false, .. } => 1,
+        };
+        let repeated = (0..repetitions.min(ADDRESSES_PER_ACTION / self.vips.len())).map(|_| {
             Step::Act(Action::Probe(vip, 0..count.min(1), ProbeTarget { is_broadcast: false, ..target }))
         });
-        self.then(probes.chain(second).chain([Step::ReportProbed(vip)]));
+        self.then(probes.chain(repeated).chain([Step::ReportProbed(vip)]));
         if self.vips[vip].take_ping(now) {
             self.then(ranges.map(|range| Step::Act(Action::Ping(vip, range))));
         }
