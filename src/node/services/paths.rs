@@ -10,13 +10,13 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use chinthe_config::{self as config, Active, Announce, Config, Forward, Transport};
 use chinthe_core::{Core, Holder, Input, Member, MemberId, PathFailure, ServiceId, Time, Verdict, VipId};
 use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome, PathSource};
+use chinthe_privileged::forwarding::tracking_setting;
 use chinthe_report::status::{PathFault, Problem};
 use chinthe_wire::{path_check, spread_check, vip_id};
 
@@ -493,10 +493,8 @@ fn check(service: &config::Service, address: SocketAddr) -> PathCheck {
 
 /// The size of the kernel's table of tracked connections, if it is full. Some entries expire all the time, so 99 % count as full.
 fn full_table() -> Option<u64> {
-    let read =
-        |name| fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse::<u64>().ok();
-    let count = read("nf_conntrack_count").filter(|count| *count > 0)?;
-    read("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
+    let count = tracking_setting("nf_conntrack_count").filter(|count| *count > 0)?;
+    tracking_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ use crate::netlink::SpareOwner;
 
 use self::protocol::Order;
 
-pub use self::settings::{has_flowtables, missing_for};
+pub use self::settings::{has_flowtables, missing_for, tracking_setting};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
 pub use self::protocol::{Count, ForwarderReport, ForwarderState, Frontend, Missing, Task};

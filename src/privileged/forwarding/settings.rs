@@ -59,7 +59,8 @@ pub(super) fn max_entries() -> Option<usize> {
     tracking_setting("nf_conntrack_max")?.try_into().ok()
 }
 
-fn tracking_setting(name: &str) -> Option<u64> {
+/// A number of the kernel's connection tracking, by its name below `net.netfilter`. `None` while the kernel has not loaded that part.
+pub fn tracking_setting(name: &str) -> Option<u64> {
     fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok()
 }
 
