@@ -69,6 +69,7 @@ pub(crate) const TESTS: &[Test] = &[
         same_udp_port(sandbox, "ha2")
     }),
     Test::inside("survive::no_udp_client_gets_the_port_of_a_waiting_one_in_a_flush", reserved_ports),
+    Test::inside("survive::a_new_holder_keeps_the_ports_of_waiting_udp_clients_in_a_flush", reserved_copies),
     Test::inside(
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
         answers_in_a_flush,
@@ -694,25 +695,13 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let service = "[[service]]\nname = 'slow'\nlisten = ['0.0.0.0:81', '[::]:81']\nprotocol = 'udp'\nforward = 'kernel'\n\
-                   check = { type = 'none' }\n\
-                   backend = [{ name = 'a', address = '192.168.56.11:82' }, { name = 'b', address = '[fd56::11]:82' }]\n\
-                   [[service]]\nname = 'short'\nlisten = ['0.0.0.0:83', '[::]:83']\nprotocol = 'udp'\nforward = 'kernel'\n\
+    let service = "[[service]]\nname = 'short'\nlisten = ['0.0.0.0:83', '[::]:83']\nprotocol = 'udp'\nforward = 'kernel'\n\
                    timeout = { client = '1s', server = '1s' }\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'a', address = '192.168.56.11:83' }, { name = 'b', address = '[fd56::11]:83' }]\n";
-    let scene = start_with_service(sandbox, service)?;
+    let scene = start_with_service(sandbox, &[SLOW_SERVICE, service].concat())?;
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
-    let bind = |machine, port| -> Result<UdpSocket, Box<dyn std::error::Error>> {
-        let socket =
-            lab.machine(machine)?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        Ok(socket)
-    };
+    let bind = |machine, port| bind_udp(lab, machine, port);
     let backend = bind("web1", 82)?;
-    let receive = |socket: &UdpSocket| {
-        let mut text = [0];
-        socket.recv_from(&mut text).map(|(_, from)| (text[0], from))
-    };
     for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
         let (first, second) = (bind("client", port)?, bind("web2", port)?);
         first.send_to(&[1], (vip, 81))?;
@@ -750,6 +739,62 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
     local.send_to(&[8], (VIP, 81))?;
     assert_eq!(receive(&backend)?.0, 8);
     Ok(kill_process(ha1.forwarder()?, Signal::CONT)?)
+}
+
+/// No datagram of the waiting clients has passed the new holder. The clients on web2 have the same ports.
+fn reserved_copies(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_service(sandbox, SLOW_SERVICE)?;
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let backend = bind_udp(lab, "web1", 82)?;
+    let mut waiting = Vec::new();
+    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        let client = bind_udp(lab, "client", port)?;
+        client.send_to(&[1], (vip, 81))?;
+        waiting.push((vip, port, client, receive(&backend)?.1));
+    }
+    await_copies(lab, "ha2", waiting.len())?;
+    let forwarder = ha2.forwarder()?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    let rules = || nft(ha2.machine(), &["list", "ruleset"]).unwrap_or_default();
+    lab.wait_for("the reservations", PATIENCE, || rules().contains(" . 20001"))?;
+    kill_process(forwarder, Signal::STOP)?;
+    ha2.machine().command("conntrack").arg("--flush").succeed()?;
+    let mut others = Vec::new();
+    for (vip, port, ..) in &waiting {
+        let other = bind_udp(lab, "web2", *port)?;
+        other.send_to(&[2], (*vip, 81))?;
+        others.push(other);
+    }
+    kill_process(forwarder, Signal::CONT)?;
+    for _ in &others {
+        backend.send_to(&[3], receive(&backend)?.1)?;
+    }
+    for ((.., client, source), other) in waiting.iter().zip(&others) {
+        backend.send_to(&[4], source)?;
+        assert_eq!((receive(other)?.0, receive(client)?.0), (3, 4));
+    }
+    Ok(())
+}
+
+/// A UDP service whose backends are on web1, at port 82.
+const SLOW_SERVICE: &str = "[[service]]\nname = 'slow'\nlisten = ['0.0.0.0:81', '[::]:81']\nprotocol = 'udp'\nforward = 'kernel'\n\
+    check = { type = 'none' }\nbackend = [{ name = 'a', address = '192.168.56.11:82' }, { name = 'b', address = '[fd56::11]:82' }]\n";
+
+/// A socket for both IP versions.
+fn bind_udp(lab: &Lab, machine: &str, port: u16) -> Result<UdpSocket, Box<dyn std::error::Error>> {
+    let socket =
+        lab.machine(machine)?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port)))?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    Ok(socket)
+}
+
+/// The first byte of the next datagram, and its sender.
+fn receive(socket: &UdpSocket) -> io::Result<(u8, SocketAddr)> {
+    let mut text = [0];
+    socket.recv_from(&mut text).map(|(_, from)| (text[0], from))
 }
 
 /// Starts nodes that forward in the kernel, with this further service.

@@ -27,7 +27,7 @@ use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message,
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
-use super::table::{self, FAMILY};
+use super::table::{self, FAMILY, MAX_ADOPTED_PORTS};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -63,22 +63,28 @@ const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
-    let dropped = DroppedDatagrams::open(open_for_reports(0, REPORT_COUNT.0)?);
+    let dropped = DroppedDatagrams::open(open_for_reports(0)?);
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
     Forwarder::open(Channel::new(socket), dropped)?.run()
 }
 
-/// Opens a socket with room for `count` reports. `groups` is a bit mask of the multicast groups that it receives.
-fn open_for_reports(groups: u32, count: usize) -> io::Result<OwnedFd> {
+/// Opens a socket for many reports. `groups` is a bit mask of the multicast groups that it receives.
+fn open_for_reports(groups: u32) -> io::Result<OwnedFd> {
     let socket = open_socket(Some(NETFILTER), groups)?;
-    let size = REPORT_SIZE * count.clamp(REPORT_COUNT.0, REPORT_COUNT.1);
-    if set_socket_recv_buffer_size_force(&socket, size).is_err() {
-        // In a user namespace the kernel reduces the size to `net.core.rmem_max`.
-        set_socket_recv_buffer_size(&socket, size)?;
-    }
+    make_room(&socket, REPORT_COUNT.0)?;
     Ok(socket)
+}
+
+/// Gives a socket room for `count` reports.
+fn make_room(socket: &OwnedFd, count: usize) -> io::Result<()> {
+    let size = REPORT_SIZE * count.clamp(REPORT_COUNT.0, REPORT_COUNT.1);
+    if set_socket_recv_buffer_size_force(socket, size).is_err() {
+        // In a user namespace the kernel reduces the size to `net.core.rmem_max`.
+        set_socket_recv_buffer_size(socket, size)?;
+    }
+    Ok(())
 }
 
 /// Rewrites a table, or replaces it if the kernel refuses that. If the kernel can't copy packets to a `group`, the rules do without.
@@ -174,7 +180,7 @@ impl Forwarder {
             channel,
             port: port(&requests)?,
             requests,
-            reports: Rc::new(open_for_reports(CONNECTION_REPORTS, max_entries().unwrap_or(0))?),
+            reports: Rc::new(open_for_reports(CONNECTION_REPORTS)?),
             rule_changes: watch_changes()?,
             has_rules: false,
             udp_timeout: None,
@@ -518,6 +524,10 @@ impl Forwarder {
     fn check_settings(&mut self) {
         let frontends = self.task.frontends.iter().map(|frontend| &frontend.address);
         self.missing = missing_setting(&self.task.interfaces, frontends);
+        // The setting exists only once the kernel has loaded connection tracking, and operators raise it when the table is full.
+        if let Some(count) = max_entries() {
+            let _ = make_room(&self.reports, count);
+        }
         self.check_at = Instant::now() + CHECK_INTERVAL;
     }
 
@@ -556,8 +566,15 @@ impl Forwarder {
             !self.is_held_elsewhere(connection)
                 || !*is_local.entry(client).or_insert_with(|| ThisHost.is_local(client))
         });
+        let mut sessions = self.replica.take_adopted();
+        sessions.retain(|connection| connection.transport == Transport::Udp);
+        // The newest sessions come first, because they most likely wait for an answer. Each one also has a change.
+        let mut unreserved = sessions.rchunks(MAX_CHANGES).take(MAX_ADOPTED_PORTS / MAX_CHANGES);
         let mut without_port = Vec::new();
         for changes in changes.chunks(MAX_CHANGES) {
+            if let Some(sessions) = unreserved.next() {
+                self.reserve_ports(sessions);
+            }
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
             let replacements = replacements(&self.apply(changes)?, &[Connection::key]);
             without_port.extend(self.apply(&replacements)?);
@@ -579,6 +596,17 @@ impl Forwarder {
             self.apply(&replacements(connections, &[Connection::reply_key, Connection::key]))?;
         }
         Ok(())
+    }
+
+    /// Reserves the source ports of adopted UDP sessions. The kernel makes one change of rules at a time, so the guard waits meanwhile.
+    fn reserve_ports(&mut self, sessions: &[Connection]) {
+        let Some(owner) = &self.spare_owner else { return };
+        let spare = self.table().spare();
+        let batch = table::reserve_adopted_ports(&spare, sessions, &self.task.frontends, self.udp_timeout);
+        // The sessions work without it. An old kernel has no such sets, and they can be full.
+        let _ = request(owner, &batch.encode());
+        // The kernel reports each element, which would soon leave no room for the report of another program's change.
+        self.has_rules &= !self.has_foreign_change();
     }
 
     /// Sends changes to the kernel. Returns the connections that it has not added because another entry is in the way.

@@ -73,7 +73,11 @@ pub struct Replica {
     recovery: Option<Recovery>,
     /// Counts the steps of transfers.
     progress: u64,
+    /// Counts the connections that were stored.
+    stored: u64,
     kernel_changes: Vec<KernelChange>,
+    /// See [`take_adopted`](Self::take_adopted).
+    adopted: Vec<Connection>,
     replies: Vec<(IpAddr, Message)>,
 }
 
@@ -94,11 +98,13 @@ struct Known {
     is_young: bool,
     /// This node's kernel has reported it as a UDP stream.
     is_stream: bool,
+    /// Connections that were stored later have higher numbers.
+    number: u64,
 }
 
 impl Known {
     fn new(connection: Connection, began: Option<Instant>) -> Self {
-        Self { connection, began, is_young: false, is_stream: false }
+        Self { connection, began, is_young: false, is_stream: false, number: 0 }
     }
 
     /// Whether this node's kernel has established the connection so recently that a transfer of that time may lack it.
@@ -170,8 +176,11 @@ impl Replica {
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
-        let renewed = self.open.keys().filter(|key| taken.contains(&key.frontend.ip()));
-        self.kernel_changes.extend(renewed.map(|key| KernelChange::Renew(*key)));
+        let mut adopted: Vec<&Known> =
+            self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip())).collect();
+        adopted.sort_unstable_by_key(|known| known.number);
+        self.kernel_changes.extend(adopted.iter().map(|known| KernelChange::Renew(known.connection.key())));
+        self.adopted.extend(adopted.iter().map(|known| known.connection));
     }
 
     /// Handles the kernel's report of a connection.
@@ -360,6 +369,7 @@ impl Replica {
                 if !self.open.get(&key).is_some_and(stays) {
                     self.insert(Known::new(connection, None));
                     self.kernel_changes.push(KernelChange::Add(connection));
+                    self.adopted.extend(is_held.then_some(connection));
                     if is_held && transfer.is_none() {
                         // This node's last transfer may have removed the connection from a third node.
                         self.transfer_at.get_or_insert(now + SETTLE_TIME);
@@ -436,6 +446,11 @@ impl Replica {
         std::mem::take(&mut self.kernel_changes)
     }
 
+    /// The connections that this node has taken over from another holder since the last call, the oldest first.
+    pub(super) fn take_adopted(&mut self) -> Vec<Connection> {
+        std::mem::take(&mut self.adopted)
+    }
+
     /// With which peers all connections are exchanged.
     pub fn transfers(&self, now: Instant) -> Transfers {
         let select = |is_selected: &dyn Fn(&Peer) -> bool| {
@@ -458,6 +473,7 @@ impl Replica {
     pub(super) fn remove_all(&mut self) {
         // This replaces the waiting changes, which could add entries again.
         self.kernel_changes = self.open.drain().map(|(key, _)| KernelChange::Remove(key)).collect();
+        self.adopted.clear();
         self.counts.clear();
     }
 
@@ -494,7 +510,9 @@ impl Replica {
 
     /// Replaces the connection with the same client and frontend.
     fn insert(&mut self, known: Known) {
-        if let Some(before) = self.open.insert(known.connection.key(), known) {
+        self.stored += 1;
+        if let Some(before) = self.open.insert(known.connection.key(), Known { number: self.stored, ..known })
+        {
             self.count(&before.connection).open -= 1;
         }
         self.count(&known.connection).open += 1;
@@ -678,6 +696,22 @@ mod tests {
         assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 0);
         assert_eq!(cluster.kernel_changes(24), [KernelChange::Add(two)]);
         assert_eq!(cluster.node(24).transfers(Instant::now()).received.len(), 3);
+    }
+
+    #[test]
+    fn a_new_holder_adopts_its_copies_in_their_order_and_also_those_that_arrive_late() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let all: Vec<Connection> = (1..=20).rev().map(|port| connection(port, 11)).collect();
+        for connection in &all[..19] {
+            cluster.report(21, open(*connection));
+        }
+        cluster.settle();
+        assert_eq!(cluster.node(22).take_adopted(), []);
+        cluster.report(21, open(all[19]));
+        cluster.hold(21, &[]);
+        cluster.hold(22, &[VIP]);
+        cluster.settle();
+        assert_eq!(cluster.node(22).take_adopted(), all);
     }
 
     #[test]

@@ -36,7 +36,7 @@ use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
 
-use super::protocol::Frontend;
+use super::protocol::{Connection, Frontend};
 use super::reconcile::MAX_TIMEOUT;
 
 /// The table sees IPv4 and IPv6.
@@ -82,6 +82,8 @@ const RESET_PORTS: &str = "reset_ports";
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a UDP session's source port stays reserved after a datagram, also without an entry. Resolvers wait so long for an answer.
 const PORT_RESERVATION: Duration = Duration::from_secs(5);
+/// A new holder reserves at most so many ports. That leaves half of a set's room to new sessions.
+pub(super) const MAX_ADOPTED_PORTS: usize = 32_768;
 const SOURCE_PORTS: &str = "source_ports";
 /// The hop limit counts how often the forwarder has sent a datagram. Clients' packets don't arrive with these values.
 pub(super) const FIRST_ATTEMPT: u8 = 208;
@@ -385,9 +387,7 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
 
 /// Lets each UDP datagram reserve its session's source port, but not for longer than the session lasts.
 fn reserve_ports(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend], udp_timeout: Option<Duration>) {
-    let lifetime = |timeout: Option<Duration>| {
-        timeout.or(udp_timeout).unwrap_or(PORT_RESERVATION).clamp(Duration::from_secs(1), PORT_RESERVATION)
-    };
+    let lifetime = |timeout: Option<Duration>| reservation_time(timeout.or(udp_timeout));
     let mut reserve = |rule: Rule, lifetime: Duration| {
         let rule = traffic.port_key(translated(traffic, rule)).renew_in(&traffic.name("ports"), lifetime);
         let rule = traffic.session_key(rule).renew_in(&traffic.name("sessions"), lifetime);
@@ -400,6 +400,36 @@ fn reserve_ports(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend], ud
         reserve(own, lifetime(frontend.timeout));
     }
     reserve(traffic.packet(), lifetime(None));
+}
+
+/// Reserves the source ports of UDP sessions in a spare table, as their datagrams would. They have passed only another node so far.
+pub(super) fn reserve_adopted_ports(
+    spare: &TableName,
+    sessions: &[Connection],
+    frontends: &[Frontend],
+    udp_timeout: Option<Duration>,
+) -> Batch {
+    let mut batch = Batch::new(FAMILY, spare);
+    for frontend in frontends.iter().filter(|frontend| frontend.transport == Transport::Udp) {
+        let traffic = Traffic { version: Version::of(frontend.address.ip()), transport: Transport::Udp };
+        let lifetime = reservation_time(frontend.timeout.or(udp_timeout));
+        let (mut ports, mut clients) = (Vec::new(), Vec::new());
+        for session in sessions.iter().filter(|session| session.frontend == frontend.address) {
+            // The parts of `Traffic::port_key` and `Traffic::session_key`.
+            let source_port = bytes(SocketAddr::new(session.backend.ip(), session.source_port));
+            let with = |rest| element(&[&source_port[..], &bytes(rest)].concat()).duration(4, lifetime);
+            ports.push(with(SocketAddr::new(session.frontend.ip(), session.backend.port())));
+            clients.push(with(session.client));
+        }
+        batch.change_elements(Operation::AddElements, &traffic.name("ports"), &ports);
+        batch.change_elements(Operation::AddElements, &traffic.name("sessions"), &clients);
+    }
+    batch
+}
+
+/// How long a port stays reserved if its session has this timeout.
+fn reservation_time(timeout: Option<Duration>) -> Duration {
+    timeout.unwrap_or(PORT_RESERVATION).clamp(Duration::from_secs(1), PORT_RESERVATION)
 }
 
 /// Loads the flags of a TCP packet after the comparisons of `rule`.
