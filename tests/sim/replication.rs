@@ -159,7 +159,7 @@ impl Cluster {
         for (from, _, message) in arrived.iter().filter(|(_, to, _)| *to == node && machine.is_connected()) {
             replica.handle_message(address(*from), message.clone(), now);
         }
-        for change in replica.take_kernel_changes() {
+        for change in replica.take_kernel_changes(usize::MAX) {
             match change {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
                 KernelChange::Remove(key) => kernel.remove(&key),

@@ -56,7 +56,7 @@ pub fn fuzz(bytes: &[u8]) {
     replica.set_peers(&[peer].into(), || 0);
     for message in decode(bytes).unwrap_or_default() {
         replica.handle_message(peer, message, now);
-        let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes()));
+        let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes(usize::MAX)));
     }
     let _ = conntrack::KernelEntry::read(bytes);
     let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packets(0));

@@ -27,7 +27,7 @@ use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message,
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
-use super::table::{self, FAMILY, MAX_ADOPTED_PORTS};
+use super::table::{self, FAMILY};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -44,6 +44,8 @@ const SHORT_SLEEP: Duration = Duration::from_millis(5);
 const LONG_SLEEP: Duration = Duration::from_millis(100);
 /// The number of changes per request to the kernel.
 const MAX_CHANGES: usize = 200;
+/// The number of source ports that a new holder reserves per round. A script can flush the entries right after a takeover.
+const MAX_RESERVATIONS: usize = 2000;
 /// How often the process checks whether the kernel still forwards, and tries to install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest time between two reports that differ only in their numbers.
@@ -162,6 +164,8 @@ struct Forwarder {
     has_closed_connections: bool,
     /// The unsent requests that remove those entries.
     removals: Vec<Vec<u8>>,
+    /// The connections that the kernel has refused because another entry has their source port.
+    without_port: Vec<Connection>,
     /// Why the kernel does not forward; `None` if it does.
     missing: Option<Missing>,
     dropping_chains: Vec<String>,
@@ -195,6 +199,7 @@ impl Forwarder {
             overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
+            without_port: Vec::new(),
             task: Task::default(),
             replica: Replica::default(),
             dropped,
@@ -219,14 +224,17 @@ impl Forwarder {
             }
             self.read_reports()?;
             self.maintain_rules();
-            self.change_kernel()?;
+            self.reserve_ports();
+            self.change_kernel(MAX_CHANGES)?;
             self.send_dropped()?;
             self.send();
             if self.is_comparison_due() {
                 self.compare()?;
             }
             self.remove_closed_connections()?;
-            self.wait()?;
+            if !self.replica.has_backlog() {
+                self.wait()?;
+            }
         }
     }
 
@@ -248,7 +256,7 @@ impl Forwarder {
     fn clean_up(mut self) -> io::Result<()> {
         request(&self.requests, &Batch::removal(FAMILY, &self.table()).encode())?;
         self.replica.remove_all();
-        self.change_kernel()
+        self.change_kernel(usize::MAX)
     }
 
     fn wait(&self) -> io::Result<()> {
@@ -400,6 +408,10 @@ impl Forwarder {
     fn is_comparison_due(&self) -> bool {
         let (now, is_urgent) =
             (Instant::now(), self.findings.has_lost_reports || self.findings.has_deletions);
+        if self.replica.has_backlog() {
+            // The backlog need not end: another program can flush again and again.
+            return now >= self.compare_at + COMPARE_INTERVAL.0;
+        }
         !self.task.frontends.is_empty()
             && (now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
     }
@@ -408,7 +420,8 @@ impl Forwarder {
     fn compare(&mut self) -> io::Result<()> {
         let began = Instant::now();
         self.read_reports()?;
-        self.change_kernel()?;
+        // The list must not lack the entries of the backlog, which would count as expired.
+        self.change_kernel(usize::MAX)?;
         self.deleted_sessions.remove_old(began);
         let mut findings = std::mem::take(&mut self.findings);
         let mut entries = Vec::new();
@@ -437,7 +450,7 @@ impl Forwarder {
                 None => {}
             }
         }
-        self.change_kernel()?;
+        self.change_kernel(0)?;
         self.read_reports()?;
         // The reports of the other missing entries are lost.
         let has_deletions = findings.has_deletions || self.findings.has_deletions;
@@ -451,7 +464,7 @@ impl Forwarder {
         self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
         let interval = (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
         self.compare_at = began + interval;
-        self.change_kernel()
+        self.change_kernel(0)
     }
 
     fn table(&self) -> TableName {
@@ -556,9 +569,9 @@ impl Forwarder {
             && self.task.frontends.iter().any(|frontend| frontend.address == connection.frontend)
     }
 
-    /// Carries out what other nodes have reported.
-    fn change_kernel(&mut self) -> io::Result<()> {
-        let (mut changes, mut is_local) = (self.replica.take_kernel_changes(), BTreeMap::new());
+    /// Carries out what other nodes have reported, and up to `count` changes of the backlog.
+    fn change_kernel(&mut self, count: usize) -> io::Result<()> {
+        let (mut changes, mut is_local) = (self.replica.take_kernel_changes(count), BTreeMap::new());
         // The packets of a client on this host have to reach the holder as they are. A copy would translate them here.
         changes.retain(|change| {
             let KernelChange::Add(connection) = change else { return true };
@@ -566,31 +579,26 @@ impl Forwarder {
             !self.is_held_elsewhere(connection)
                 || !*is_local.entry(client).or_insert_with(|| ThisHost.is_local(client))
         });
-        let mut sessions = self.replica.take_adopted();
-        sessions.retain(|connection| connection.transport == Transport::Udp);
-        // The newest sessions come first, because they most likely wait for an answer. Each one also has a change.
-        let mut unreserved = sessions.rchunks(MAX_CHANGES).take(MAX_ADOPTED_PORTS / MAX_CHANGES);
-        let mut without_port = Vec::new();
+        // The search for the owners of ports takes long, so a backlog has only one, at its end.
+        let is_complete = count == usize::MAX || !self.replica.has_backlog();
         for changes in changes.chunks(MAX_CHANGES) {
-            if let Some(sessions) = unreserved.next() {
-                self.reserve_ports(sessions);
-            }
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
             let replacements = replacements(&self.apply(changes)?, &[Connection::key]);
-            without_port.extend(self.apply(&replacements)?);
+            let refused = self.apply(&replacements)?;
+            self.without_port.extend(refused);
             // All entries can take seconds, and clients wait for these datagrams.
             self.send_dropped()?;
         }
-        if without_port.is_empty() {
+        if self.without_port.is_empty() || !is_complete {
             return Ok(());
         }
         // Another client has got the source port. Or a backend's packet has begun an entry, before the rules existed.
         self.read_reports()?;
-        let owners = self.replica.port_owners();
+        let (owners, mut without_port) = (self.replica.port_owners(), std::mem::take(&mut self.without_port));
         without_port.retain(|connection| {
             let owner = owners.get(&connection.reply_key());
-            owner == Some(&connection.key())
-                || self.is_held_elsewhere(connection) && self.replica.has(connection)
+            self.replica.has(connection)
+                && (owner == Some(&connection.key()) || self.is_held_elsewhere(connection))
         });
         for connections in without_port.chunks(MAX_CHANGES) {
             self.apply(&replacements(connections, &[Connection::reply_key, Connection::key]))?;
@@ -598,15 +606,19 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Reserves the source ports of adopted UDP sessions. The kernel makes one change of rules at a time, so the guard waits meanwhile.
-    fn reserve_ports(&mut self, sessions: &[Connection]) {
+    /// Reserves the source ports of some adopted UDP sessions. The requests are short, because the guard's own have to wait for them.
+    fn reserve_ports(&mut self) {
+        let sessions = self.replica.take_adopted(MAX_RESERVATIONS);
         let Some(owner) = &self.spare_owner else { return };
-        let spare = self.table().spare();
-        let batch = table::reserve_adopted_ports(&spare, sessions, &self.task.frontends, self.udp_timeout);
-        // The sessions work without it. An old kernel has no such sets, and they can be full.
-        let _ = request(owner, &batch.encode());
-        // The kernel reports each element, which would soon leave no room for the report of another program's change.
-        self.has_rules &= !self.has_foreign_change();
+        for sessions in sessions.rchunks(MAX_CHANGES) {
+            let spare = self.table().spare();
+            let batch =
+                table::reserve_adopted_ports(&spare, sessions, &self.task.frontends, self.udp_timeout);
+            // The sessions work without it. An old kernel has no such sets, and they can be full.
+            let _ = request(owner, &batch.encode());
+            // The kernel reports each element, which would soon leave no room for the report of another program's change.
+            self.has_rules &= !self.has_foreign_change();
+        }
     }
 
     /// Sends changes to the kernel. Returns the connections that it has not added because another entry is in the way.

@@ -3,6 +3,9 @@
 //! Each node has the kernel's entries of all connections, also of those that another node forwards. So a takeover costs no time,
 //! however many there are: the kernel has an entry for each packet that arrives. The exception are *young* connections. Many end
 //! within milliseconds, so a holder sends a connection only after [`COPY_AGE`], or when it releases the VIP.
+//!
+//! A flush and a takeover need a change of each entry, which can take seconds. Such changes wait in the *backlog*, and the kernel gets
+//! some at a time. So the nodes continue to exchange new connections.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -24,6 +27,8 @@ const COPY_AGE: Duration = Duration::from_millis(30);
 const TRANSFER_LAG: Duration = Duration::from_secs(2);
 /// For this time after its start, the forwarder of a holder accepts connections from the other nodes that its kernel lacks.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// A new holder reserves the source ports of at most so many UDP sessions. That leaves half of the room to new ones.
+const MAX_ADOPTED: usize = 32_768;
 
 /// What the kernel has to change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +81,8 @@ pub struct Replica {
     /// Counts the connections that were stored.
     stored: u64,
     kernel_changes: Vec<KernelChange>,
+    /// Entries to add again or to renew, the most urgent one last.
+    backlog: Vec<KernelChange>,
     /// See [`take_adopted`](Self::take_adopted).
     adopted: Vec<Connection>,
     replies: Vec<(IpAddr, Message)>,
@@ -179,8 +186,10 @@ impl Replica {
         let mut adopted: Vec<&Known> =
             self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip())).collect();
         adopted.sort_unstable_by_key(|known| known.number);
-        self.kernel_changes.extend(adopted.iter().map(|known| KernelChange::Renew(known.connection.key())));
-        self.adopted.extend(adopted.iter().map(|known| known.connection));
+        let adopted = || adopted.iter().map(|known| known.connection);
+        self.backlog.extend(adopted().map(|connection| KernelChange::Renew(connection.key())));
+        self.adopted.extend(adopted().filter(|connection| connection.transport == Transport::Udp));
+        self.adopted.drain(..self.adopted.len().saturating_sub(MAX_ADOPTED));
     }
 
     /// Handles the kernel's report of a connection.
@@ -198,9 +207,7 @@ impl Replica {
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
             EntryState::Expired if is_held => self.close_everywhere(key),
-            EntryState::Expired | EntryState::Deleted => {
-                self.kernel_changes.push(KernelChange::Add(connection));
-            }
+            EntryState::Expired | EntryState::Deleted => self.backlog.push(KernelChange::Add(connection)),
         }
     }
 
@@ -258,7 +265,7 @@ impl Replica {
     /// answer. But a UDP stream gets its port back, or the new client would receive the rest of it.
     pub(super) fn port_owners(&self) -> HashMap<Key, Key> {
         let mut all: Vec<&Known> = self.open.values().collect();
-        all.sort_unstable_by_key(|known| (known.is_stream, known.began, known.connection));
+        all.sort_unstable_by_key(|known| (known.is_stream, known.began, known.number));
         all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
     }
 
@@ -369,7 +376,9 @@ impl Replica {
                 if !self.open.get(&key).is_some_and(stays) {
                     self.insert(Known::new(connection, None));
                     self.kernel_changes.push(KernelChange::Add(connection));
-                    self.adopted.extend(is_held.then_some(connection));
+                    if is_held && key.transport == Transport::Udp && self.adopted.len() < MAX_ADOPTED {
+                        self.adopted.push(connection);
+                    }
                     if is_held && transfer.is_none() {
                         // This node's last transfer may have removed the connection from a third node.
                         self.transfer_at.get_or_insert(now + SETTLE_TIME);
@@ -441,14 +450,27 @@ impl Replica {
         messages
     }
 
-    /// What the kernel has to change since the last call.
-    pub fn take_kernel_changes(&mut self) -> Vec<KernelChange> {
-        std::mem::take(&mut self.kernel_changes)
+    /// What the kernel has to change since the last call, and up to `count` changes of the backlog.
+    pub fn take_kernel_changes(&mut self, count: usize) -> Vec<KernelChange> {
+        let mut changes = std::mem::take(&mut self.kernel_changes);
+        let waiting = self.backlog.split_off(self.backlog.len().saturating_sub(count));
+        // The connection may have ended meanwhile.
+        changes.extend(waiting.into_iter().filter(|change| match change {
+            KernelChange::Add(connection) => self.has(connection),
+            other => self.open.contains_key(&other.key()),
+        }));
+        changes
     }
 
-    /// The connections that this node has taken over from another holder since the last call, the oldest first.
-    pub(super) fn take_adopted(&mut self) -> Vec<Connection> {
-        std::mem::take(&mut self.adopted)
+    /// Whether changes or adopted sessions are left for later calls.
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.backlog.is_empty() || !self.adopted.is_empty()
+    }
+
+    /// Up to `count` UDP sessions that this node has taken over from another holder. The first calls return the newest ones, which most
+    /// likely wait for an answer.
+    pub(super) fn take_adopted(&mut self, count: usize) -> Vec<Connection> {
+        self.adopted.split_off(self.adopted.len().saturating_sub(count))
     }
 
     /// With which peers all connections are exchanged.
@@ -473,7 +495,6 @@ impl Replica {
     pub(super) fn remove_all(&mut self) {
         // This replaces the waiting changes, which could add entries again.
         self.kernel_changes = self.open.drain().map(|(key, _)| KernelChange::Remove(key)).collect();
-        self.adopted.clear();
         self.counts.clear();
     }
 
@@ -618,7 +639,9 @@ mod tests {
 
         fn start(&mut self, host: u8) {
             let mut node = Replica::default();
-            node.set_frontends([(Transport::Tcp, SocketAddr::new(VIP, 80))].into());
+            node.set_frontends(
+                [Transport::Tcp, Transport::Udp].map(|kind| (kind, SocketAddr::new(VIP, 80))).into(),
+            );
             self.nodes.insert(address(host, 0).ip(), node);
             let all: BTreeSet<IpAddr> = self.nodes.keys().copied().collect();
             for (ip, node) in &mut self.nodes {
@@ -664,7 +687,7 @@ mod tests {
         /// What the node tells its kernel, in an order of its own.
         fn kernel_changes(&mut self, host: u8) -> Vec<KernelChange> {
             self.settle();
-            let mut changes = self.node(host).take_kernel_changes();
+            let mut changes = self.node(host).take_kernel_changes(usize::MAX);
             changes.sort_by_key(|change| format!("{change:?}"));
             changes
         }
@@ -699,19 +722,45 @@ mod tests {
     }
 
     #[test]
-    fn a_new_holder_adopts_its_copies_in_their_order_and_also_those_that_arrive_late() {
+    fn a_new_holder_adopts_the_newest_udp_sessions_first_and_also_those_that_arrive_late() {
         let mut cluster = Cluster::new(&[21, 22]);
-        let all: Vec<Connection> = (1..=20).rev().map(|port| connection(port, 11)).collect();
+        let all: Vec<Connection> = (1..=20)
+            .rev()
+            .map(|port| Connection { transport: Transport::Udp, ..connection(port, 11) })
+            .collect();
+        cluster.report(21, open(connection(1, 11)));
         for connection in &all[..19] {
             cluster.report(21, open(*connection));
         }
         cluster.settle();
-        assert_eq!(cluster.node(22).take_adopted(), []);
+        assert_eq!(cluster.node(22).take_adopted(15), []);
         cluster.report(21, open(all[19]));
         cluster.hold(21, &[]);
         cluster.hold(22, &[VIP]);
         cluster.settle();
-        assert_eq!(cluster.node(22).take_adopted(), all);
+        assert_eq!(cluster.node(22).take_adopted(15), all[5..]);
+        assert_eq!(cluster.node(22).take_adopted(15), all[..5]);
+    }
+
+    #[test]
+    fn deleted_entries_return_some_at_a_time_unless_their_connections_have_ended() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let all = [1, 2, 3, 4, 5].map(|port| connection(port, 11));
+        for connection in all {
+            cluster.report(21, open(connection));
+        }
+        cluster.kernel_changes(22);
+        for connection in all {
+            cluster.report(22, Entry { connection, state: EntryState::Deleted });
+        }
+        let new = connection(6, 11);
+        cluster.report(21, open(new));
+        cluster.report(21, Entry { state: EntryState::Ended, ..open(all[0]) });
+        cluster.settle();
+        let (add, remove) = (KernelChange::Add, KernelChange::Remove(all[0].key()));
+        assert_eq!(cluster.node(22).take_kernel_changes(2), [remove, add(new), add(all[3]), add(all[4])]);
+        assert_eq!(cluster.node(22).take_kernel_changes(3), [add(all[1]), add(all[2])]);
+        assert!(!cluster.node(22).has_backlog());
     }
 
     #[test]
@@ -814,10 +863,10 @@ mod tests {
         cluster.report(21, open(young));
         cluster.exchange(2);
         cluster.report(21, Entry { state: EntryState::Ended, ..open(short) });
-        assert_eq!(cluster.node(22).take_kernel_changes(), []);
+        assert_eq!(cluster.node(22).take_kernel_changes(usize::MAX), []);
         cluster.hold(21, &[]);
         cluster.exchange(1);
-        assert_eq!(cluster.node(22).take_kernel_changes(), [KernelChange::Add(young)]);
+        assert_eq!(cluster.node(22).take_kernel_changes(usize::MAX), [KernelChange::Add(young)]);
         assert_eq!(cluster.node(21).counts().iter().map(|count| count.begun).sum::<u64>(), 2);
     }
 

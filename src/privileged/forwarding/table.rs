@@ -82,8 +82,6 @@ const RESET_PORTS: &str = "reset_ports";
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a UDP session's source port stays reserved after a datagram, also without an entry. Resolvers wait so long for an answer.
 const PORT_RESERVATION: Duration = Duration::from_secs(5);
-/// A new holder reserves at most so many ports. That leaves half of a set's room to new sessions.
-pub(super) const MAX_ADOPTED_PORTS: usize = 32_768;
 const SOURCE_PORTS: &str = "source_ports";
 /// The hop limit counts how often the forwarder has sent a datagram. Clients' packets don't arrive with these values.
 pub(super) const FIRST_ATTEMPT: u8 = 208;
