@@ -273,12 +273,9 @@ impl Invariants {
     fn check_relayed_pair(&mut self, world: &World, a: usize, b: usize, since: Time) {
         let is_whole = |index: usize| self.whole_since[index].is_some_and(|whole| whole <= since);
         let late = u32::from(!is_whole(a)) + u32::from(!is_whole(b));
-        let allowed = if late == 0 {
-            advertisement_time(world) * 2 + ROUND_TRIPS + world.wake_up_delay * 2
-        } else {
-            // As with two that reach each other, each one can be late once.
-            leftover_time(world) * late + ROUND_TRIPS + world.wake_up_delay
-        };
+        let for_report = advertisement_time(world) * 2 + world.wake_up_delay;
+        // As with two that reach each other, each one can be late once. A late one needs the report, too.
+        let allowed = for_report.max(leftover_time(world) * late) + ROUND_TRIPS + world.wake_up_delay;
         if world.now > since.max(hindered_until(world, a, b)) + allowed {
             let (a, b) = (a + 1, b + 1);
             self.report(
