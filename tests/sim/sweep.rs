@@ -139,6 +139,7 @@ const GUARD_FAILURES: [u64; 6] = [0x73d, 0x8b4, 0x8da, 0xd28, 0xdbe, 0x1327];
 /// * `0x11e394d2`: as `0xbee31fc`, but the check began before the node had read the advertisements.
 /// * `0x17d9e61f`: a node that was cut off from a late holder replaced it, and its successor took the VIP at once.
 /// * `0x29b94a61`: packet loss began during a node's stall, and its few probes to a late holder were all lost.
+/// * `0x2fb1aa84`: the node with the most VIPs had got them all from an operator, and the others waited for it to give one.
 /// * `0x2fb1983a`: the test itself was wrong: at 40 % loss it gave late holders less time for a third node's report than others.
 /// * `0x1dcf7ed2`: the test itself was wrong: a delayed hand-back of the node with the most VIPs delays those of the others.
 /// * `0xbf42257`: the test itself was wrong: a holder whose link has returned can hand the VIP on before it learns of a late one.
@@ -154,7 +155,7 @@ const OVERLOAD_FAILURES: &[u64] = &[
     0xbf62868, 0x600573c, 0xbf728aa, 0x60202a5, 0xbfa986b, 0xbfbbff9,
     0xbfdb22d, 0x6081474, 0x6087e89, 0xc0028af, 0x11e1a4c6,
     0x11e394d2, 0x17d9e61f, 0x1dcf7ed2, 0x3954c60, 0x3a45f76, 0x3a472f2,
-    0x3b3d383, 0x29b94a61, 0x2fb1983a,
+    0x3b3d383, 0x29b94a61, 0x2fb1983a, 0x2fb1aa84,
 ];
 
 #[test]

@@ -26,14 +26,17 @@ struct Share {
     member: MemberId,
     held: usize,
     preempts: bool,
+    /// An operator has moved all of them there.
+    keeps_all: bool,
 }
 
 /// Which of the `others` should receive a VIP from `giver`, if any.
 ///
-/// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all others at once.
+/// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all others at once. Members that keep
+/// all their VIPs don't count for that.
 fn receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
     let order = |share: &Share| (share.held, share.member);
-    let has_most = others.iter().all(|other| order(other) < order(&giver));
+    let has_most = others.iter().all(|other| other.keeps_all || order(other) < order(&giver));
     let fewest = others.iter().filter(|other| other.preempts).min_by_key(|other| order(other))?;
     (has_most && fewest.held + 2 <= giver.held).then_some(fewest.member)
 }
@@ -81,10 +84,12 @@ pub(crate) fn rebalance_target(
                 member: id,
                 held: spread().filter(has).count(),
                 preempts: advertised.preempts_steady_holder() && !spread().any(is_damped),
+                keeps_all: spread().filter(has).all(|vip| vip.candidate.moved_to == Some(id)),
             });
         }
     }
-    let target = receiver(Share { member: node.settings.me, held, preempts: true }, &equals)?;
+    let target =
+        receiver(Share { member: node.settings.me, held, preempts: true, keeps_all: false }, &equals)?;
     // Of all VIPs that can move there, the one goes that has the target highest in its order.
     let best = spread()
         .filter(|vip| can_move_to(vip, target, node))
@@ -117,7 +122,10 @@ mod tests {
 
     fn shares(holders: &BTreeMap<u64, u64>, members: &BTreeSet<u64>) -> Vec<Share> {
         let held = |id: &u64| holders.values().filter(|holder| *holder == id).count();
-        members.iter().map(|id| Share { member: MemberId(*id), held: held(id), preempts: true }).collect()
+        members
+            .iter()
+            .map(|id| Share { member: MemberId(*id), held: held(id), preempts: true, keeps_all: false })
+            .collect()
     }
 
     /// Moves one VIP at a time until the shares are even. Returns the number of moves.
@@ -149,11 +157,13 @@ mod tests {
 
     #[test]
     fn only_a_member_that_preempts_receives_a_vip() {
-        let share = |id, held, preempts| Share { member: MemberId(id), held, preempts };
+        let share = |id, held, preempts| Share { member: MemberId(id), held, preempts, keeps_all: false };
         let me = share(2, 3, true);
         assert_eq!(receiver(me, &[share(1, 0, false), share(3, 1, true)]), Some(MemberId(3)));
         assert_eq!(receiver(me, &[share(1, 0, false), share(3, 2, true)]), None);
         assert_eq!(receiver(me, &[share(1, 4, false), share(3, 0, true)]), None, "another member holds more");
+        let keeps_all = Share { keeps_all: true, ..share(1, 4, false) };
+        assert_eq!(receiver(me, &[keeps_all, share(3, 0, true)]), Some(MemberId(3)));
     }
 
     proptest! {
