@@ -50,6 +50,7 @@ use crate::netlink::nf_tables::{
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Version, adopt_socket, octets, request};
+use chinthe_config::Transport;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -461,7 +462,13 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         ],
     );
 
-    chain("unknown", None, vec![(is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))]);
+    // TCP repeats a packet that no node knows. The forwarder's rules keep a copy of such a datagram.
+    let datagram = is_back(Rule::new().protocol_is(Transport::Udp.number()));
+    chain(
+        "unknown",
+        None,
+        vec![(datagram, accept), (is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))],
+    );
     chain(
         "forwarded",
         Some((ARRIVAL, AFTER_TRACKING)),
