@@ -81,7 +81,7 @@ const RESET_PORTS: &str = "reset_ports";
 /// A client repeats its first packet within this time.
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a UDP session's source port stays reserved after a datagram, also without an entry. Resolvers wait so long for an answer.
-const PORT_RESERVATION: Duration = Duration::from_secs(5);
+pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 const SOURCE_PORTS: &str = "source_ports";
 /// The hop limit counts how often the forwarder has sent a datagram. Clients' packets don't arrive with these values.
 pub(super) const FIRST_ATTEMPT: u8 = 208;
@@ -481,7 +481,16 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
         let continues =
             || traffic.to(tcp_flags(traffic.packet()).has_none(&[SYN])).in_set(&traffic.frontends());
         let was_reset = traffic.packet().load(Header::Transport, 0, 2, 0).in_set(RESET_PORTS);
+        let bare_reset = tcp_flags(tcp_flags(traffic.packet()).has_any(&[RST])).has_none(&[ACK]);
+        let own_reset =
+            version.source(traffic.to(bare_reset).in_set(&traffic.backends())).in_set(&traffic.vips());
+        let lone_end =
+            traffic.to(tcp_flags(unknown(traffic.packet())).has_any(&[FIN])).in_set(&traffic.frontends());
         rules.extend([
+            // A path check can get the port of a connection whose entry is missing. The local TCP stack would then reset that connection.
+            ("ending", own_reset.verdict(Verdict::Drop)),
+            // The kernel begins no entry for a FIN, and the local TCP stack would answer with a reset. The client sends it again.
+            ("unknown", lone_end.verdict(Verdict::Drop)),
             ("unmatched", continues().mark_as_unknown()),
             // A wrong backend's reset is dropped, so the client repeats its packet until it meets the right one.
             ("unmatched", continues().mark(GUESSED)),
