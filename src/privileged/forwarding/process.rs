@@ -44,8 +44,10 @@ const SHORT_SLEEP: Duration = Duration::from_millis(5);
 const LONG_SLEEP: Duration = Duration::from_millis(100);
 /// The number of changes per request to the kernel.
 const MAX_CHANGES: usize = 200;
-/// The number of source ports that a new holder reserves per round. A script can flush the entries right after a takeover.
-const MAX_RESERVATIONS: usize = 2000;
+/// So many changes of the backlog, and so many adopted sessions, are handled in one round. New connections wait meanwhile.
+const BACKLOG_PER_ROUND: usize = 1000;
+/// The time between two searches for the owners of source ports while there is a backlog. Each one reads all connections.
+const OWNER_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the process checks whether the kernel still forwards, and tries to install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest time between two reports that differ only in their numbers.
@@ -166,6 +168,8 @@ struct Forwarder {
     removals: Vec<Vec<u8>>,
     /// The connections that the kernel has refused because another entry has their source port.
     without_port: Vec<Connection>,
+    /// When to look for the owners of their ports, even if there is a backlog.
+    owners_at: Instant,
     /// Why the kernel does not forward; `None` if it does.
     missing: Option<Missing>,
     dropping_chains: Vec<String>,
@@ -200,6 +204,7 @@ impl Forwarder {
             has_closed_connections: false,
             removals: Vec::new(),
             without_port: Vec::new(),
+            owners_at: Instant::now(),
             task: Task::default(),
             replica: Replica::default(),
             dropped,
@@ -220,12 +225,14 @@ impl Forwarder {
                 return self.clean_up();
             }
             if !has_daemon {
+                // The next forwarder knows only what the kernel and the other nodes have.
+                self.change_kernel(usize::MAX)?;
                 return self.clean_up_after_lease();
             }
             self.read_reports()?;
             self.maintain_rules();
             self.reserve_ports();
-            self.change_kernel(MAX_CHANGES)?;
+            self.change_kernel(BACKLOG_PER_ROUND)?;
             self.send_dropped()?;
             self.send();
             if self.is_comparison_due() {
@@ -352,9 +359,10 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Whether the kernel has guessed other addresses than those of the known connection, whose entry will replace this one.
+    /// Whether the kernel has guessed the addresses, and the entry of the right connection will probably replace this one.
     fn is_wrong_guess(&self, entry: &KernelEntry) -> bool {
-        entry.is_guessed && entry.forwarded().is_some_and(|entry| self.replica.has_other(&entry.connection))
+        entry.is_guessed
+            && entry.forwarded().is_some_and(|entry| self.replica.doubts_guess(&entry.connection))
     }
 
     fn handle_report(&mut self, reported: &KernelEntry, now: Instant) {
@@ -579,7 +587,6 @@ impl Forwarder {
             !self.is_held_elsewhere(connection)
                 || !*is_local.entry(client).or_insert_with(|| ThisHost.is_local(client))
         });
-        // The search for the owners of ports takes long, so a backlog has only one, at its end.
         let is_complete = count == usize::MAX || !self.replica.has_backlog();
         for changes in changes.chunks(MAX_CHANGES) {
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
@@ -589,26 +596,31 @@ impl Forwarder {
             // All entries can take seconds, and clients wait for these datagrams.
             self.send_dropped()?;
         }
-        if self.without_port.is_empty() || !is_complete {
+        if self.without_port.is_empty() || !is_complete && Instant::now() < self.owners_at {
             return Ok(());
         }
         // Another client has got the source port. Or a backend's packet has begun an entry, before the rules existed.
         self.read_reports()?;
-        let (owners, mut without_port) = (self.replica.port_owners(), std::mem::take(&mut self.without_port));
+        let mut without_port = std::mem::take(&mut self.without_port);
+        let owners = self.replica.port_owners(&without_port);
         without_port.retain(|connection| {
             let owner = owners.get(&connection.reply_key());
             self.replica.has(connection)
                 && (owner == Some(&connection.key()) || self.is_held_elsewhere(connection))
         });
         for connections in without_port.chunks(MAX_CHANGES) {
-            self.apply(&replacements(connections, &[Connection::reply_key, Connection::key]))?;
+            // A packet can begin another entry between the removal and the addition.
+            let refused =
+                self.apply(&replacements(connections, &[Connection::reply_key, Connection::key]))?;
+            self.without_port.extend(refused);
         }
+        self.owners_at = Instant::now() + OWNER_INTERVAL;
         Ok(())
     }
 
     /// Reserves the source ports of some adopted UDP sessions. The requests are short, because the guard's own have to wait for them.
     fn reserve_ports(&mut self) {
-        let sessions = self.replica.take_adopted(MAX_RESERVATIONS);
+        let sessions = self.replica.take_adopted(BACKLOG_PER_ROUND);
         let Some(owner) = &self.spare_owner else { return };
         for sessions in sessions.rchunks(MAX_CHANGES) {
             let spare = self.table().spare();

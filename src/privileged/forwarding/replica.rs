@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use super::conntrack::{Entry, EntryState};
 use super::protocol::{Change, Connection, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
+use super::table::PORT_RESERVATION;
 use chinthe_config::Transport;
 use chinthe_core::Transfers;
 
@@ -78,11 +79,9 @@ pub struct Replica {
     recovery: Option<Recovery>,
     /// Counts the steps of transfers.
     progress: u64,
-    /// Counts the connections that were stored.
-    stored: u64,
     kernel_changes: Vec<KernelChange>,
-    /// Entries to add again or to renew, the most urgent one last.
-    backlog: Vec<KernelChange>,
+    /// Entries to add again or to renew, the oldest change first.
+    backlog: VecDeque<KernelChange>,
     /// See [`take_adopted`](Self::take_adopted).
     adopted: Vec<Connection>,
     replies: Vec<(IpAddr, Message)>,
@@ -105,13 +104,13 @@ struct Known {
     is_young: bool,
     /// This node's kernel has reported it as a UDP stream.
     is_stream: bool,
-    /// Connections that were stored later have higher numbers.
-    number: u64,
+    /// When this node has learned of it.
+    stored_at: Instant,
 }
 
 impl Known {
-    fn new(connection: Connection, began: Option<Instant>) -> Self {
-        Self { connection, began, is_young: false, is_stream: false, number: 0 }
+    fn new(connection: Connection, began: Option<Instant>, now: Instant) -> Self {
+        Self { connection, began, is_young: false, is_stream: false, stored_at: now }
     }
 
     /// Whether this node's kernel has established the connection so recently that a transfer of that time may lack it.
@@ -183,12 +182,13 @@ impl Replica {
         self.held.clone_from(held);
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
-        let mut adopted: Vec<&Known> =
-            self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip())).collect();
-        adopted.sort_unstable_by_key(|known| known.number);
-        let adopted = || adopted.iter().map(|known| known.connection);
-        self.backlog.extend(adopted().map(|connection| KernelChange::Renew(connection.key())));
-        self.adopted.extend(adopted().filter(|connection| connection.transport == Transport::Udp));
+        let taken = self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip()));
+        self.backlog.extend(taken.clone().map(|known| KernelChange::Renew(known.connection.key())));
+        let is_recent = |known: &&Known| now < known.stored_at + PORT_RESERVATION;
+        let mut sessions: Vec<&Known> =
+            taken.filter(|known| known.connection.transport == Transport::Udp).filter(is_recent).collect();
+        sessions.sort_unstable_by_key(|known| known.stored_at);
+        self.adopted.extend(sessions.iter().map(|known| known.connection));
         self.adopted.drain(..self.adopted.len().saturating_sub(MAX_ADOPTED));
     }
 
@@ -200,14 +200,16 @@ impl Replica {
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
-                self.begin(Known { is_young: is_held, ..Known::new(connection, Some(now)) }, true);
+                self.begin(Known { is_young: is_held, ..Known::new(connection, Some(now), now) }, true);
             }
             // The kernel has guessed a backend for a packet that came before the copy.
             _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
             EntryState::Expired if is_held => self.close_everywhere(key),
-            EntryState::Expired | EntryState::Deleted => self.backlog.push(KernelChange::Add(connection)),
+            EntryState::Expired | EntryState::Deleted => {
+                self.backlog.push_back(KernelChange::Add(connection));
+            }
         }
     }
 
@@ -231,7 +233,7 @@ impl Replica {
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
-            self.begin(Known::new(*connection, began), has_listed && began.is_some());
+            self.begin(Known::new(*connection, began, now), has_listed && began.is_some());
         }
         let listed: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
         self.open.iter().filter(|(key, _)| !listed.contains(key)).map(|(_, known)| known.connection).collect()
@@ -247,9 +249,13 @@ impl Replica {
         self.open.values().map(|known| known.connection)
     }
 
-    /// Whether a connection of the same client port is open, but with another backend or source port.
-    pub(super) fn has_other(&self, connection: &Connection) -> bool {
-        self.open.get(&connection.key()).is_some_and(|known| known.connection != *connection)
+    /// Whether the kernel's guess of a connection's backend and source port has to be ignored: the connection is known with other ones, or
+    /// a peer may still send its copy to this new forwarder.
+    pub(super) fn doubts_guess(&self, connection: &Connection) -> bool {
+        match self.open.get(&connection.key()) {
+            Some(known) => known.connection != *connection,
+            None => self.needs_ended() || self.recovery.is_some(),
+        }
     }
 
     /// Records that a connection is a UDP stream.
@@ -259,13 +265,15 @@ impl Replica {
         }
     }
 
-    /// The connection that may use each [source port](Connection::reply_key). While an entry is missing, a new client can get its port.
+    /// The connection that may use the [source port](Connection::reply_key) of each of these. While an entry is missing, a new client can get its port.
     ///
     /// The newest one keeps it. A TCP backend accepts it only if the older connection has ended, and a new UDP client waits for its
     /// answer. But a UDP stream gets its port back, or the new client would receive the rest of it.
-    pub(super) fn port_owners(&self) -> HashMap<Key, Key> {
-        let mut all: Vec<&Known> = self.open.values().collect();
-        all.sort_unstable_by_key(|known| (known.is_stream, known.began, known.number));
+    pub(super) fn port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
+        let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
+        let mut all: Vec<&Known> =
+            self.open.values().filter(|known| ports.contains(&known.connection.reply_key())).collect();
+        all.sort_unstable_by_key(|known| (known.is_stream, known.began, known.stored_at, known.connection));
         all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
     }
 
@@ -366,7 +374,7 @@ impl Replica {
                 });
                 // The connection may have ended while the peer's forwarder did not run.
                 if transfer.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip) {
-                    return self.recover(connection);
+                    return self.recover(connection, now);
                 }
                 let is_held = self.held.contains(&vip);
                 let stays = |known: &Known| {
@@ -374,7 +382,7 @@ impl Replica {
                         || transfer.or(is_held.then_some(now)).is_some_and(|at| known.is_newer_than(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
-                    self.insert(Known::new(connection, None));
+                    self.insert(Known::new(connection, None, now));
                     self.kernel_changes.push(KernelChange::Add(connection));
                     if is_held && key.transport == Transport::Udp && self.adopted.len() < MAX_ADOPTED {
                         self.adopted.push(connection);
@@ -413,11 +421,11 @@ impl Replica {
     }
 
     /// Adds a peer's copy of a connection that was lost in this holder's kernel before the forwarder started.
-    fn recover(&mut self, connection: Connection) {
+    fn recover(&mut self, connection: Connection, now: Instant) {
         let key = connection.key();
         let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
         if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
-            self.insert(Known::new(connection, None));
+            self.insert(Known::new(connection, None, now));
             self.kernel_changes.push(KernelChange::Add(connection));
             // This node's transfer may have removed it from the other nodes.
             self.send_to_peers(&Change::Open(connection));
@@ -453,7 +461,7 @@ impl Replica {
     /// What the kernel has to change since the last call, and up to `count` changes of the backlog.
     pub fn take_kernel_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = std::mem::take(&mut self.kernel_changes);
-        let waiting = self.backlog.split_off(self.backlog.len().saturating_sub(count));
+        let waiting = self.backlog.drain(..count.min(self.backlog.len())).collect::<Vec<_>>();
         // The connection may have ended meanwhile.
         changes.extend(waiting.into_iter().filter(|change| match change {
             KernelChange::Add(connection) => self.has(connection),
@@ -531,9 +539,7 @@ impl Replica {
 
     /// Replaces the connection with the same client and frontend.
     fn insert(&mut self, known: Known) {
-        self.stored += 1;
-        if let Some(before) = self.open.insert(known.connection.key(), Known { number: self.stored, ..known })
-        {
+        if let Some(before) = self.open.insert(known.connection.key(), known) {
             self.count(&before.connection).open -= 1;
         }
         self.count(&known.connection).open += 1;
@@ -722,15 +728,19 @@ mod tests {
     }
 
     #[test]
-    fn a_new_holder_adopts_the_newest_udp_sessions_first_and_also_those_that_arrive_late() {
+    fn a_new_holder_adopts_the_latest_udp_sessions_newest_first_and_also_those_that_arrive_late() {
         let mut cluster = Cluster::new(&[21, 22]);
         let all: Vec<Connection> = (1..=20)
             .rev()
             .map(|port| Connection { transport: Transport::Udp, ..connection(port, 11) })
             .collect();
         cluster.report(21, open(connection(1, 11)));
+        cluster.report(21, open(Connection { transport: Transport::Udp, ..connection(100, 11) }));
+        cluster.settle();
+        cluster.now += PORT_RESERVATION;
         for connection in &all[..19] {
             cluster.report(21, open(*connection));
+            cluster.exchange(1);
         }
         cluster.settle();
         assert_eq!(cluster.node(22).take_adopted(15), []);
@@ -758,8 +768,8 @@ mod tests {
         cluster.report(21, Entry { state: EntryState::Ended, ..open(all[0]) });
         cluster.settle();
         let (add, remove) = (KernelChange::Add, KernelChange::Remove(all[0].key()));
-        assert_eq!(cluster.node(22).take_kernel_changes(2), [remove, add(new), add(all[3]), add(all[4])]);
-        assert_eq!(cluster.node(22).take_kernel_changes(3), [add(all[1]), add(all[2])]);
+        assert_eq!(cluster.node(22).take_kernel_changes(2), [remove, add(new), add(all[1])]);
+        assert_eq!(cluster.node(22).take_kernel_changes(3), [add(all[2]), add(all[3]), add(all[4])]);
         assert!(!cluster.node(22).has_backlog());
     }
 
