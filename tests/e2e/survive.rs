@@ -10,8 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
-use rustix::process::{Signal, kill_process};
+use chinthe_lab::{
+    ClientPlan, ConfigSource, Lab, LabError, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6,
+};
+use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::firewall::{await_table, nft, save_rules};
@@ -61,6 +63,9 @@ pub(crate) const TESTS: &[Test] = &[
     ),
     Test::inside("survive::a_port_that_the_backend_has_in_time_wait_serves_another_client", time_wait),
     Test::inside("survive::clients_with_the_same_ports_keep_their_connections_in_a_flush", same_ports),
+    Test::inside("survive::a_client_can_end_its_direction_while_its_entry_is_missing", half_close_in_a_flush),
+    Test::inside("survive::the_holders_own_resets_do_not_reach_a_connection_without_an_entry", own_resets),
+    Test::inside("survive::a_new_forwarder_prefers_the_copies_to_the_kernels_guesses", guesses_and_copies),
     Test::inside("survive::connections_continue_after_a_flush_of_both_rules_and_entries", both_flushes),
     Test::inside("survive::a_udp_stream_gets_its_port_back_after_a_flush_but_no_idle_session", |sandbox| {
         same_udp_port(sandbox, "ha1")
@@ -567,6 +572,90 @@ fn echo(mut stream: &TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0])
 }
 
+/// Stops the forwarder of a node, and removes the node's entries. Returns the forwarder.
+fn flush_unnoticed(node: &Node) -> Result<Pid, Box<dyn std::error::Error>> {
+    let forwarder = node.forwarder()?;
+    kill_process(forwarder, Signal::STOP)?;
+    node.machine().command("conntrack").arg("--flush").succeed()?;
+    Ok(forwarder)
+}
+
+/// Connects to the service of [`start_with_echo`].
+fn connect_from(machine: &Machine, source: SocketAddr) -> Result<TcpStream, Box<dyn std::error::Error>> {
+    let socket = machine.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+    socket.bind(&source.into())?;
+    socket.connect_timeout(&SocketAddr::from((VIP, 81)).into(), PATIENCE)?;
+    let stream = TcpStream::from(socket);
+    echo(&stream)?;
+    Ok(stream)
+}
+
+fn half_close_in_a_flush(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_echo(sandbox)?;
+    let mut stream = connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    await_copies(&scene.lab, "ha2", 1)?;
+    let ha1 = scene.node("ha1")?;
+    // The firewall would drop the FIN.
+    nft(ha1.machine(), &["delete", "table", "inet", "firewall"])?;
+    let forwarder = flush_unnoticed(ha1)?;
+    stream.shutdown(Shutdown::Write)?;
+    // The FIN arrives before this connection's first packet.
+    connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
+    kill_process(forwarder, Signal::CONT)?;
+    assert_eq!(stream.read(&mut [0])?, 0);
+    Ok(())
+}
+
+/// The holder connects as a path check does. The backend answers with an ACK of the open connection, and the holder's kernel with a reset.
+fn own_resets(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_echo(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let stream = connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 20_000).into())?;
+    await_copies(&scene.lab, "ha2", 1)?;
+    let forwarder = flush_unnoticed(ha1)?;
+    let check = ha1.machine().namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+    check.bind(&SocketAddr::from((VIP, 20_000)).into())?;
+    let backend = SocketAddr::from(([192, 168, 56, 11], 81));
+    let _unanswered = check.connect_timeout(&backend.into(), Duration::from_millis(200));
+    drop(check);
+    kill_process(forwarder, Signal::CONT)?;
+    Ok(echo(&stream)?)
+}
+
+/// Both clients have the same port. The second one sends first, so the kernel gives it the source port of the other one.
+fn guesses_and_copies(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_echo(sandbox)?;
+    let connect = |name| connect_from(scene.lab.machine(name)?, (Ipv4Addr::UNSPECIFIED, 20_000).into());
+    let (first, mut second) = (connect("client")?, connect("web2")?);
+    await_copies(&scene.lab, "ha2", 2)?;
+    let forwarder = flush_unnoticed(scene.node("ha1")?)?;
+    // The backend's answer to the first segment completes the wrong entry.
+    second.write_all(b"a")?;
+    let list = || {
+        scene
+            .node("ha1")
+            .ok()?
+            .machine()
+            .command("conntrack")
+            .args(["-L", "-p", "tcp", "--sport", "20000"])
+            .succeed()
+            .ok()
+    };
+    scene.lab.wait_for("a wrong entry", PATIENCE, || list().is_some_and(|list| list.contains("ASSURED")))?;
+    kill_process(forwarder, Signal::KILL)?;
+    echo(&second)?;
+    Ok(echo(&first)?)
+}
+
 /// Until the entries are back, the kernel does not know which source ports the backends' connections have.
 fn both_flushes(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
@@ -619,9 +708,7 @@ fn same_ports(sandbox: Sandbox) -> Outcome {
     // The connections of the second client get other source ports.
     let (first, second) = (open(151, 20_000..20_030, waits)?, open(152, 20_000..20_010, waits)?);
     await_copies(lab, "ha2", first.len() + second.len())?;
-    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
-    kill_process(forwarder, Signal::STOP)?;
-    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    let forwarder = flush_unnoticed(ha1)?;
     second.iter().try_for_each(|mut stream| stream.write_all(b"a"))?;
     let third = open(153, 20_010..20_020, waits)?;
     open(154, 20_020..20_030, gives_up)?;
@@ -675,9 +762,7 @@ fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
     }
     let is_reserved = || nft(holder.machine(), &["list", "ruleset"]).map(|rules| rules.contains(" . 2000"));
     lab.wait_for("the reservations to end", PATIENCE, || is_reserved().is_ok_and(|is| !is))?;
-    let forwarder = holder.forwarder()?;
-    kill_process(forwarder, Signal::STOP)?;
-    holder.machine().command("conntrack").arg("--flush").succeed()?;
+    let forwarder = flush_unnoticed(holder)?;
     let ((second, second_source), (third, third_source)) = (open(152, 20_000)?, open(152, 20_001)?);
     assert_eq!((second_source, third_source), (stream_source, idle_source));
     kill_process(forwarder, Signal::CONT)?;
@@ -713,9 +798,7 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
         nft(ha1.machine(), &["flush", "ruleset"])?;
         await_table(&scene, ha1, "inet chinthe\n")?;
 
-        let forwarder = ha1.forwarder()?;
-        kill_process(forwarder, Signal::STOP)?;
-        ha1.machine().command("conntrack").arg("--flush").succeed()?;
+        let forwarder = flush_unnoticed(ha1)?;
         second.send_to(&[3; 3000], (vip, 81))?;
         backend.send_to(&[4], first_source)?;
         // The session's own client needs no forwarder to keep its port.
@@ -756,24 +839,23 @@ fn reserved_copies(sandbox: Sandbox) -> Outcome {
         waiting.push((vip, port, client, receive(&backend)?.1));
     }
     await_copies(lab, "ha2", waiting.len())?;
-    let forwarder = ha2.forwarder()?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
     let rules = || nft(ha2.machine(), &["list", "ruleset"]).unwrap_or_default();
     lab.wait_for("the reservations", PATIENCE, || rules().contains(" . 20001"))?;
-    kill_process(forwarder, Signal::STOP)?;
-    ha2.machine().command("conntrack").arg("--flush").succeed()?;
+    let forwarders = [flush_unnoticed(ha1)?, flush_unnoticed(ha2)?];
     let mut others = Vec::new();
-    for (vip, port, ..) in &waiting {
+    for (vip, port, _, source) in &waiting {
+        // The answer goes round the ring, where no node has an entry.
+        backend.send_to(&[4], source)?;
         let other = bind_udp(lab, "web2", *port)?;
         other.send_to(&[2], (*vip, 81))?;
         others.push(other);
     }
-    kill_process(forwarder, Signal::CONT)?;
+    forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
     for _ in &others {
         backend.send_to(&[3], receive(&backend)?.1)?;
     }
-    for ((.., client, source), other) in waiting.iter().zip(&others) {
-        backend.send_to(&[4], source)?;
+    for ((_, _, client, _), other) in waiting.iter().zip(&others) {
         assert_eq!((receive(other)?.0, receive(client)?.0), (3, 4));
     }
     Ok(())
@@ -840,9 +922,7 @@ fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
         })?)
     };
     (0..CLIENTS).try_for_each(&mut ask)?;
-    let forwarder = *ha1.processes("forwarder").first().ok_or("it has a forwarder")?;
-    kill_process(forwarder, Signal::STOP)?;
-    ha1.machine().command("conntrack").arg("--flush").succeed()?;
+    let forwarder = flush_unnoticed(ha1)?;
     (CLIENTS..CLIENTS * 2).step_by(2).try_for_each(&mut ask)?;
     for (number, backend, source) in &questions {
         // One answer of each IP version needs several fragments.
