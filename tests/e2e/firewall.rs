@@ -58,7 +58,10 @@ pub(crate) fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
 /// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept that on the node, and on a machine
 /// where chinthe does not run. Returns the path.
 pub(crate) fn save_rules(lab: &Lab, node: &Node) -> Result<String, Box<dyn Error>> {
-    serde_json::from_str::<serde_json::Value>(&nft(node.machine(), &["--json", "list", "ruleset"])?)?;
+    // nft 1.0.6 frees the name of a table's only flag before it prints it. With this setting, the next string gets that memory.
+    let mut json = node.machine().command("nft");
+    json.env("GLIBC_TUNABLES", "glibc.malloc.tcache_count=65535").args(["--json", "list", "ruleset"]);
+    serde_json::from_str::<serde_json::Value>(&json.succeed()?)?;
     let listing = nft(node.machine(), &["list", "ruleset"])?;
     let path = node.config().with_extension("nft").display().to_string();
     for text in [listing.clone(), format!("flush ruleset\n{listing}")] {
