@@ -20,6 +20,8 @@ pub struct Datagram {
     target: SocketAddr,
     /// The hop limit of IPv6, or the time to live of IPv4.
     pub hop_limit: u8,
+    /// DSCP and ECN (RFC 3168, section 5).
+    traffic_class: u8,
     payload: Vec<u8>,
 }
 
@@ -30,7 +32,7 @@ impl Datagram {
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let ipv4 = |at| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
         let ipv6 = |at| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<16>()?));
-        let first = *packet.first()?;
+        let [first, second] = *packet.first_chunk()?;
         let (protocol, hop_limit, source, target, header) = match first >> 4 {
             4 => (*packet.get(9)?, *packet.get(8)?, ipv4(12)?, ipv4(16)?, usize::from(first & 0x0f) * 4),
             6 => (*packet.get(6)?, *packet.get(7)?, ipv6(8)?, ipv6(24)?, IPV6_HEADER),
@@ -44,6 +46,7 @@ impl Datagram {
             source: SocketAddr::new(source, number(0)?),
             target: SocketAddr::new(target, number(2)?),
             hop_limit,
+            traffic_class: if source.is_ipv4() { second } else { first << 4 | second >> 4 },
             payload: udp.get(UDP_HEADER..length)?.into(),
         })
     }
@@ -70,12 +73,13 @@ impl Datagram {
         udp[6..UDP_HEADER].copy_from_slice(&if sum == 0 { u16::MAX } else { sum }.to_be_bytes());
         if self.source.is_ipv4() {
             let [high, low] = (length + IPV4_HEADER as u16).to_be_bytes();
-            let header = vec![0x45, 0, high, low, 0, 0, 0, 0, self.hop_limit, UDP, 0, 0];
+            let header = vec![0x45, self.traffic_class, high, low, 0, 0, 0, 0, self.hop_limit, UDP, 0, 0];
             return vec![[header, addresses, udp].concat()];
         }
         let ipv6 = |kind: u8, content: &[u8]| {
             let [high, low] = (content.len() as u16).to_be_bytes();
-            [&[0x60, 0, 0, 0, high, low, kind, self.hop_limit], &addresses[..], content].concat()
+            let (first, second) = (0x60 | self.traffic_class >> 4, self.traffic_class << 4);
+            [&[first, second, 0, 0, high, low, kind, self.hop_limit], &addresses[..], content].concat()
         };
         if udp.len() <= FRAGMENT_PAYLOAD {
             return vec![ipv6(UDP, &udp)];
@@ -101,10 +105,11 @@ mod tests {
             ip: IpAddr,
             ports: [u16; 2],
             hop_limit: u8,
+            traffic_class: u8,
             payload in prop::collection::vec(any::<u8>(), 0..20),
         ) {
             let [source, target] = ports.map(|port| SocketAddr::new(ip, port));
-            let datagram = Datagram { source, target, hop_limit, payload };
+            let datagram = Datagram { source, target, hop_limit, traffic_class, payload };
             let packet = datagram.packets(0).concat();
             prop_assert_eq!(Datagram::parse(&packet), Some(datagram));
             prop_assert!((0..packet.len()).all(|end| Datagram::parse(&packet[..end]).is_none()));
