@@ -463,11 +463,16 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     );
 
     // TCP repeats a packet that no node knows. The forwarder's rules keep a copy of such a datagram.
-    let datagram = is_back(Rule::new().protocol_is(Transport::Udp.number()));
+    let datagram = || Rule::new().protocol_is(Transport::Udp.number());
     chain(
         "unknown",
         None,
-        vec![(datagram, accept), (is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))],
+        vec![
+            (is_back(datagram()), accept),
+            (version.target(datagram()).not_in_set("passed_on"), accept),
+            (is_back(Rule::new()), drop),
+            (Rule::new(), jump("pass_on")),
+        ],
     );
     chain(
         "forwarded",
