@@ -757,13 +757,10 @@ impl Driver {
         if let Some(socket) = self.guard.instance.socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
         }
-        for (role, owner) in
-            [(Role::Guard, &self.guard.spare_owner), (Role::Forwarder, &self.services.forwarding.spare_owner)]
-        {
-            if let Some(SpareOwner(socket)) = owner {
-                sockets.add_copy(Purpose::SpareOwner(role), socket)?;
-            }
+        if let Some(SpareOwner(socket)) = &self.guard.spare_owner {
+            sockets.add_copy(Purpose::SpareOwner(Role::Guard), socket)?;
         }
+        self.services.forwarding.copy_sockets(&mut sockets)?;
         self.services.old_daemons.copy_links(&mut sockets)?;
         let predecessor = Predecessor {
             node: self.node.identity.name.clone(),
@@ -934,8 +931,7 @@ impl Driver {
         let has_forwarder = self.services.forwarding.status().is_some();
         if has_forwarder {
             // Its rules stay until the new forwarder replaces them.
-            self.services.forwarding.spare_owner =
-                sockets.take(&Purpose::SpareOwner(Role::Forwarder)).map(SpareOwner);
+            self.services.forwarding.inherit_sockets(&mut sockets);
             self.launcher.kill(Role::Forwarder)?;
             self.update_services();
         }

@@ -3,17 +3,21 @@
 //! The kernel continues to forward without a forwarder. Only changes wait for the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use crate::services::pools::pools;
 use crate::setup::vip_addresses;
+use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{Config, Forward, Service, Transport};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
-use chinthe_privileged::forwarding::{Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Task};
+use chinthe_privileged::forwarding::{
+    Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task,
+};
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_proxy::{Forwarded, Pool};
@@ -30,7 +34,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Forwarding {
     forwarder: Option<Forwarder>,
     /// `None` while no service needs the rules, or if the kernel has no firewall.
-    pub(crate) spare_owner: Option<SpareOwner>,
+    spare_owner: Option<SpareOwner>,
+    /// Empty while no service needs the rules.
+    queues: BTreeMap<Queue, OwnedFd>,
     /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
     stopping: Option<(Forwarder, Time)>,
     pub(crate) watch: Watch,
@@ -169,6 +175,7 @@ impl Forwarding {
         if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;
+            self.queues.clear();
             if let Some(forwarder) = self.forwarder.take() {
                 forwarder.begin_stop();
                 self.stopping = Some((forwarder, now + STOP_TIMEOUT));
@@ -178,6 +185,9 @@ impl Forwarding {
         }
         self.task.longest_lease = core.timing().longest_lease();
         self.task.peers = core.replication_peers(now);
+        let members = core.members().iter().map(|(_, member)| member);
+        let suspects = members.filter(|member| member.state(now) == core::MemberState::Suspect);
+        self.task.suspects = suspects.map(core::Member::address).collect();
         if !self.task.peers.is_subset(&self.nodes) {
             self.nodes.extend(&self.task.peers);
             self.set_services(core, config, node);
@@ -195,7 +205,7 @@ impl Forwarding {
             self.watch.reset(now);
             self.start_at = now + RESTART_INTERVAL;
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
-            match Forwarder::start(launcher, self.spare_owner.as_ref()) {
+            match Forwarder::start(launcher, self.spare_owner.as_ref(), &mut self.queues) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
                 Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),
             }
@@ -333,6 +343,21 @@ impl Forwarding {
     /// Readable when a report has arrived or the forwarder has ended.
     pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.forwarder.as_ref().map(AsFd::as_fd)
+    }
+
+    /// Adds the sockets that outlast a forwarder, for a new daemon.
+    pub(crate) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
+        if let Some(SpareOwner(socket)) = &self.spare_owner {
+            sockets.add_copy(Purpose::SpareOwner(Role::Forwarder), socket)?;
+        }
+        self.queues.iter().try_for_each(|(queue, socket)| sockets.add_copy(Purpose::Queue(*queue), socket))
+    }
+
+    /// Takes those sockets of an old daemon.
+    pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
+        self.spare_owner = sockets.take(&Purpose::SpareOwner(Role::Forwarder)).map(SpareOwner);
+        let take = |queue| Some((queue, sockets.take(&Purpose::Queue(queue))?));
+        self.queues = Queue::ALL.into_iter().filter_map(take).collect();
     }
 
     /// Ends the forwarder, and waits until it has removed its rules.

@@ -1,10 +1,14 @@
-//! The UDP datagrams that the rules drop while entries are missing, for example after `conntrack -F`.
+//! The UDP datagrams that the rules drop while entries are missing: after `conntrack -F`, or on a new holder.
 //!
-//! Unlike TCP, UDP does not repeat them. So the rules give the forwarder a copy, through a group of `nfnetlink_log`, and the forwarder hands
-//! it to the kernel again. There are two kinds:
+//! Unlike TCP, UDP does not repeat them. So the rules log them to a group of `nfnetlink_log`, and the forwarder hands them to the kernel
+//! again ([`DroppedDatagrams`]). There are three kinds:
 //!
-//! - A backend's answer that fits no entry. If its entry was deleted lately, the forwarder first makes sure that one exists.
+//! - A backend's answer whose entry was deleted lately ([`DeletedSessions`]). The forwarder first makes sure that one exists.
 //! - A client's first datagram, for which the kernel has chosen the source port of another session.
+//! - Any other datagram without an entry, on a new holder. It stays in the socket until the VIP is [settled](super::Replica::settle).
+//!
+//! A forwarder can be killed at any time, for example in an upgrade. The next one finds the unhandled datagrams and the latest deletions
+//! in [two sockets](super::Queue) that the daemon keeps.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,15 +17,17 @@ use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use rustix::net::{RecvFlags, recv};
-use socket2::{Domain, Protocol, Socket, Type};
+use rustix::io::Errno;
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{RecvFlags, bind, recv};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
-use crate::netlink::{Attributes, NLM_F_ACK, attributes, message, messages, request};
+use crate::netlink::{Attributes, NLM_F_ACK, attributes, message, messages, port, read_reports, request};
 use chinthe_config::Transport;
 use chinthe_wire::random;
 use chinthe_wire::udp::Datagram;
 
-use super::conntrack::{Entry, EntryState};
+use super::conntrack::{Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, Key};
 use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT};
 
@@ -35,21 +41,24 @@ const NFULNL_CFG_CMD_BIND: u8 = 1;
 const NFULNL_COPY_PACKET: u8 = 2;
 const NFULA_PAYLOAD: u16 = 9;
 
-/// The forwarder takes the first free group. Others can belong to further daemons, to the forwarder before this one, or to ulogd.
+/// The forwarder takes the first free group. Others can belong to further daemons, to the forwarder of a crashed one, or to ulogd.
 const GROUPS: Range<u16> = 7780..7844;
 /// How long the answers of a session pass after the deletion of its entry. Resolvers wait for 5 s.
 const MEMORY: Duration = Duration::from_secs(10);
 /// So many entries a large machine's kernel has by default.
 const MAX_SESSIONS: usize = 262_144;
-/// Any machine can forge answers, so each round reads at most so many.
-const MAX_READS: usize = 200;
+/// The multicast group for removed connections, as a bit mask.
+const REMOVAL_REPORTS: u32 = 0b100;
+/// The next forwarder takes each report in the queue for a new one, so none stays there for longer.
+const QUEUE_TIME: Duration = Duration::from_secs(5);
 /// The longest IP packet, and room for the kernel's description of it.
-const MAX_COPY: usize = 66 * 1024;
+const MAX_LOGGED: usize = 66 * 1024;
 
 /// The way of the dropped datagrams to this process, and back into the kernel.
 pub(super) struct DroppedDatagrams {
-    copies: OwnedFd,
-    /// The group that `copies` receives.
+    logged: OwnedFd,
+    buffer: Vec<u8>,
+    /// The group that `logged` receives.
     group: Option<u16>,
     /// The sockets that send whole packets; `None` if the kernel lacks that IP version.
     ipv4: Option<Socket>,
@@ -57,16 +66,29 @@ pub(super) struct DroppedDatagrams {
 }
 
 impl DroppedDatagrams {
-    /// `copies` is a socket for the kernel's firewall. Needs `CAP_NET_RAW`; the other methods don't.
-    pub(super) fn open(copies: OwnedFd) -> Self {
+    /// `logged` is a socket for the kernel's firewall. Needs `CAP_NET_RAW`; the other methods don't.
+    pub(super) fn open(logged: OwnedFd) -> Self {
         let open = |domain| {
             Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))
                 .ok()
         };
-        Self { copies, group: None, ipv4: open(Domain::IPV4), ipv6: open(Domain::IPV6) }
+        Self {
+            logged,
+            buffer: vec![0; MAX_LOGGED],
+            group: None,
+            ipv4: open(Domain::IPV4),
+            ipv6: open(Domain::IPV6),
+        }
     }
 
-    /// The group to which the rules have to send the copies. The first call joins one. `None` if the kernel refuses that.
+    /// Replaces the socket for the logged datagrams. If an earlier forwarder has joined a group with it, the socket's mark is that group.
+    pub(super) fn use_queue(&mut self, logged: OwnedFd) {
+        let mark = SockRef::from(&logged).mark().ok();
+        self.group = GROUPS.into_iter().find(|group| mark == Some(u32::from(*group)));
+        self.logged = logged;
+    }
+
+    /// The group to which the rules have to log. The first call joins one. `None` if the kernel refuses that.
     pub(super) fn group(&mut self) -> Option<u16> {
         self.group = self.group.or_else(|| GROUPS.into_iter().find(|group| self.join(*group).is_ok()));
         self.group
@@ -80,20 +102,29 @@ impl DroppedDatagrams {
             .number(NFULA_CFG_QTHRESH, 1);
         let [high, low] = group.to_be_bytes();
         let join = message(NFNL_SUBSYS_ULOG | NFULNL_MSG_CONFIG, NLM_F_ACK, 0, [0, 0, high, low], &settings);
-        request(&self.copies, &join)?.accepted().map(drop)
+        request(&self.logged, &join)?.accepted()?;
+        // Without the mark, the next forwarder joins a further group.
+        let _ = SockRef::from(&self.logged).set_mark(group.into());
+        Ok(())
     }
 
-    /// The next datagrams that the rules have dropped.
-    pub(super) fn read(&self) -> Vec<Datagram> {
-        let (mut packet, mut datagrams) = (vec![0; MAX_COPY], Vec::new());
-        for _ in 0..MAX_READS {
-            let Ok((length, _)) = recv(&self.copies, &mut *packet, RecvFlags::DONTWAIT) else { break };
-            // Family, version and group come first.
-            let bodies = messages(&packet[..length.min(MAX_COPY)]).filter_map(|copy| copy.body.get(4..));
-            datagrams
-                .extend(bodies.flat_map(|body| attributes(body, NFULA_PAYLOAD)).filter_map(Datagram::parse));
-        }
-        datagrams
+    /// The datagrams in the queue's first message, which stays there. `None` if the queue is empty.
+    pub(super) fn peek(&mut self) -> Option<Vec<Datagram>> {
+        let message = self.receive(RecvFlags::PEEK)?;
+        // Family, version and group come first.
+        let bodies = messages(message).filter_map(|message| message.body.get(4..));
+        Some(bodies.flat_map(|body| attributes(body, NFULA_PAYLOAD)).filter_map(Datagram::parse).collect())
+    }
+
+    pub(super) fn remove_first(&mut self) {
+        self.receive(RecvFlags::empty());
+    }
+
+    fn receive(&mut self, flags: RecvFlags) -> Option<&[u8]> {
+        let mut receive = || recv(&self.logged, &mut *self.buffer, flags | RecvFlags::DONTWAIT);
+        // The kernel reports once that the queue was full.
+        let received = receive().or_else(|error| if error == Errno::NOBUFS { receive() } else { Err(error) });
+        self.buffer.get(..received.ok()?.0)
     }
 
     /// Hands a datagram to the kernel, which translates it. One that can't be sent is lost.
@@ -112,27 +143,70 @@ impl DroppedDatagrams {
 /// Readable when the rules have dropped a datagram.
 impl AsFd for DroppedDatagrams {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.copies.as_fd()
+        self.logged.as_fd()
     }
 }
 
 /// The UDP sessions whose entries a program has deleted lately, by the [key of their answers](Connection::reply_key).
 #[derive(Default)]
-pub(super) struct DeletedSessions(HashMap<Key, (Connection, Instant)>);
+pub(super) struct DeletedSessions {
+    sessions: HashMap<Key, (Connection, Instant)>,
+    /// Gets the kernel's reports of removed entries a second time, for the next forwarder.
+    queue: Option<OwnedFd>,
+    emptied_at: Option<Instant>,
+}
 
 impl DeletedSessions {
+    /// Records the deletions that an earlier forwarder has left in the queue, and keeps the queue.
+    pub(super) fn inherit(&mut self, queue: OwnedFd, now: Instant) -> io::Result<()> {
+        let has_lost = read_reports(&queue, |packet| {
+            for entry in messages(packet).filter_map(|report| KernelEntry::of_report(&report)?.forwarded()) {
+                self.record(entry, now);
+            }
+        })?;
+        if has_lost {
+            // Other clients may have had the ports since.
+            self.sessions.clear();
+        }
+        self.queue = Some(queue);
+        Ok(())
+    }
+
+    pub(super) fn queue(&self) -> Option<&OwnedFd> {
+        self.queue.as_ref()
+    }
+
+    /// Lets the kernel fill the queue from now on.
+    pub(super) fn subscribe(&self) -> io::Result<()> {
+        let Some(queue) = &self.queue else { return Ok(()) };
+        Ok(bind(queue, &SocketAddrNetlink::new(port(queue)?, REMOVAL_REPORTS))?)
+    }
+
+    /// Discards the reports in the queue. All entries have to be back. After a deletion it waits for up to [`QUEUE_TIME`]: a session
+    /// whose client has begun another one gets no entry again, but still has answers.
+    pub(super) fn empty_queue(&mut self, now: Instant) -> io::Result<()> {
+        let is_due = self.sessions.is_empty() || self.emptied_at.is_none_or(|at| now >= at + QUEUE_TIME);
+        if let Some(queue) = self.queue.as_ref().filter(|_| is_due) {
+            read_reports(queue, |_| {})?;
+            self.emptied_at = Some(now);
+        }
+        Ok(())
+    }
+
     pub(super) fn record(&mut self, Entry { connection, state }: Entry, now: Instant) {
         let key = connection.reply_key();
         match state {
             _ if connection.transport != Transport::Udp => {}
-            EntryState::Deleted if self.0.len() < MAX_SESSIONS => {
-                self.0.insert(key, (connection, now));
+            EntryState::Deleted if self.sessions.len() < MAX_SESSIONS => {
+                self.sessions.insert(key, (connection, now));
             }
             // Another client may have had the source port meanwhile. Its late answers must not go to the earlier one.
-            EntryState::Deleted | EntryState::Expired => _ = self.0.remove(&key),
+            EntryState::Deleted | EntryState::Expired => _ = self.sessions.remove(&key),
             // Nor must the earlier client's answers go to a later one.
-            EntryState::Open if self.0.get(&key).is_some_and(|(session, _)| *session != connection) => {
-                self.0.remove(&key);
+            EntryState::Open
+                if self.sessions.get(&key).is_some_and(|(session, _)| *session != connection) =>
+            {
+                self.sessions.remove(&key);
             }
             EntryState::Opening | EntryState::Open | EntryState::Ended => {}
         }
@@ -141,12 +215,20 @@ impl DeletedSessions {
     /// The session to which an answer belongs.
     pub(super) fn find(&self, answer: &Datagram, now: Instant) -> Option<Connection> {
         let key = Key { transport: Transport::Udp, client: answer.source(), frontend: answer.target() };
-        self.0.get(&key).filter(|(_, deleted_at)| now < *deleted_at + MEMORY).map(|(session, _)| *session)
+        self.sessions
+            .get(&key)
+            .filter(|(_, deleted_at)| now < *deleted_at + MEMORY)
+            .map(|(session, _)| *session)
+    }
+
+    /// The sessions, in no order.
+    pub(super) fn all(&self) -> impl Iterator<Item = Connection> {
+        self.sessions.values().map(|(session, _)| *session)
     }
 
     pub(super) fn remove_old(&mut self, now: Instant) {
-        self.0.retain(|_, (_, deleted_at)| now < *deleted_at + MEMORY);
-        self.0.shrink_to_fit();
+        self.sessions.retain(|_, (_, deleted_at)| now < *deleted_at + MEMORY);
+        self.sessions.shrink_to_fit();
     }
 }
 
@@ -176,7 +258,7 @@ mod tests {
             for &(host, state) in [(1, Deleted)].iter().chain(later) {
                 sessions.record(Entry { connection: session(host), state }, now);
             }
-            let found = sessions.0.get(&session(1).reply_key()).map(|(session, _)| *session);
+            let found = sessions.sessions.get(&session(1).reply_key()).map(|(session, _)| *session);
             assert_eq!(found, expected.map(session), "{later:?}");
         }
     }

@@ -23,22 +23,26 @@ mod settings;
 mod stream;
 mod table;
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry::Vacant;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use rustix::net::netlink::NETFILTER;
+
 use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
-use crate::netlink::SpareOwner;
+use crate::netlink::{SpareOwner, open_socket};
 
 use self::protocol::Order;
 
 pub use self::settings::{has_flowtables, missing_for, tracking_setting};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
-pub use self::protocol::{Count, ForwarderReport, ForwarderState, Frontend, Missing, Task};
+pub use self::protocol::{Count, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task};
 
 // For the simulator.
 pub use self::conntrack::{Entry, EntryState};
@@ -66,11 +70,21 @@ pub fn fuzz(bytes: &[u8]) {
 pub struct Forwarder(Channel);
 
 impl Forwarder {
-    /// Starts a forwarder. Without an `owner` it has no spare table.
-    pub fn start(launcher: &Launcher, owner: Option<&SpareOwner>) -> io::Result<Self> {
+    /// Starts a forwarder. Without an `owner` it has no spare table. Opens the `queues` that are missing.
+    pub fn start(
+        launcher: &Launcher,
+        owner: Option<&SpareOwner>,
+        queues: &mut BTreeMap<Queue, OwnedFd>,
+    ) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
         if let Some(SpareOwner(owner)) = owner {
             channel.send(&Order::UseSpareOwner, Some(owner.as_fd()))?;
+        }
+        for queue in Queue::ALL {
+            if let Vacant(missing) = queues.entry(queue) {
+                missing.insert(open_socket(Some(NETFILTER), 0)?);
+            }
+            channel.send(&Order::UseQueue(queue), queues.get(&queue).map(AsFd::as_fd))?;
         }
         launcher.start(Role::Forwarder, socket.as_fd())?;
         Ok(Self(channel))

@@ -1,8 +1,8 @@
 //! The forwarder's own process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -16,14 +16,18 @@ use crate::launcher::channel::{Channel, Received, decode, encode, poll_for};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
 use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
-use crate::netlink::{adopt_socket, drops, messages, open_socket, port, read_reports, request};
+use crate::netlink::{
+    adopt_socket, drops, messages, only_of_firewall, open_socket, port, read_reports, request,
+};
 use chinthe_config::Transport;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
-use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Task};
+use super::protocol::{
+    Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Queue, Task,
+};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
@@ -46,6 +50,10 @@ const LONG_SLEEP: Duration = Duration::from_millis(100);
 const MAX_CHANGES: usize = 200;
 /// So many changes of the backlog, and so many adopted sessions, are handled in one round. New connections wait meanwhile.
 const BACKLOG_PER_ROUND: usize = 1000;
+/// Any machine can forge answers, so at most so many dropped datagrams are handled at once.
+const MAX_DATAGRAMS: usize = 200;
+/// The limit instead of that when a VIP has settled.
+const MAX_WAITING_DATAGRAMS: usize = 10_000;
 /// The time between two searches for the owners of source ports while there is a backlog. Each one reads all connections.
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the process checks whether the kernel still forwards, and tries to install missing rules.
@@ -67,18 +75,11 @@ const URGENT_COMPARE_SHARE: u32 = 5;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
-    let dropped = DroppedDatagrams::open(open_for_reports(0)?);
+    let dropped = DroppedDatagrams::open(open_socket(Some(NETFILTER), 0)?);
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
     Forwarder::open(Channel::new(socket), dropped)?.run()
-}
-
-/// Opens a socket for many reports. `groups` is a bit mask of the multicast groups that it receives.
-fn open_for_reports(groups: u32) -> io::Result<OwnedFd> {
-    let socket = open_socket(Some(NETFILTER), groups)?;
-    make_room(&socket, REPORT_COUNT.0)?;
-    Ok(socket)
 }
 
 /// Gives a socket room for `count` reports.
@@ -89,20 +90,6 @@ fn make_room(socket: &OwnedFd, count: usize) -> io::Result<()> {
         set_socket_recv_buffer_size(socket, size)?;
     }
     Ok(())
-}
-
-/// Rewrites a table, or replaces it if the kernel refuses that. If the kernel can't copy packets to a `group`, the rules do without.
-fn write(socket: &OwnedFd, name: &TableName, task: &Task, group: Option<u16>) -> io::Result<()> {
-    let table = table::install(name, &task.frontends, group, udp_timeout());
-    let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
-    match send(&table).or_else(|_| send(&table.after_removal())) {
-        Err(error)
-            if group.is_some() && error.raw_os_error().is_some_and(|code| UNKNOWN_RULE.contains(&code)) =>
-        {
-            write(socket, name, task, None)
-        }
-        result => result,
-    }
 }
 
 /// The changes that add each connection after the removal of the entries with these keys.
@@ -143,6 +130,8 @@ struct Forwarder {
     dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
     has_rules: bool,
+    /// The [settled](Replica::settle) VIPs that the rules have got.
+    settled: BTreeSet<IpAddr>,
     /// The kernel's timeout of UDP sessions when the rules were installed.
     udp_timeout: Option<Duration>,
     /// The socket for the spare table, from the daemon.
@@ -184,13 +173,16 @@ struct Forwarder {
 impl Forwarder {
     fn open(channel: Channel, dropped: DroppedDatagrams) -> io::Result<Self> {
         let requests = open_socket(Some(NETFILTER), 0)?;
+        let reports = open_socket(Some(NETFILTER), CONNECTION_REPORTS)?;
+        make_room(&reports, REPORT_COUNT.0)?;
         Ok(Self {
             channel,
             port: port(&requests)?,
             requests,
-            reports: Rc::new(open_for_reports(CONNECTION_REPORTS)?),
+            reports: Rc::new(reports),
             rule_changes: watch_changes()?,
             has_rules: false,
+            settled: BTreeSet::new(),
             udp_timeout: None,
             spare_owner: None,
             is_spare_due: false,
@@ -234,12 +226,14 @@ impl Forwarder {
             self.reserve_ports();
             self.change_kernel(BACKLOG_PER_ROUND)?;
             self.send_dropped()?;
+            self.settle()?;
             self.send();
             if self.is_comparison_due() {
                 self.compare()?;
             }
             self.remove_closed_connections()?;
             if !self.replica.has_backlog() {
+                self.deleted_sessions.empty_queue(Instant::now())?;
                 self.wait()?;
             }
         }
@@ -282,12 +276,9 @@ impl Forwarder {
     fn read_orders(&mut self) -> io::Result<bool> {
         loop {
             match self.channel.receive()? {
-                Received::Messages(orders, attached) => {
-                    if let Some(socket) = attached {
-                        self.spare_owner = adopt_socket(socket).ok();
-                    }
+                Received::Messages(orders, mut attached) => {
                     for order in orders {
-                        self.carry_out(order)?;
+                        self.carry_out(order, attached.take())?;
                     }
                 }
                 Received::Nothing => return Ok(true),
@@ -296,11 +287,19 @@ impl Forwarder {
         }
     }
 
-    fn carry_out(&mut self, order: Order) -> io::Result<()> {
+    fn carry_out(&mut self, order: Order, attached: Option<OwnedFd>) -> io::Result<()> {
         match order {
             Order::SetTask(task) => self.set_task(task)?,
             Order::Stop => self.is_stopped = true,
-            Order::UseSpareOwner => {}
+            Order::UseSpareOwner => self.spare_owner = attached.and_then(|socket| adopt_socket(socket).ok()),
+            Order::UseQueue(queue) => {
+                let socket = only_of_firewall(attached.ok_or(io::ErrorKind::InvalidData)?)?;
+                make_room(&socket, REPORT_COUNT.0)?;
+                match queue {
+                    Queue::Datagrams => self.dropped.use_queue(socket),
+                    Queue::Removals => self.deleted_sessions.inherit(socket, Instant::now())?,
+                }
+            }
             Order::Deliver { from, message } => {
                 // A node with another version can send something else.
                 for message in decode::<Message>(&message).unwrap_or_default() {
@@ -317,6 +316,10 @@ impl Forwarder {
         let has_other_frontends = self.replica.set_frontends(frontends.collect());
         self.replica.set_held(&task.held, Instant::now());
         let before = std::mem::replace(&mut self.task, task);
+        let is_first = before.frontends.is_empty();
+        if is_first {
+            self.settled.clone_from(&self.task.held);
+        }
         if before.frontends != self.task.frontends || !self.has_rules {
             self.install_rules();
         }
@@ -327,6 +330,10 @@ impl Forwarder {
             self.compare()?;
         } else if self.expected != expected_before && !self.expected.is_standby() {
             self.compare_at = Instant::now();
+        }
+        if is_first {
+            // The peers have no copies of the latest ones.
+            self.deleted_sessions.all().for_each(|session| self.replica.recover(session, Instant::now()));
         }
         Ok(())
     }
@@ -386,24 +393,39 @@ impl Forwarder {
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
     }
 
-    /// Sends the UDP datagrams again that were dropped because entries had been deleted.
+    /// Sends the UDP datagrams again that were dropped because entries were missing.
     fn send_dropped(&mut self) -> io::Result<()> {
-        let mut datagrams = self.dropped.read();
-        if datagrams.is_empty() {
-            return Ok(());
-        }
-        // The kernel has reported each deletion before it dropped the answer.
-        self.read_reports()?;
-        let (now, mut changes) = (Instant::now(), Vec::new());
-        datagrams.retain(|datagram| {
-            let session = self.deleted_sessions.find(datagram, now);
-            changes.extend(session.map(KernelChange::PassLastAnswers));
-            session.is_some() || self.udp_frontends().any(|frontend| frontend == datagram.target())
-        });
-        // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
-        self.apply(&changes)?;
-        for datagram in datagrams {
-            self.dropped.send(datagram);
+        self.send_datagrams(MAX_DATAGRAMS, false)
+    }
+
+    /// Handles up to `count` dropped datagrams, and stops at one that has to wait. `has_new_copies`: any answer may have an entry by now.
+    fn send_datagrams(&mut self, count: usize, has_new_copies: bool) -> io::Result<()> {
+        // Those of an earlier forwarder wait for the first task.
+        let count = if self.task.frontends.is_empty() { 0 } else { count };
+        for _ in 0..count {
+            let Some(datagrams) = self.dropped.peek() else { break };
+            // The kernel has reported each deletion before it dropped the answer.
+            self.read_reports()?;
+            for datagram in datagrams {
+                let (target, session) =
+                    (datagram.target(), self.deleted_sessions.find(&datagram, Instant::now()));
+                if session.is_none()
+                    && self.task.held.contains(&target.ip())
+                    && !self.settled.contains(&target.ip())
+                {
+                    self.replica.ask_for_connections();
+                    return Ok(());
+                }
+                // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
+                self.apply(session.map(KernelChange::PassLastAnswers).as_slice())?;
+                if session.is_some()
+                    || has_new_copies
+                    || self.udp_frontends().any(|frontend| frontend == target)
+                {
+                    self.dropped.send(datagram);
+                }
+            }
+            self.dropped.remove_first();
         }
         Ok(())
     }
@@ -504,6 +526,41 @@ impl Forwarder {
         }
     }
 
+    /// Lets the rules follow the settled VIPs, and sends the datagrams that have waited for that.
+    fn settle(&mut self) -> io::Result<()> {
+        let settled = self.replica.settle(&self.task.suspects, Instant::now());
+        if *settled == self.settled {
+            return Ok(());
+        }
+        self.settled.clone_from(settled);
+        let Some(owner) = self.spare_owner.as_ref().filter(|_| self.udp_frontends().next().is_some()) else {
+            return Ok(());
+        };
+        // Only the sets change: new rules would begin with the first backend again.
+        let mut batch = Batch::new(FAMILY, &self.table().spare());
+        table::set_settled(&mut batch, &self.task.frontends, &self.settled);
+        // An old kernel has no spare table.
+        let _ = request(owner, &batch.encode());
+        self.send_datagrams(MAX_WAITING_DATAGRAMS, true)?;
+        // If the VIP has left meanwhile, the next holder waits for these sessions.
+        self.read_reports()
+    }
+
+    /// Rewrites a table, or replaces it if the kernel refuses that. If the kernel can't copy packets to a `group`, the rules do without.
+    fn write(&self, socket: &OwnedFd, name: &TableName, group: Option<u16>) -> io::Result<()> {
+        let table = table::install(name, &self.task.frontends, &self.settled, group, udp_timeout());
+        let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
+        match send(&table).or_else(|_| send(&table.after_removal())) {
+            Err(error)
+                if group.is_some()
+                    && error.raw_os_error().is_some_and(|code| UNKNOWN_RULE.contains(&code)) =>
+            {
+                self.write(socket, name, None)
+            }
+            result => result,
+        }
+    }
+
     fn install_flowtable(&mut self) {
         if std::mem::take(&mut self.is_flowtable_due)
             && *self.has_flowtables.get_or_insert_with(|| has_flowtables().unwrap_or(false))
@@ -517,7 +574,7 @@ impl Forwarder {
     fn install_rules(&mut self) {
         self.udp_timeout = udp_timeout();
         let group = self.copy_group();
-        let installed = write(&self.requests, &self.table(), &self.task, group);
+        let installed = self.write(&self.requests, &self.table(), group);
         self.install_spare();
         self.has_rules = installed.is_ok();
         self.is_flowtable_due = self.has_rules;
@@ -533,13 +590,16 @@ impl Forwarder {
     fn install_spare(&mut self) {
         let group = self.copy_group();
         let Some(owner) = &self.spare_owner else { return };
-        let installed = write(owner, &self.table().spare(), &self.task, group);
+        let installed = self.write(owner, &self.table().spare(), group);
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 
     fn copy_group(&mut self) -> Option<u16> {
         let has_udp = self.udp_frontends().next().is_some();
-        has_udp.then(|| self.dropped.group()).flatten()
+        let group = has_udp.then(|| self.dropped.group()).flatten()?;
+        // Only the next forwarder needs these reports.
+        let _ = self.deleted_sessions.subscribe();
+        Some(group)
     }
 
     fn check_settings(&mut self) {
@@ -547,7 +607,9 @@ impl Forwarder {
         self.missing = missing_setting(&self.task.interfaces, frontends);
         // The setting exists only once the kernel has loaded connection tracking, and operators raise it when the table is full.
         if let Some(count) = max_entries() {
-            let _ = make_room(&self.reports, count);
+            for socket in [&*self.reports].into_iter().chain(self.deleted_sessions.queue()) {
+                let _ = make_room(socket, count);
+            }
         }
         self.check_at = Instant::now() + CHECK_INTERVAL;
     }

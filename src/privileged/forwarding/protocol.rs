@@ -20,6 +20,8 @@ pub struct Task {
     pub interfaces: BTreeSet<String>,
     /// The own addresses of the nodes that get copies of the connections.
     pub peers: BTreeSet<IpAddr>,
+    /// The peers whose heartbeats are overdue.
+    pub suspects: BTreeSet<IpAddr>,
     /// The addresses of the VIPs that this node holds.
     pub held: BTreeSet<IpAddr>,
     /// The kernel removes the addresses of a dead daemon's VIPs within this time.
@@ -58,6 +60,23 @@ pub(super) enum Order {
     Stop,
     /// The socket of the [`SpareOwner`](crate::netlink::SpareOwner) is attached.
     UseSpareOwner,
+    /// The socket of this queue is attached.
+    UseQueue(Queue),
+}
+
+/// A socket in which the kernel's messages wait for the forwarder. The daemon keeps it and passes it to the next daemon, so that a new
+/// forwarder finds what the one before it has not handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Queue {
+    /// The UDP datagrams that the rules have dropped.
+    Datagrams,
+    /// The reports of removed entries.
+    Removals,
+}
+
+impl Queue {
+    /// All queues.
+    pub const ALL: [Self; 2] = [Self::Datagrams, Self::Removals];
 }
 
 /// A message from the forwarder.
@@ -165,7 +184,7 @@ pub struct Key {
 /// A change of a node's connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// The node holds the VIPs with these addresses, and no others.
+    /// The node holds the VIPs with these addresses, and no others. A new holder repeats this to ask for a `Complete`.
     Held(BTreeSet<IpAddr>),
     /// A transfer begins: all connections that the node has follow.
     Begin,
@@ -174,6 +193,9 @@ pub enum Change {
     /// A connection has ended.
     Closed(Key),
     /// The transfer ends. The VIPs that the node holds have no other connections.
+    ///
+    /// Without a transfer it answers a repeated `Held`: the node has sent all connections that began before that arrived. Older
+    /// versions ignore both.
     Complete,
 }
 

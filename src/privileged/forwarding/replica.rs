@@ -20,7 +20,7 @@ use chinthe_core::Transfers;
 
 /// The last changes of a failed holder may have reached only some nodes. So its successor transfers all connections again, after this
 /// time, when none of these changes is on its way any more.
-const SETTLE_TIME: Duration = Duration::from_millis(500);
+pub(super) const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// A holder sends a connection to the other nodes at this age.
 const COPY_AGE: Duration = Duration::from_millis(30);
 /// A peer's transfer can lack the connections of this time before its arrival: they were on their way, or the peer's forwarder was
@@ -69,6 +69,12 @@ pub struct Replica {
     frontends: BTreeSet<(Transport, SocketAddr)>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
+    /// See [`settle`](Self::settle).
+    settled: BTreeSet<IpAddr>,
+    /// When `settled` follows `held` at the latest.
+    settle_at: Option<Instant>,
+    /// The peers that have not answered the [request for their last connections](Self::ask_for_connections). `None` before it.
+    asked: Option<BTreeSet<IpAddr>>,
     /// When this node transfers its connections again, because it has taken a VIP.
     transfer_at: Option<Instant>,
     /// A holder has begun its first transfer to this node, and no transfer has ended since. If this node has to take a VIP now,
@@ -129,6 +135,8 @@ struct Peer {
     transferred: Option<(Instant, BTreeSet<Key>)>,
     /// A transfer has arrived.
     is_complete: bool,
+    /// The peer waits for this node's last connections.
+    has_asked: bool,
 }
 
 impl Replica {
@@ -142,6 +150,7 @@ impl Replica {
                 held: BTreeSet::new(),
                 transferred: None,
                 is_complete: false,
+                has_asked: false,
             });
         }
     }
@@ -179,7 +188,11 @@ impl Replica {
         if !self.held.is_subset(held) {
             self.send_young(now);
         }
+        self.settled.extend(self.held.difference(held));
         self.held.clone_from(held);
+        (self.settle_at, self.asked) = (Some(now + SETTLE_TIME), None);
+        // An earlier forwarder has taken the VIPs of the first task.
+        self.settled = if self.has_listed { &self.settled - &taken } else { held.clone() };
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
         let taken = self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip()));
@@ -190,6 +203,34 @@ impl Replica {
         sessions.sort_unstable_by_key(|known| known.stored_at);
         self.adopted.extend(sessions.iter().map(|known| known.connection));
         self.adopted.drain(..self.adopted.len().saturating_sub(MAX_ADOPTED));
+    }
+
+    /// Asks the peers for their last connections, once after a takeover. The caller has seen a packet for a taken VIP, so the former
+    /// holder begins no further connections.
+    pub(super) fn ask_for_connections(&mut self) {
+        if self.asked.is_none() {
+            let peers = self.peers.iter().filter(|(_, peer)| peer.outgoing.is_some());
+            self.asked = Some(peers.map(|(address, _)| *address).collect());
+            self.send_to_peers(&Change::Held(self.held.clone()));
+        }
+    }
+
+    /// Returns the *settled* VIPs: those for which this node knows all source ports in use.
+    ///
+    /// A taken VIP settles when all peers except the `suspects` have [answered](Self::ask_for_connections), or after [`SETTLE_TIME`]. A
+    /// released one is settled for that time, or until a peer holds it: its address can still be on this node's interface.
+    pub(super) fn settle(&mut self, suspects: &BTreeSet<IpAddr>, now: Instant) -> &BTreeSet<IpAddr> {
+        let is_awaited = |peer| self.peers.contains_key(peer) && !suspects.contains(peer);
+        if self.asked.as_ref().is_some_and(|asked| !asked.iter().any(is_awaited)) {
+            self.settled.extend(&self.held);
+        }
+        self.settled.retain(|vip| {
+            self.held.contains(vip) || !self.peers.values().any(|peer| peer.held.contains(vip))
+        });
+        if self.settle_at.take_if(|at| now >= *at).is_some() {
+            self.settled.clone_from(&self.held);
+        }
+        &self.settled
     }
 
     /// Handles the kernel's report of a connection.
@@ -361,7 +402,10 @@ impl Replica {
     fn apply(&mut self, from: IpAddr, change: Change, now: Instant) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         match change {
-            Change::Held(held) => peer.held = held,
+            Change::Held(held) => {
+                peer.has_asked |= !held.is_empty() && held == peer.held;
+                peer.held = held;
+            }
             Change::Begin => {
                 peer.transferred = Some((now, BTreeSet::new()));
                 self.lacks_connections |= !peer.is_complete && !peer.held.is_empty() && self.held.is_empty();
@@ -395,7 +439,9 @@ impl Replica {
             }
             Change::Closed(key) => self.remove_copy(key),
             Change::Complete => {
-                let Some((began, transferred)) = peer.transferred.take() else { return };
+                let Some((began, transferred)) = peer.transferred.take() else {
+                    return self.asked.iter_mut().for_each(|asked| _ = asked.remove(&from));
+                };
                 peer.is_complete = true;
                 if std::mem::take(&mut self.lacks_connections) && !self.held.is_empty() {
                     // Its earlier transfers have removed the missing connections from the other nodes.
@@ -420,8 +466,8 @@ impl Replica {
         }
     }
 
-    /// Adds a peer's copy of a connection that was lost in this holder's kernel before the forwarder started.
-    fn recover(&mut self, connection: Connection, now: Instant) {
+    /// Adds a connection that was lost in this holder's kernel before the forwarder started.
+    pub(super) fn recover(&mut self, connection: Connection, now: Instant) {
         let key = connection.key();
         let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
         if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
@@ -435,7 +481,8 @@ impl Replica {
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
         self.recovery.take_if(|recovery| now >= recovery.until);
-        if let Some(until) = now.checked_sub(COPY_AGE) {
+        let is_asked = self.peers.values().any(|peer| peer.has_asked);
+        if let Some(until) = now.checked_sub(if is_asked { Duration::ZERO } else { COPY_AGE }) {
             self.send_young(until);
         }
         if self.transfer_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
@@ -447,7 +494,11 @@ impl Replica {
         let mut messages = std::mem::take(&mut self.replies);
         for (address, peer) in &mut self.peers {
             messages.extend(peer.incoming.due(now).map(|message| (*address, message)));
+            let has_asked = std::mem::take(&mut peer.has_asked);
             if let Some(outgoing) = &mut peer.outgoing {
+                if has_asked {
+                    outgoing.add(Change::Complete);
+                }
                 messages.extend(outgoing.due(now).into_iter().map(|message| (*address, message)));
             }
             // The peer gets a transfer instead.
@@ -750,6 +801,43 @@ mod tests {
         cluster.settle();
         assert_eq!(cluster.node(22).take_adopted(15), all[5..]);
         assert_eq!(cluster.node(22).take_adopted(15), all[..5]);
+    }
+
+    #[test]
+    fn a_taken_vip_settles_with_the_former_holders_last_connection_unless_that_node_is_suspect_or_too_late() {
+        let (mut cluster, late) = (Cluster::new(&[21, 22, 23]), connection(1, 11));
+        let (none, former) = (BTreeSet::new(), BTreeSet::from([address(21, 0).ip()]));
+        cluster.node(22).handle_list(&[], Instant::now());
+        let take = |cluster: &mut Cluster| {
+            cluster.hold(22, &[]);
+            cluster.hold(22, &[VIP]);
+            cluster.exchange(3);
+            cluster.now
+        };
+        cluster.hold(21, &[]);
+        let now = take(&mut cluster);
+        cluster.node(22).ask_for_connections();
+        cluster.exchange(1);
+        cluster.report(21, open(late));
+        assert_eq!(cluster.node(22).settle(&none, now).len(), 0);
+        cluster.exchange(1);
+        assert!(cluster.node(22).settle(&none, now).contains(&VIP) && cluster.node(22).has(&late));
+
+        cluster.hold(22, &[]);
+        assert!(cluster.node(22).settle(&none, now).contains(&VIP));
+        cluster.hold(23, &[VIP]);
+        cluster.exchange(2);
+        assert_eq!(cluster.node(22).settle(&none, now).len(), 0);
+        cluster.hold(23, &[]);
+
+        cluster.nodes.remove(&address(21, 0).ip());
+        for (suspects, wait) in [(&former, Duration::ZERO), (&none, SETTLE_TIME)] {
+            let now = take(&mut cluster);
+            cluster.node(22).ask_for_connections();
+            cluster.exchange(2);
+            assert_eq!(cluster.node(22).settle(&none, now).len(), 0);
+            assert!(cluster.node(22).settle(suspects, now + wait).contains(&VIP));
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //!   tcp_vips4, udp_vips6, …             the VIPs
 //!   reset_ports                         the ports of clients that have just reset a handshake
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
+//!   udp_unsettled4, udp_waiting4, …     the VIPs whose new UDP sessions have to wait, before and after the first one
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
@@ -24,7 +25,7 @@
 //! the firewall often removes the kernel's entries, too.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
@@ -38,6 +39,7 @@ use chinthe_wire::path_check;
 
 use super::protocol::{Connection, Frontend};
 use super::reconcile::MAX_TIMEOUT;
+use super::replica::SETTLE_TIME;
 
 /// The table sees IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
@@ -82,6 +84,9 @@ const RESET_PORTS: &str = "reset_ports";
 const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a UDP session's source port stays reserved after a datagram, also without an entry. Resolvers wait so long for an answer.
 pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
+/// Longer datagrams don't wait on a new holder, in bytes with the UDP header. The kernel may have joined several, and the forwarder
+/// could not separate them.
+const LONGEST_WAITING: u16 = 1480;
 const SOURCE_PORTS: &str = "source_ports";
 /// The hop limit counts how often the forwarder has sent a datagram. Clients' packets don't arrive with these values.
 pub(super) const FIRST_ATTEMPT: u8 = 208;
@@ -187,10 +192,11 @@ impl Traffic {
 /// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows the rules.
 ///
 /// `group` gets copies of the UDP datagrams that the rules drop because an entry is missing: see `dropped`. `udp_timeout` is the
-/// kernel's timeout of UDP sessions.
+/// kernel's timeout of UDP sessions. See [`set_settled`] for `settled`.
 pub(super) fn install(
     table: &TableName,
     frontends: &[Frontend],
+    settled: &BTreeSet<IpAddr>,
     group: Option<u16>,
     udp_timeout: Option<Duration>,
 ) -> Batch {
@@ -237,10 +243,12 @@ pub(super) fn install(
     }
     // The sets of the spare table outlast a reload of the firewall.
     if let Some(group) = group.filter(|_| table.is_spare()) {
+        set_settled(&mut batch, frontends, settled);
         for version in Version::ALL {
             let traffic = Traffic { version, transport: Transport::Udp };
             if frontends.iter().any(|frontend| traffic.has(frontend)) {
                 avoid_reserved_ports(&mut batch, traffic, group);
+                hold_back_sessions(&mut batch, traffic);
                 reserve_ports(&mut batch, traffic, frontends, udp_timeout);
             }
         }
@@ -383,6 +391,39 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
     batch.add_rule(SOURCE_PORTS, &by_other.verdict(Verdict::Jump(&reserved)));
 }
 
+/// Gives the first datagrams of new UDP sessions to the forwarder while their VIP is not [settled](set_settled). The kernel does not
+/// know the former holder's last sessions yet, and would give their source ports to other clients. The first datagram
+/// moves the VIP to a set in which it expires, so the wait ends also without a forwarder.
+fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
+    let [unsettled, waiting, reserved] = ["unsettled", "waiting", "reserved"].map(|what| traffic.name(what));
+    let version = traffic.version;
+    // Only a holder has the VIP on that interface. So the wait can begin before the forwarder knows of the takeover.
+    let taken = version.target(traffic.packet()).in_set(&unsettled).only_to_this_interface();
+    let begin = version.target(taken).renew_in(&waiting, SETTLE_TIME);
+    batch.add_rule("unmatched", &version.target(begin).remove_from(&unsettled));
+
+    let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
+    let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
+    let single = first.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
+    let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
+    batch.add_rule(SOURCE_PORTS, &waits.verdict(Verdict::Jump(&reserved)));
+}
+
+/// Sets the VIPs whose new UDP sessions pass at once, in a spare table.
+pub(super) fn set_settled(batch: &mut Batch, frontends: &[Frontend], settled: &BTreeSet<IpAddr>) {
+    for version in Version::ALL {
+        let traffic = Traffic { version, transport: Transport::Udp };
+        let vips =
+            frontends.iter().filter(|frontend| traffic.has(frontend)).map(|frontend| frontend.address.ip());
+        let unsettled = &vips.collect::<BTreeSet<_>>() - settled;
+        for set in ["unsettled", "waiting"] {
+            batch.add_set(&traffic.name(set), NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
+        }
+        let elements: Vec<_> = version.elements(unsettled.into_iter()).collect();
+        batch.change_elements(Operation::AddElements, &traffic.name("unsettled"), &elements);
+    }
+}
+
 /// Lets each UDP datagram reserve its session's source port, but not for longer than the session lasts.
 fn reserve_ports(batch: &mut Batch, traffic: Traffic, frontends: &[Frontend], udp_timeout: Option<Duration>) {
     let lifetime = |timeout: Option<Duration>| reservation_time(timeout.or(udp_timeout));
@@ -519,10 +560,14 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
         rules.push(("from_vip", from_vip(sent_again, true)));
     }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
+        let sent_again = stray.clone().only_to_this_host();
+        let has_attempts = version.ttl(sent_again.clone()).within(&[LAST_ATTEMPT + 1], &[FIRST_ATTEMPT]);
         rules.extend([
             ("unknown", stray.clone().copy_to_group(group)),
-            // An answer that the forwarder sends again must not begin an entry, nor return to the forwarder.
-            ("track_from_here", stray.clone().only_to_this_host().verdict(Verdict::Drop)),
+            // A flush that is still running can remove the entry that the forwarder has just added for an answer.
+            ("track_from_here", has_attempts.copy_to_group(group)),
+            // The answer must not begin an entry.
+            ("track_from_here", sent_again.verdict(Verdict::Drop)),
         ]);
     }
     rules.extend([

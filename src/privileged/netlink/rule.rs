@@ -122,6 +122,7 @@ const NFT_CMP_GTE: u32 = 5;
 pub(crate) const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
+const NFTA_FIB_F_IIF: u32 = 8;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
 const RTN_LOCAL: u32 = 2;
@@ -141,6 +142,7 @@ const NFT_EXTHDR_OP_TCPOPT: u32 = 1;
 const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
+const NFT_DYNSET_OP_DELETE: u32 = 2;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
@@ -427,6 +429,11 @@ impl Rule {
         self.compare_with_own(NFTA_FIB_F_DADDR, NFT_CMP_EQ)
     }
 
+    /// Continues if the packet is for an address of the interface at which it has arrived.
+    pub(crate) fn only_to_this_interface(self) -> Self {
+        self.compare_with_own(NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF, NFT_CMP_EQ)
+    }
+
     /// Continues if the packet's sender is one of this machine's own addresses.
     pub(crate) fn only_from_this_host(self) -> Self {
         self.compare_with_own(NFTA_FIB_F_SADDR, NFT_CMP_EQ)
@@ -523,6 +530,14 @@ impl Rule {
             .number(4, NFT_REG32_00)
             .duration(6, lifetime);
         self.expression("dynset", &update)
+    }
+
+    /// Removes the loaded value from a set.
+    pub(crate) fn remove_from(self, set: &str) -> Self {
+        self.expression(
+            "dynset",
+            &Attributes::new().name(1, set).number(3, NFT_DYNSET_OP_DELETE).number(4, NFT_REG32_00),
+        )
     }
 
     /// Drops the packet, and answers with ICMP's "destination unreachable" and this code.
