@@ -79,6 +79,20 @@ pub(crate) const TESTS: &[Test] = &[
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
         answers_in_a_flush,
     ),
+    Test::inside(
+        "survive::udp_answers_reach_their_clients_although_their_copies_are_late_in_a_move",
+        late_copies,
+    ),
+    Test::inside(
+        "survive::a_new_holder_serves_new_udp_clients_although_its_forwarder_hangs",
+        takeover_without_forwarder,
+    ),
+    Test::inside("survive::the_next_forwarder_delivers_the_udp_datagrams_of_a_flush", |sandbox| {
+        next_forwarder(sandbox, |_, forwarder| Ok(kill_process(forwarder, Signal::KILL)?))
+    }),
+    Test::inside("survive::an_upgrade_loses_no_udp_datagram_of_a_flush", |sandbox| {
+        next_forwarder(sandbox, |node, _| Ok(node.command().arg("upgrade").succeed().map(drop)?))
+    }),
     Test::inside("survive::a_connection_that_no_node_knows_finds_its_only_backend", unknown_connection),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
 ];
@@ -343,8 +357,15 @@ fn a_backend_goes_down(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     let ha1 = scene.node("ha1")?;
+    let has_web1 = || {
+        let rules = nft(ha1.machine(), &["list", "chain", "inet", "chinthe", "to_backend"]).ok()?;
+        Some(rules.replace(',', " ").contains(": 192.168.56.11 . 80 "))
+    };
+    scene.lab.wait_for("rules with web1", PATIENCE, || has_web1() == Some(true))?;
     scene.lab.web("web1")?.stop()?;
     scene.lab.wait_for("web1 to be down", PATIENCE, || !is_up(ha1, "web1"))?;
+    // The forwarder changes the rules a moment later.
+    scene.lab.wait_for("rules without web1", PATIENCE, || has_web1() == Some(false))?;
     let down = Instant::now();
     scene.lab.wait_for("the other one to answer", PATIENCE, || {
         scene.client.tally(down).answers.get("web2").is_some_and(|answers| *answers > 50)
@@ -733,6 +754,7 @@ fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
     for host in [151, 152] {
         client.add_address(Ipv4Addr::new(192, 168, 56, host), 24)?;
     }
+    await_settled(lab, ha1)?;
     // A client, and its address as the backend sees it.
     let open = |host: u8, port: u16| -> Result<_, Box<dyn std::error::Error>> {
         let socket =
@@ -760,6 +782,7 @@ fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
         while stream.recv(&mut [0]).is_ok() {}
         lab.wait_for("the stream to move", PATIENCE, || reaches(&stream, stream_source, b'b'))?;
     }
+    await_settled(lab, holder)?;
     let is_reserved = || nft(holder.machine(), &["list", "ruleset"]).map(|rules| rules.contains(" . 2000"));
     lab.wait_for("the reservations to end", PATIENCE, || is_reserved().is_ok_and(|is| !is))?;
     let forwarder = flush_unnoticed(holder)?;
@@ -787,6 +810,7 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     let bind = |machine, port| bind_udp(lab, machine, port);
     let backend = bind("web1", 82)?;
+    await_settled(lab, ha1)?;
     for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
         let (first, second) = (bind("client", port)?, bind("web2", port)?);
         first.send_to(&[1], (vip, 81))?;
@@ -832,6 +856,7 @@ fn reserved_copies(sandbox: Sandbox) -> Outcome {
     let scene = start_with_service(sandbox, SLOW_SERVICE)?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
     let backend = bind_udp(lab, "web1", 82)?;
+    await_settled(lab, ha1)?;
     let mut waiting = Vec::new();
     for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
         let client = bind_udp(lab, "client", port)?;
@@ -840,6 +865,7 @@ fn reserved_copies(sandbox: Sandbox) -> Outcome {
     }
     await_copies(lab, "ha2", waiting.len())?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    await_settled(lab, ha2)?;
     let rules = || nft(ha2.machine(), &["list", "ruleset"]).unwrap_or_default();
     lab.wait_for("the reservations", PATIENCE, || rules().contains(" . 20001"))?;
     let forwarders = [flush_unnoticed(ha1)?, flush_unnoticed(ha2)?];
@@ -859,6 +885,98 @@ fn reserved_copies(sandbox: Sandbox) -> Outcome {
         assert_eq!((receive(other)?.0, receive(client)?.0), (3, 4));
     }
     Ok(())
+}
+
+/// The former holder's forwarder is late, and has lost its entries. The clients on web2 have the same ports as those that wait.
+fn late_copies(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    // A path check would begin the wait of new sessions too early.
+    let scene = start_with_service(sandbox, &[SLOW_SERVICE, "path_check = false\n"].concat())?;
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let backend = bind_udp(lab, "web1", 82)?;
+    await_settled(lab, ha1)?;
+    lab.wait_for("the nodes to be well", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?;
+    kill_process(ha1.forwarder()?, Signal::STOP)?;
+    let mut waiting = Vec::new();
+    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        let client = bind_udp(lab, "client", port)?;
+        client.send_to(&[1], (vip, 81))?;
+        waiting.push((vip, client, receive(&backend)?.1, bind_udp(lab, "web2", port)?));
+    }
+    let forwarders = [ha2.forwarder()?, flush_unnoticed(ha1)?];
+    // Its wait for the copies begins when it continues.
+    kill_process(forwarders[0], Signal::STOP)?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    for (vip, _, source, other) in &waiting {
+        backend.send_to(&[3], source)?;
+        other.send_to(&[2], (*vip, 81))?;
+    }
+    forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
+    for _ in &waiting {
+        backend.send_to(&[4], receive(&backend)?.1)?;
+    }
+    for (_, client, _, other) in &waiting {
+        assert_eq!((receive(other)?.0, receive(client)?.0), (4, 3));
+    }
+    Ok(())
+}
+
+/// The client repeats its datagram. The forwarder would send the first ones, with a random source port.
+fn takeover_without_forwarder(sandbox: Sandbox) -> Outcome {
+    // The last signal fails if the daemon has replaced the forwarder.
+    let patient = "[cluster]\nhang_timeout = '10s'\n";
+    let scene = start_with(sandbox, |config| config.replacen("[cluster]\n", patient, 1) + SLOW_SERVICE)?;
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let (backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
+    backend.set_nonblocking(true)?;
+    lab.wait_for("the nodes to be well", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?;
+    let forwarder = ha2.forwarder()?;
+    kill_process(forwarder, Signal::STOP)?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    let mut source = None;
+    lab.wait_for("a datagram to pass", PATIENCE, || {
+        source = client.send_to(&[1], (VIP, 81)).and_then(|_| receive(&backend)).ok();
+        source.is_some()
+    })?;
+    assert_eq!(source.map(|(_, source)| source.port()), Some(20_000));
+    Ok(kill_process(forwarder, Signal::CONT)?)
+}
+
+/// No other node has a copy of the sessions. The second client has the port of the first one.
+fn next_forwarder(sandbox: Sandbox, replace: fn(&Node, Pid) -> Outcome) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_service(sandbox, SLOW_SERVICE)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let backend = bind_udp(lab, "web1", 82)?;
+    let (first, second) = (bind_udp(lab, "client", 20_000)?, bind_udp(lab, "web2", 20_000)?);
+    await_settled(lab, ha1)?;
+    kill_process(ha1.forwarder()?, Signal::STOP)?;
+    first.send_to(&[1], (VIP, 81))?;
+    let (_, source) = receive(&backend)?;
+    let forwarder = flush_unnoticed(ha1)?;
+    backend.send_to(&[2], source)?;
+    second.send_to(&[3], (VIP, 81))?;
+    replace(ha1, forwarder)?;
+    assert_eq!(receive(&first)?.0, 2);
+    backend.send_to(&[4], receive(&backend)?.1)?;
+    assert_eq!(receive(&second)?.0, 4);
+    // The first session is back, too.
+    let ha2 = scene.node("ha2")?;
+    Ok(lab.wait_for("both copies", PATIENCE, || count_entries(ha2, " sport=20000 dport=81 ") == 2)?)
+}
+
+/// Waits until the holder's new UDP sessions pass at once.
+fn await_settled(lab: &Lab, holder: &Node) -> Outcome {
+    let is_settled = || {
+        let rules = nft(holder.machine(), &["list", "ruleset"]).ok()?;
+        let is_empty = |start| Some(!rules.split_once(start)?.1.split_once('}')?.0.contains("elements"));
+        Some(is_empty("set udp_unsettled4 {")? && is_empty("set udp_waiting4 {")?)
+    };
+    Ok(lab.wait_for("the VIP to settle", PATIENCE, || is_settled() == Some(true))?)
 }
 
 /// A UDP service whose backends are on web1, at port 82.
@@ -881,9 +999,17 @@ fn receive(socket: &UdpSocket) -> io::Result<(u8, SocketAddr)> {
 
 /// Starts nodes that forward in the kernel, with this further service.
 fn start_with_service(sandbox: Sandbox, service: &str) -> Result<Scene, Box<dyn std::error::Error>> {
+    start_with(sandbox, |config| config + service)
+}
+
+/// Starts nodes that forward in the kernel, with a changed configuration.
+fn start_with(
+    sandbox: Sandbox,
+    edit: impl Fn(String) -> String,
+) -> Result<Scene, Box<dyn std::error::Error>> {
     let lab = scene::post(sandbox).config(ConfigSource::Kernel).without_daemons().start()?;
     for node in lab.nodes() {
-        fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
+        fs::write(node.config(), edit(fs::read_to_string(node.config())?))?;
         node.start()?;
     }
     Ok(Scene::watch(lab)?)
