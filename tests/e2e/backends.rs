@@ -54,40 +54,45 @@ fn is(scene: &Scene, node: &str, web: &str, health: &str) -> bool {
     scene.node(node).and_then(|node| backend(node, web)).is_ok_and(|backend| backend["health"] == health)
 }
 
-/// On the node without clients, each connection that a web server receives is a health check.
+/// Without clients, each connection that a web server receives is a health check. Only one node runs: when a holder loses a backend,
+/// the other nodes check it once more.
 fn out_after_three_back_after_two(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let web = scene.lab.machine("web1")?;
-    let ha2 = scene.lab.machine("ha2")?.address();
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let node = lab.node("ha2")?;
+    node.start()?;
+    let is = |health: &str| backend(node, "web1").is_ok_and(|backend| backend["health"] == health);
+    lab.wait_for("the first check", PATIENCE, || is("up"))?;
+    let web = lab.machine("web1")?;
+    let ha2 = lab.machine("ha2")?.address();
     let mut sniffer = Sniffer::at(web)?;
     let mut probes = || sniffer.heard().iter().filter(|p| p.opens() && p.from == ha2 && p.port == 80).count();
 
     // Right after a check, so that none is running when the server stops.
     let mut seen = 0;
-    scene.lab.wait_for("a probe", PATIENCE, || {
+    lab.wait_for("a probe", PATIENCE, || {
         seen = probes();
         seen > 0
     })?;
-    scene.lab.web("web1")?.stop()?;
+    lab.web("web1")?.stop()?;
     let mut failed = 0;
-    scene.lab.wait_for("web1 to be down", PATIENCE, || {
+    lab.wait_for("web1 to be down", PATIENCE, || {
         failed += probes();
-        is(&scene, "ha2", "web1", "down")
+        is("down")
     })?;
     // The last check may have arrived after the counter was read.
     failed += probes();
     assert_eq!(failed, 3, "probes until it was out");
 
-    scene.lab.web("web1")?.start()?;
+    lab.web("web1")?.start()?;
     let mut good = 0;
-    scene.lab.wait_for("web1 to be up", PATIENCE, || {
+    lab.wait_for("web1 to be up", PATIENCE, || {
         good += probes();
-        is(&scene, "ha2", "web1", "up")
+        is("up")
     })?;
     good += probes();
     assert_eq!(good, 2, "probes until it was back");
     let downtime = || -> Result<f64, Box<dyn std::error::Error>> {
-        let text = scene.node("ha2")?.metrics()?;
+        let text = node.metrics()?;
         let series = |line: &&str| {
             line.starts_with("chinthe_backend_downtime_seconds_total{") && line.contains("backend=\"web1\"")
         };
