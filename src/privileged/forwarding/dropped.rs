@@ -49,7 +49,7 @@ const MEMORY: Duration = Duration::from_secs(10);
 const MAX_SESSIONS: usize = 262_144;
 /// The multicast group for removed connections, as a bit mask.
 const REMOVAL_REPORTS: u32 = 0b100;
-/// The next forwarder takes each report in the queue for a new one, so none stays there for longer.
+/// How long a report may stay in the queue. Reports have no time, so the next forwarder treats each one as new.
 const QUEUE_TIME: Duration = Duration::from_secs(5);
 /// The longest IP packet, and room for the kernel's description of it.
 const MAX_LOGGED: usize = 66 * 1024;

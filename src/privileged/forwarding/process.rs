@@ -52,7 +52,7 @@ const MAX_CHANGES: usize = 200;
 const BACKLOG_PER_ROUND: usize = 1000;
 /// Any machine can forge answers, so at most so many dropped datagrams are handled at once.
 const MAX_DATAGRAMS: usize = 200;
-/// The limit instead of that when a VIP has settled.
+/// So many dropped datagrams are handled at once when their wait on a new holder ends.
 const MAX_WAITING_DATAGRAMS: usize = 10_000;
 /// The time between two searches for the owners of source ports while there is a backlog. Each one reads all connections.
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);

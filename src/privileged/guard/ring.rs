@@ -462,7 +462,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         ],
     );
 
-    // TCP repeats a packet that no node knows. The forwarder's rules keep a copy of such a datagram.
+    // TCP repeats a packet that no node knows. A datagram that can't go further stays here, and the forwarder's rules log it.
     let datagram = || Rule::new().protocol_is(Transport::Udp.number());
     chain(
         "unknown",
