@@ -87,6 +87,7 @@ pub(crate) const TESTS: &[Test] = &[
         "survive::a_new_holder_serves_new_udp_clients_although_its_forwarder_hangs",
         takeover_without_forwarder,
     ),
+    Test::inside("survive::udp_datagrams_that_have_waited_pass_a_strict_output_chain", strict_output_chain),
     Test::inside("survive::the_next_forwarder_delivers_the_udp_datagrams_of_a_flush", |sandbox| {
         next_forwarder(sandbox, |_, forwarder| Ok(kill_process(forwarder, Signal::KILL)?))
     }),
@@ -921,6 +922,37 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
         assert_eq!((receive(other)?.0, receive(client)?.0), (4, 3));
     }
     Ok(())
+}
+
+/// The second client's datagrams wait for the forwarder, because it has the port of the first one.
+fn strict_output_chain(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_service(sandbox, SLOW_SERVICE)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let backend = bind_udp(lab, "web1", 82)?;
+    await_settled(lab, ha1)?;
+    let chain = "add table inet strict; add chain inet strict out { type filter hook output priority 0; policy drop; }; \
+                 add rule inet strict out ct state established,related accept; add rule inet strict out udp dport != 82 accept; \
+                 add rule inet strict out meta l4proto != udp accept";
+    nft(ha1.machine(), &[chain])?;
+    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        let (first, second) = (bind_udp(lab, "client", port)?, bind_udp(lab, "web2", port)?);
+        first.send_to(&[1], (vip, 81))?;
+        let (_, first_source) = receive(&backend)?;
+        let forwarder = flush_unnoticed(ha1)?;
+        second.send_to(&[2; 3000], (vip, 81))?;
+        second.send_to(&[3], (vip, 81))?;
+        kill_process(forwarder, Signal::CONT)?;
+        let (text, source) = receive(&backend)?;
+        assert_eq!((text, receive(&backend)?), (2, (3, source)));
+        backend.send_to(&[4], first_source)?;
+        backend.send_to(&[5], source)?;
+        assert_eq!((receive(&first)?.0, receive(&second)?.0), (4, 5));
+    }
+    let ha2 = scene.node("ha2")?;
+    Ok(lab.wait_for("the copies", PATIENCE, || count_entries(ha2, " sport=20001 dport=81 ") == 2)?)
 }
 
 /// The client repeats its datagram. The forwarder would send the first ones, with a random source port.

@@ -29,7 +29,6 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, Key};
-use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT};
 
 /// The names and values of the kernel's `linux/netfilter/nfnetlink_log.h`.
 const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
@@ -127,16 +126,13 @@ impl DroppedDatagrams {
         self.buffer.get(..received.ok()?.0)
     }
 
-    /// Hands a datagram to the kernel, which translates it. One that can't be sent is lost.
-    pub(super) fn send(&self, mut datagram: Datagram) {
-        let is_repeated = (LAST_ATTEMPT + 1..=FIRST_ATTEMPT).contains(&datagram.hop_limit);
-        datagram.hop_limit = if is_repeated { datagram.hop_limit - 1 } else { FIRST_ATTEMPT };
+    /// Hands a datagram to the kernel, which translates it. Returns false if a rule has dropped it. After any other error it is lost.
+    pub(super) fn send(&self, datagram: &Datagram) -> bool {
         let to = SocketAddr::new(datagram.target().ip(), 0);
-        if let Some(socket) = if to.is_ipv4() { &self.ipv4 } else { &self.ipv6 } {
-            for packet in datagram.packets(u32::from_ne_bytes(random())) {
-                let _ = socket.send_to(&packet, &to.into());
-            }
-        }
+        let Some(socket) = (if to.is_ipv4() { &self.ipv4 } else { &self.ipv6 }) else { return true };
+        let is_dropped = |error: io::Error| error.raw_os_error() == Some(libc::EPERM);
+        let packets = datagram.packets(u32::from_ne_bytes(random()));
+        !packets.iter().any(|packet| socket.send_to(packet, &to.into()).is_err_and(is_dropped))
     }
 }
 
@@ -219,6 +215,11 @@ impl DeletedSessions {
             .get(&key)
             .filter(|(_, deleted_at)| now < *deleted_at + MEMORY)
             .map(|(session, _)| *session)
+    }
+
+    /// Whether a session has had the source port of this connection.
+    pub(super) fn has_port(&self, connection: &Connection) -> bool {
+        self.sessions.contains_key(&connection.reply_key())
     }
 
     /// The sessions, in no order.

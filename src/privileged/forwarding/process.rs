@@ -22,6 +22,7 @@ use crate::netlink::{
 use chinthe_config::Transport;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
+use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
@@ -31,7 +32,7 @@ use super::protocol::{
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
-use super::table::{self, FAMILY};
+use super::table::{self, FAMILY, FIRST_ATTEMPT, LAST_ATTEMPT};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -54,6 +55,10 @@ const BACKLOG_PER_ROUND: usize = 1000;
 const MAX_DATAGRAMS: usize = 200;
 /// So many dropped datagrams are handled at once when their wait on a new holder ends.
 const MAX_WAITING_DATAGRAMS: usize = 10_000;
+/// So often an answer is sent again.
+const MAX_ANSWER_ATTEMPTS: usize = 8;
+/// So many source ports are tried for a session that the forwarder begins itself.
+const MAX_PORT_CHOICES: usize = 32;
 /// The time between two searches for the owners of source ports while there is a backlog. Each one reads all connections.
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the process checks whether the kernel still forwards, and tries to install missing rules.
@@ -416,16 +421,65 @@ impl Forwarder {
                     self.replica.ask_for_connections();
                     return Ok(());
                 }
-                // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
-                self.apply(session.map(KernelChange::PassLastAnswers).as_slice())?;
-                if session.is_some()
-                    || has_new_copies
-                    || self.udp_frontends().any(|frontend| frontend == target)
-                {
-                    self.dropped.send(datagram);
+                if session.is_none() && self.udp_frontends().any(|frontend| frontend == target) {
+                    self.send_to_backend(datagram)?;
+                } else if session.is_some() || has_new_copies {
+                    self.send_to_client(datagram)?;
                 }
             }
             self.dropped.remove_first();
+        }
+        Ok(())
+    }
+
+    /// Sends a backend's answer. A flush that is still running can remove its entry again.
+    fn send_to_client(&mut self, mut answer: Datagram) -> io::Result<()> {
+        answer.hop_limit = FIRST_ATTEMPT;
+        for attempt in 0..MAX_ANSWER_ATTEMPTS {
+            let session = self.deleted_sessions.find(&answer, Instant::now());
+            // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
+            self.apply(session.map(KernelChange::PassLastAnswers).as_slice())?;
+            if session.is_none() && attempt > 0 || self.dropped.send(&answer) {
+                break;
+            }
+            self.read_reports()?;
+        }
+        Ok(())
+    }
+
+    /// Sends a client's datagram, until the kernel chooses a source port that is not reserved.
+    fn send_to_backend(&mut self, mut datagram: Datagram) -> io::Result<()> {
+        for hop_limit in (LAST_ATTEMPT..=FIRST_ATTEMPT).rev() {
+            datagram.hop_limit = hop_limit;
+            if self.dropped.send(&datagram) {
+                return Ok(());
+            }
+        }
+        // Only the host's firewall drops the last attempt. The datagram has passed its `forward` chain, but now counts as outgoing.
+        self.establish(Key {
+            transport: Transport::Udp,
+            client: datagram.source(),
+            frontend: datagram.target(),
+        })?;
+        self.dropped.send(&datagram);
+        Ok(())
+    }
+
+    /// Gives a session an entry that a stateful firewall treats as established.
+    fn establish(&mut self, key: Key) -> io::Result<()> {
+        for _ in 0..MAX_PORT_CHOICES {
+            // A later datagram of the client may have begun the session.
+            self.read_reports()?;
+            if let Some(connection) = self.replica.get(key) {
+                return self.apply(&replacements(&[connection], &[Connection::key])).map(drop);
+            }
+            let Some(connection) = self.task.random_connection(key) else { break };
+            if !self.deleted_sessions.has_port(&connection)
+                && self.apply(&[KernelChange::Add(connection)])?.is_empty()
+            {
+                self.replica.handle_entry(&Entry { connection, state: EntryState::Open }, Instant::now());
+                break;
+            }
         }
         Ok(())
     }

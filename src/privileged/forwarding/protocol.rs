@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::netlink::rule::FIRST_SOURCE_PORT;
 use chinthe_config::Transport;
 use chinthe_core::Transfers;
+use chinthe_wire::random;
 
 /// What the forwarder has to do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +28,19 @@ pub struct Task {
     pub held: BTreeSet<IpAddr>,
     /// The kernel removes the addresses of a dead daemon's VIPs within this time.
     pub longest_lease: Duration,
+}
+
+impl Task {
+    /// A connection with a random backend and a random source port. `None` if its frontend has no backend.
+    pub(super) fn random_connection(&self, Key { transport, client, frontend }: Key) -> Option<Connection> {
+        let found =
+            self.frontends.iter().find(|own| (own.transport, own.address) == (transport, frontend))?;
+        let backends: Vec<_> =
+            found.backends.iter().filter(|own| own.is_ipv4() == frontend.is_ipv4()).collect();
+        let backend = *backends[usize::from_ne_bytes(random()).checked_rem(backends.len())?];
+        let source_port = FIRST_SOURCE_PORT + u16::from_ne_bytes(random()) % (u16::MAX - FIRST_SOURCE_PORT);
+        Some(Connection { transport, client, frontend, backend, source_port })
+    }
 }
 
 /// An address of a VIP with the port of a service.

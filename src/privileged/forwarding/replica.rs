@@ -282,7 +282,12 @@ impl Replica {
 
     /// Whether this connection is open.
     pub(super) fn has(&self, connection: &Connection) -> bool {
-        self.open.get(&connection.key()).is_some_and(|known| known.connection == *connection)
+        self.get(connection.key()) == Some(*connection)
+    }
+
+    /// The open connection with this key.
+    pub(super) fn get(&self, key: Key) -> Option<Connection> {
+        self.open.get(&key).map(|known| known.connection)
     }
 
     /// All open connections, in no order.

@@ -88,7 +88,7 @@ pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 /// could not separate them.
 const LONGEST_WAITING: u16 = 1480;
 const SOURCE_PORTS: &str = "source_ports";
-/// The hop limit counts how often the forwarder has sent a datagram. Clients' packets don't arrive with these values.
+/// The forwarder's hop limit counts down with each attempt to send a datagram. Clients' packets don't arrive with these values.
 pub(super) const FIRST_ATTEMPT: u8 = 208;
 pub(super) const LAST_ATTEMPT: u8 = 201;
 
@@ -373,6 +373,8 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
         &reserved,
         &from_here.outside(&[LAST_ATTEMPT + 1], &[FIRST_ATTEMPT]).verdict(Verdict::Accept),
     );
+    // The forwarder gets the error, and tries again.
+    batch.add_rule(&reserved, &traffic.packet().only_to_socket_of_program().verdict(Verdict::Drop));
     let mut original = traffic.packet();
     for (what, header, offset, length) in [
         (version.original_source, Header::Network, version.source_offset, version.address.1),
@@ -560,14 +562,10 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
         rules.push(("from_vip", from_vip(sent_again, true)));
     }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
-        let sent_again = stray.clone().only_to_this_host();
-        let has_attempts = version.ttl(sent_again.clone()).within(&[LAST_ATTEMPT + 1], &[FIRST_ATTEMPT]);
         rules.extend([
             ("unknown", stray.clone().copy_to_group(group)),
-            // A flush that is still running can remove the entry that the forwarder has just added for an answer.
-            ("track_from_here", has_attempts.copy_to_group(group)),
-            // The answer must not begin an entry.
-            ("track_from_here", sent_again.verdict(Verdict::Drop)),
+            // A flush that is still running can remove the entry that the forwarder has just added. Its answer must not begin another.
+            ("track_from_here", stray.clone().only_to_this_host().verdict(Verdict::Drop)),
         ]);
     }
     rules.extend([
