@@ -1,6 +1,6 @@
 //! UDP datagrams (RFC 768) in packets of IPv4 (RFC 791) or IPv6 (RFC 8200).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::{checksum, octets};
 
@@ -26,6 +26,12 @@ pub struct Datagram {
 }
 
 impl Datagram {
+    /// A datagram from and to this port of 127.0.0.1.
+    pub fn over_loopback(port: u16, payload: &[u8]) -> Self {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        Self { source: address, target: address, hop_limit: 1, traffic_class: 0, payload: payload.into() }
+    }
+
     /// Reads a whole IP packet. `None` for another protocol, also behind an extension header of IPv6.
     ///
     /// The checksum is ignored: a virtual network card leaves it incomplete.

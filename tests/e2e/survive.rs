@@ -906,12 +906,15 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
         client.send_to(&[1], (vip, 81))?;
         waiting.push((vip, client, receive(&backend)?.1, bind_udp(lab, "web2", port)?));
     }
+    let on_holder = bind_udp(lab, "ha2", 0)?;
     let forwarders = [ha2.forwarder()?, flush_unnoticed(ha1)?];
     // Its wait for the copies begins when it continues.
     kill_process(forwarders[0], Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
     for (vip, _, source, other) in &waiting {
         backend.send_to(&[3], source)?;
+        // The stopped forwarder's sign of life, with its log group. The rules drop it.
+        let _ = on_holder.send_to(&7780_u16.to_be_bytes(), (Ipv4Addr::LOCALHOST, 9));
         other.send_to(&[2], (*vip, 81))?;
     }
     forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
@@ -955,24 +958,23 @@ fn strict_output_chain(sandbox: Sandbox) -> Outcome {
     Ok(lab.wait_for("the copies", PATIENCE, || count_entries(ha2, " sport=20001 dport=81 ") == 2)?)
 }
 
-/// The client repeats its datagram. The forwarder would send the first ones, with a random source port.
+/// The forwarder would send the datagram with a random source port.
 fn takeover_without_forwarder(sandbox: Sandbox) -> Outcome {
     // The last signal fails if the daemon has replaced the forwarder.
     let patient = "[cluster]\nhang_timeout = '10s'\n";
-    let scene = start_with(sandbox, |config| config.replacen("[cluster]\n", patient, 1) + SLOW_SERVICE)?;
+    // A path check would begin the wait before the client does.
+    let service = [SLOW_SERVICE, "path_check = false\n"].concat();
+    let scene = start_with(sandbox, |config| config.replacen("[cluster]\n", patient, 1) + &service)?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
     let (backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
-    backend.set_nonblocking(true)?;
     lab.wait_for("the nodes to be well", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?;
     let forwarder = ha2.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
-    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
-    let mut source = None;
-    lab.wait_for("a datagram to pass", PATIENCE, || {
-        source = client.send_to(&[1], (VIP, 81)).and_then(|_| receive(&backend)).ok();
-        source.is_some()
-    })?;
-    assert_eq!(source.map(|(_, source)| source.port()), Some(20_000));
+    lab.wait_for("the last sign of life to expire", PATIENCE, || is_empty(ha2, "forwarder_runs"))?;
+    ha1.power_off()?;
+    scene.await_holder("ha2", PATIENCE)?;
+    client.send_to(&[1], (VIP, 81))?;
+    assert_eq!(receive(&backend)?.1.port(), 20_000);
     Ok(kill_process(forwarder, Signal::CONT)?)
 }
 
@@ -1003,12 +1005,15 @@ fn next_forwarder(sandbox: Sandbox, replace: fn(&Node, Pid) -> Outcome) -> Outco
 
 /// Waits until the holder's new UDP sessions pass at once.
 fn await_settled(lab: &Lab, holder: &Node) -> Outcome {
-    let is_settled = || {
-        let rules = nft(holder.machine(), &["list", "ruleset"]).ok()?;
-        let is_empty = |start| Some(!rules.split_once(start)?.1.split_once('}')?.0.contains("elements"));
-        Some(is_empty("set udp_unsettled4 {")? && is_empty("set udp_waiting4 {")?)
-    };
-    Ok(lab.wait_for("the VIP to settle", PATIENCE, || is_settled() == Some(true))?)
+    let is_settled = || is_empty(holder, "udp_unsettled4") && is_empty(holder, "udp_waiting4");
+    Ok(lab.wait_for("the VIP to settle", PATIENCE, is_settled)?)
+}
+
+/// Whether the node's rules have a set with this name, and without elements.
+fn is_empty(node: &Node, set: &str) -> bool {
+    let rules = nft(node.machine(), &["list", "ruleset"]).unwrap_or_default();
+    let content = rules.split_once(&format!("set {set} {{")).and_then(|(_, rest)| rest.split_once('}'));
+    content.is_some_and(|(content, _)| !content.contains("elements"))
 }
 
 /// A UDP service whose backends are on web1, at port 82.

@@ -29,6 +29,7 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{Entry, EntryState, KernelEntry};
 use super::protocol::{Connection, Key};
+use super::table::sign_of_life;
 
 /// The names and values of the kernel's `linux/netfilter/nfnetlink_log.h`.
 const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
@@ -50,6 +51,8 @@ const MAX_SESSIONS: usize = 262_144;
 const REMOVAL_REPORTS: u32 = 0b100;
 /// How long a report may stay in the queue. Reports have no time, so the next forwarder treats each one as new.
 const QUEUE_TIME: Duration = Duration::from_secs(5);
+/// The shortest time between two signs of life for the rules.
+const SIGN_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest IP packet, and room for the kernel's description of it.
 const MAX_LOGGED: usize = 66 * 1024;
 
@@ -59,6 +62,8 @@ pub(super) struct DroppedDatagrams {
     buffer: Vec<u8>,
     /// The group that `logged` receives.
     group: Option<u16>,
+    /// When the next sign of life is due.
+    sign_at: Instant,
     /// The sockets that send whole packets; `None` if the kernel lacks that IP version.
     ipv4: Option<Socket>,
     ipv6: Option<Socket>,
@@ -75,6 +80,7 @@ impl DroppedDatagrams {
             logged,
             buffer: vec![0; MAX_LOGGED],
             group: None,
+            sign_at: Instant::now(),
             ipv4: open(Domain::IPV4),
             ipv6: open(Domain::IPV6),
         }
@@ -105,6 +111,14 @@ impl DroppedDatagrams {
         // Without the mark, the next forwarder joins a further group.
         let _ = SockRef::from(&self.logged).set_mark(group.into());
         Ok(())
+    }
+
+    /// Tells the rules that new sessions may wait for this process.
+    pub(super) fn send_sign_of_life(&mut self, now: Instant) {
+        if let Some(group) = self.group.filter(|_| now >= self.sign_at) {
+            self.sign_at = now + SIGN_INTERVAL;
+            self.send(&sign_of_life(group));
+        }
     }
 
     /// The datagrams in the queue's first message, which stays there. `None` if the queue is empty.

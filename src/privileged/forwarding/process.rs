@@ -143,6 +143,8 @@ struct Forwarder {
     spare_owner: Option<OwnedFd>,
     /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
     is_spare_due: bool,
+    /// The spare table has the rules for UDP sessions that wait.
+    has_waiting_rules: bool,
     /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
     is_flowtable_due: bool,
     /// `None` until the kernel was asked.
@@ -191,6 +193,7 @@ impl Forwarder {
             udp_timeout: None,
             spare_owner: None,
             is_spare_due: false,
+            has_waiting_rules: false,
             is_flowtable_due: false,
             has_flowtables: None,
             expected: Expected::default(),
@@ -400,6 +403,9 @@ impl Forwarder {
 
     /// Sends the UDP datagrams again that were dropped because entries were missing.
     fn send_dropped(&mut self) -> io::Result<()> {
+        if self.has_waiting_rules {
+            self.dropped.send_sign_of_life(Instant::now());
+        }
         self.send_datagrams(MAX_DATAGRAMS, false)
     }
 
@@ -496,8 +502,10 @@ impl Forwarder {
             // The backlog need not end: another program can flush again and again.
             return now >= self.compare_at + COMPARE_INTERVAL.0;
         }
+        // A long comparison would delay the sessions that wait on a new holder.
+        let is_settled = !self.has_waiting_rules || self.task.held.is_subset(&self.settled);
         !self.task.frontends.is_empty()
-            && (now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
+            && (is_settled && now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
     }
 
     /// Compares the kernel's entries with the open connections and with the task, and repairs the difference.
@@ -587,13 +595,13 @@ impl Forwarder {
             return Ok(());
         }
         self.settled.clone_from(settled);
-        let Some(owner) = self.spare_owner.as_ref().filter(|_| self.udp_frontends().next().is_some()) else {
+        let Some(owner) = self.spare_owner.as_ref().filter(|_| self.has_waiting_rules) else {
             return Ok(());
         };
         // Only the sets change: new rules would begin with the first backend again.
         let mut batch = Batch::new(FAMILY, &self.table().spare());
         table::set_settled(&mut batch, &self.task.frontends, &self.settled);
-        // An old kernel has no spare table.
+        // The rules end the wait by themselves, too.
         let _ = request(owner, &batch.encode());
         self.send_datagrams(MAX_WAITING_DATAGRAMS, true)?;
         // If the VIP has left meanwhile, the next holder waits for these sessions.
@@ -645,6 +653,7 @@ impl Forwarder {
         let group = self.copy_group();
         let Some(owner) = &self.spare_owner else { return };
         let installed = self.write(owner, &self.table().spare(), group);
+        self.has_waiting_rules = installed.is_ok() && group.is_some();
         self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
     }
 

@@ -7,6 +7,7 @@
 //!   reset_ports                         the ports of clients that have just reset a handshake
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
 //!   udp_unsettled4, udp_waiting4, …     the VIPs whose new UDP sessions have to wait, before and after the first one
+//!   forwarder_runs                      not empty while the forwarder sends signs of life
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
@@ -30,12 +31,13 @@ use std::time::Duration;
 
 use crate::netlink::nf_tables::{
     ARRIVAL, Batch, DEPARTURE, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation,
-    TYPE_PORT, TableName, element, pair,
+    TYPE_PORT, TYPE_PROTOCOL, TableName, element, pair,
 };
-use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Verdict};
+use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, Meta, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Verdict};
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
+use chinthe_wire::udp::Datagram;
 
 use super::protocol::{Connection, Frontend};
 use super::reconcile::MAX_TIMEOUT;
@@ -87,6 +89,11 @@ pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 /// Longer datagrams don't wait on a new holder, in bytes with the UDP header. The kernel may have joined several, and the forwarder
 /// could not separate them.
 const LONGEST_WAITING: u16 = 1480;
+const FORWARDER_RUNS: &str = "forwarder_runs";
+/// New UDP sessions don't wait for a forwarder whose last [sign of life](sign_of_life) is older.
+const LONGEST_SILENCE: Duration = Duration::from_millis(250);
+/// The port of the discard service (RFC 863).
+const DISCARD_PORT: u16 = 9;
 const SOURCE_PORTS: &str = "source_ports";
 /// The forwarder's hop limit counts down with each attempt to send a datagram. Clients' packets don't arrive with these values.
 pub(super) const FIRST_ATTEMPT: u8 = 208;
@@ -244,6 +251,7 @@ pub(super) fn install(
     // The sets of the spare table outlast a reload of the firewall.
     if let Some(group) = group.filter(|_| table.is_spare()) {
         set_settled(&mut batch, frontends, settled);
+        record_signs_of_life(&mut batch, group);
         for version in Version::ALL {
             let traffic = Traffic { version, transport: Transport::Udp };
             if frontends.iter().any(|frontend| traffic.has(frontend)) {
@@ -300,20 +308,20 @@ fn add_traffic(
     if vips.is_empty() { Vec::new() } else { rules(traffic, group) }
 }
 
-/// The version of a frontend, and a packet to it.
-fn to_frontend(frontend: &Frontend) -> (Version, Rule) {
-    let version = Version::of(frontend.address.ip());
+/// The version of an address, and a packet to it.
+fn packet_to(transport: Transport, address: SocketAddr) -> (Version, Rule) {
+    let version = Version::of(address.ip());
     let to = version
         .packet()
-        .protocol_is(frontend.transport.number())
-        .bytes_are(Header::Network, version.target_offset, &octets(frontend.address.ip()))
-        .target_port_is(frontend.address.port());
+        .protocol_is(transport.number())
+        .bytes_are(Header::Network, version.target_offset, &octets(address.ip()))
+        .target_port_is(address.port());
     (version, to)
 }
 
 /// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
-    let (version, to) = to_frontend(frontend);
+    let (version, to) = packet_to(frontend.transport, frontend.address);
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.backends.iter().filter(|backend| version.has(backend.ip())))
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
@@ -341,7 +349,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
 /// Gives the new sessions of a UDP frontend its timeout, if it has one.
 fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
     let Some(timeout) = frontend.timeout.filter(|_| frontend.transport == Transport::Udp) else { return };
-    let (version, to) = to_frontend(frontend);
+    let (version, to) = packet_to(frontend.transport, frontend.address);
     let seconds = timeout.min(MAX_TIMEOUT).as_millis().div_ceil(1000) as u32;
     let timeouts = Attributes::new()
         .bytes(1, &u16::from(version.family).to_be_bytes())
@@ -395,7 +403,7 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
 
 /// Gives the first datagrams of new UDP sessions to the forwarder while their VIP is not [settled](set_settled). The kernel does not
 /// know the former holder's last sessions yet, and would give their source ports to other clients. The first datagram
-/// moves the VIP to a set in which it expires, so the wait ends also without a forwarder.
+/// moves the VIP to a set in which it expires, which limits the wait. No datagram waits for a forwarder that hangs.
 fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
     let [unsettled, waiting, reserved] = ["unsettled", "waiting", "reserved"].map(|what| traffic.name(what));
     let version = traffic.version;
@@ -408,7 +416,23 @@ fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
     let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
     let single = first.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
     let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
-    batch.add_rule(SOURCE_PORTS, &waits.verdict(Verdict::Jump(&reserved)));
+    let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
+    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&reserved)));
+}
+
+/// The datagram by which the forwarder of this log group tells the rules that it runs. A request for each sign would disturb other
+/// programs: nft(8) begins its listing again after any change of a table.
+pub(super) fn sign_of_life(group: u16) -> Datagram {
+    Datagram::over_loopback(DISCARD_PORT, &group.to_be_bytes())
+}
+
+/// Records each [`sign_of_life`], and drops it before the host's firewall.
+fn record_signs_of_life(batch: &mut Batch, group: u16) {
+    batch.keep_set(FORWARDER_RUNS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PROTOCOL, 1), None);
+    let (_, sign) = packet_to(Transport::Udp, sign_of_life(group).target());
+    let sign = sign.bytes_are(Header::Transport, UDP_HEADER, &group.to_be_bytes());
+    let recorded = sign.load_meta(Meta::IpProtocol, 0).renew_in(FORWARDER_RUNS, LONGEST_SILENCE);
+    batch.add_rule("track_from_here", &recorded.verdict(Verdict::Drop));
 }
 
 /// Sets the VIPs whose new UDP sessions pass at once, in a spare table.

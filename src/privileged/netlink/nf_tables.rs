@@ -49,6 +49,7 @@ const TYPE_INTEGER: u32 = 4;
 pub(crate) const TYPE_IPV4: u32 = 7;
 pub(crate) const TYPE_IPV6: u32 = 8;
 pub(crate) const TYPE_MAC: u32 = 9;
+pub(crate) const TYPE_PROTOCOL: u32 = 12;
 pub(crate) const TYPE_PORT: u32 = 13;
 pub(crate) const TYPE_MARK: u32 = 19;
 pub(crate) const TYPE_INTERFACE_NAME: u32 = 41;
