@@ -88,6 +88,10 @@ pub(crate) const TESTS: &[Test] = &[
         takeover_without_forwarder,
     ),
     Test::inside("survive::udp_datagrams_that_have_waited_pass_a_strict_output_chain", strict_output_chain),
+    Test::inside(
+        "survive::idle_udp_sessions_end_on_all_nodes_before_the_source_ports_run_out",
+        many_sessions,
+    ),
     Test::inside("survive::the_next_forwarder_delivers_the_udp_datagrams_of_a_flush", |sandbox| {
         next_forwarder(sandbox, |_, forwarder| Ok(kill_process(forwarder, Signal::KILL)?))
     }),
@@ -924,6 +928,38 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     for (_, client, _, other) in &waiting {
         assert_eq!((receive(other)?.0, receive(client)?.0), (4, 3));
     }
+    Ok(())
+}
+
+/// The idle sessions are copies on a new holder, which the kernel would keep for 2 minutes.
+fn many_sessions(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_service(sandbox, SLOW_SERVICE)?;
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let (_backend, client) = (bind_udp(lab, "web1", 82)?, lab.machine("client")?);
+    let open = |mut ports: Range<u16>| {
+        let ask = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(&[1], (VIP, 81)).map(drop);
+        client.namespace().within(|| ports.try_for_each(ask))
+    };
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
+    await_settled(lab, ha1)?;
+    open(20_000..46_000)?;
+    await_copies(lab, "ha2", 26_000)?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    await_settled(lab, ha2)?;
+    lab.wait_for("the sessions to be idle", PATIENCE, || {
+        let list = ha2.machine().command("conntrack").args(["-L", "-p", "udp", "--dport", "81"]).succeed();
+        let seconds_left = |line: &str| line.split_whitespace().nth(2)?.parse::<u32>().ok();
+        list.is_ok_and(|list| list.lines().filter(|line| seconds_left(line) < Some(114)).count() >= 24_000)
+    })?;
+    open(10_000..13_000)?;
+    let sessions = |node| count_entries(node, " dport=81 ");
+    lab.wait_for("sessions to end", PATIENCE, || {
+        [ha1, ha2].into_iter().all(|node| (24_000..26_000).contains(&sessions(node)))
+    })?;
+    assert_eq!(count_entries(ha2, " sport=10000 dport=81 "), 1);
     Ok(())
 }
 

@@ -162,7 +162,7 @@ impl Cluster {
         for change in replica.take_kernel_changes(usize::MAX) {
             match change {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
-                KernelChange::Remove(key) => kernel.remove(&key),
+                KernelChange::Remove(key) | KernelChange::Expire(key) => kernel.remove(&key),
                 KernelChange::AcceptAnySequence(_)
                 | KernelChange::Renew(_)
                 | KernelChange::PassLastAnswers(_) => None,

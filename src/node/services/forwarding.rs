@@ -16,7 +16,7 @@ use chinthe_config::{Config, Forward, Service, Transport};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task,
+    CROWDED, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task,
 };
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -337,7 +337,15 @@ impl Forwarding {
             let (service, backend) = core.backend(id)?;
             Some(Problem::BackendOnNode { service: service.name(), backend: backend.name(), address })
         });
-        missing.chain(overridden).chain(on_nodes).collect()
+        let crowded = self.state.counts.iter().filter(|count| count.open >= CROWDED).filter_map(|count| {
+            let (service, backend) = core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
+            Some(Problem::FewSourcePorts {
+                service: service.name(),
+                backend: backend.name(),
+                vip: count.frontend.ip(),
+            })
+        });
+        missing.chain(overridden).chain(on_nodes).chain(crowded).collect()
     }
 
     /// Readable when a report has arrived or the forwarder has ended.
@@ -441,6 +449,29 @@ mod tests {
             .into();
         assert_eq!(forwarding.task.frontends, expected);
         assert_eq!(forwarding.task.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
+    }
+
+    #[test]
+    fn a_backend_whose_source_ports_run_out_is_a_problem() {
+        let (config, identity, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n\
+             [[vip]]\nname = 'one'\naddress = '192.0.2.69'\ninterface = 'eth1'\n\
+             [[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nforward = 'kernel'\n\
+             [[service.backend]]\nname = 'a'\naddress = '198.51.100.1:53'\n",
+        );
+        let (frontend, backend) = ("192.0.2.69:53".parse().unwrap(), "198.51.100.1:53".parse().unwrap());
+        let id = core.services()[0].backends()[0].id();
+        core.handle(Input::HealthChecked { backend: id, address: Some(backend), success: true }, Time::ZERO);
+        let mut forwarding = Forwarding::new(1);
+        forwarding.set_services(&core, &config, &identity.name);
+        for (open, expected) in [(39_999, false), (40_000, true)] {
+            let counts = vec![Count { frontend, backend, open, begun: 0 }];
+            forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
+            let problems = forwarding.problems(&core);
+            let is_named =
+                matches!(problems[..], [Problem::FewSourcePorts { service: "dns", backend: "a", .. }]);
+            assert_eq!(is_named, expected, "{open}");
+        }
     }
 
     #[test]

@@ -239,6 +239,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
+            KernelChange::Expire(_) => (IPCTNL_MSG_CT_NEW, 0, key.number(CTA_TIMEOUT, 0)),
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };

@@ -9,7 +9,7 @@
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
 //! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
 //! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP datagrams that the rules have dropped
-//! meanwhile are sent again (`dropped`).
+//! meanwhile are sent again (`dropped`). Idle UDP sessions end before the source ports run out (`session_limit`).
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
@@ -19,6 +19,7 @@ mod process;
 mod protocol;
 mod reconcile;
 mod replica;
+mod session_limit;
 mod settings;
 mod stream;
 mod table;
@@ -39,6 +40,7 @@ use crate::netlink::{SpareOwner, open_socket};
 
 use self::protocol::Order;
 
+pub use self::session_limit::CROWDED;
 pub use self::settings::{has_flowtables, missing_for, tracking_setting};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 

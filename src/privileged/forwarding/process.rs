@@ -31,6 +31,7 @@ use super::protocol::{
 };
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
+use super::session_limit::{Session, SessionLimit};
 use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
 use super::table::{self, FAMILY, FIRST_ATTEMPT, LAST_ATTEMPT};
 
@@ -156,6 +157,7 @@ struct Forwarder {
     /// The time instead of that if the findings are urgent.
     urgent_compare_at: Instant,
     findings: Findings,
+    session_limit: SessionLimit,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
@@ -200,6 +202,7 @@ impl Forwarder {
             compare_at: Instant::now(),
             urgent_compare_at: Instant::now(),
             findings: Findings::default(),
+            session_limit: SessionLimit::default(),
             overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
@@ -496,14 +499,15 @@ impl Forwarder {
     }
 
     fn is_comparison_due(&self) -> bool {
-        let (now, is_urgent) =
-            (Instant::now(), self.findings.has_lost_reports || self.findings.has_deletions);
+        let now = Instant::now();
         if self.replica.has_backlog() {
             // The backlog need not end: another program can flush again and again.
             return now >= self.compare_at + COMPARE_INTERVAL.0;
         }
         // A long comparison would delay the sessions that wait on a new holder.
         let is_settled = !self.has_waiting_rules || self.task.held.is_subset(&self.settled);
+        let is_crowded = is_settled && self.session_limit.is_due(self.replica.open_count());
+        let is_urgent = self.findings.has_lost_reports || self.findings.has_deletions || is_crowded;
         !self.task.frontends.is_empty()
             && (is_settled && now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
     }
@@ -542,6 +546,7 @@ impl Forwarder {
                 None => {}
             }
         }
+        self.end_surplus_sessions(&entries);
         self.change_kernel(0)?;
         self.read_reports()?;
         // The reports of the other missing entries are lost.
@@ -557,6 +562,19 @@ impl Forwarder {
         let interval = (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
         self.compare_at = began + interval;
         self.change_kernel(0)
+    }
+
+    fn end_surplus_sessions(&mut self, entries: &[KernelEntry]) {
+        let now = Instant::now();
+        let session = |entry: &KernelEntry| {
+            let (stored_at, is_stream) = self.replica.history(entry.key)?;
+            let idle = self.expected.idle_time(entry, now - stored_at, self.udp_timeout)?;
+            Some(Session { connection: entry.forwarded()?.connection, idle, is_stream })
+        };
+        let sessions = entries.iter().filter_map(session).collect();
+        for connection in self.session_limit.surplus(sessions, self.replica.open_count()) {
+            self.replica.expire(connection.key());
+        }
     }
 
     fn table(&self) -> TableName {

@@ -21,6 +21,8 @@ const RENEWED: Duration = Duration::from_secs(24 * 3600);
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// A copy with less time left is renewed, so that it exists at a takeover.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(60);
+/// A new holder sees a datagram of each active stream within this time.
+const STREAM_PAUSE: Duration = Duration::from_secs(1);
 
 /// What an entry needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,6 +92,25 @@ impl Expected {
         }
         let timeout = frontend.timeout.unwrap_or(HALF_CLOSED_TIMEOUT).min(MAX_TIMEOUT);
         (lifetime(transport).saturating_sub(time_left) > timeout).then_some(Repair::Remove)
+    }
+
+    /// The time since the last datagram of a UDP session that is no stream, if this node holds its VIP. Up to a second too long.
+    /// `age` is the time since this node has learned of the session, and `udp_timeout` is the kernel's default.
+    pub(super) fn idle_time(
+        &self,
+        entry: &KernelEntry,
+        age: Duration,
+        udp_timeout: Option<Duration>,
+    ) -> Option<Duration> {
+        let frontend = self.held.get(&(Transport::Udp, entry.key.frontend));
+        let timeout = frontend.filter(|_| entry.key.transport == Transport::Udp)?.timeout.or(udp_timeout)?;
+        let (timeout, left) = (timeout.min(MAX_TIMEOUT), entry.time_left?);
+        if left <= timeout {
+            return Some(timeout - left);
+        }
+        // No datagram has passed since the forwarder has added or renewed the entry. Most young sessions have ended with their first answer.
+        let since_renewal = lifetime(Transport::Udp).saturating_sub(left);
+        Some(if since_renewal > STREAM_PAUSE && age < timeout { age } else { since_renewal })
     }
 
     /// Whether a rule of another program has translated an entry that the forwarder's rules should have. No other node can
@@ -179,6 +200,12 @@ mod tests {
         for (name, entry, repair) in rows {
             assert_eq!(expected.repair(&entry), repair, "{name}");
             assert_eq!(expected.is_overridden(&entry), entry == masqueraded, "{name}");
+        }
+        // The seconds that an entry has left, the age of its session, and its idle time.
+        for (left, age, idle) in [(80, 50, 10), (119, 50, 1), (118, 50, 50), (118, 100, 2)] {
+            let found =
+                expected.idle_time(&with_time(open(Udp, held, ready), left), Duration::from_secs(age), None);
+            assert_eq!(found, Some(Duration::from_secs(idle)), "{left} s left");
         }
     }
 }

@@ -40,6 +40,8 @@ pub enum KernelChange {
     AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
     Renew(Key),
+    /// End the entry's timeout. The next forwarder would take a removal for a flush, and add the entry again.
+    Expire(Key),
     /// Remove the entry.
     Remove(Key),
     /// Let the answers of a removed UDP session reach its client for a moment. The client's datagrams begin another session.
@@ -51,7 +53,7 @@ impl KernelChange {
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Add(connection) | Self::PassLastAnswers(connection) => connection.key(),
-            Self::AcceptAnySequence(key) | Self::Renew(key) | Self::Remove(key) => *key,
+            Self::AcceptAnySequence(key) | Self::Renew(key) | Self::Expire(key) | Self::Remove(key) => *key,
         }
     }
 }
@@ -290,6 +292,11 @@ impl Replica {
         self.open.get(&key).map(|known| known.connection)
     }
 
+    /// The number of open connections.
+    pub(super) fn open_count(&self) -> usize {
+        self.open.len()
+    }
+
     /// All open connections, in no order.
     pub(super) fn connections(&self) -> impl Iterator<Item = Connection> {
         self.open.values().map(|known| known.connection)
@@ -309,6 +316,11 @@ impl Replica {
         if let Some(known) = self.open.get_mut(&connection.key()) {
             known.is_stream |= known.connection == *connection;
         }
+    }
+
+    /// When this node has learned of a connection, and whether its kernel has ever reported it as a UDP stream.
+    pub(super) fn history(&self, key: Key) -> Option<(Instant, bool)> {
+        self.open.get(&key).map(|known| (known.stored_at, known.is_stream))
     }
 
     /// The connection that may use the [source port](Connection::reply_key) of each of these. While an entry is missing, a new client can get its port.
@@ -606,6 +618,12 @@ impl Replica {
         self.kernel_changes.push(KernelChange::Remove(key));
         let session = forwarded.filter(|_| key.transport == Transport::Udp);
         self.kernel_changes.extend(session.map(KernelChange::PassLastAnswers));
+        self.close_everywhere(key);
+    }
+
+    /// Ends an idle session on all nodes.
+    pub(super) fn expire(&mut self, key: Key) {
+        self.kernel_changes.push(KernelChange::Expire(key));
         self.close_everywhere(key);
     }
 

@@ -188,6 +188,8 @@ problems! {
         "A NAT rule of another program translates connections of a service with `forward = \"kernel\"`. They end with their node.";
     BackendOnNode(service: &'a str, backend: &'a str, address: std::net::IpAddr) "backend_on_node" Degraded Node after 0 s:
         "A backend of a service with `forward = \"kernel\"` has an address of a node. It gets no clients.";
+    FewSourcePorts(service: &'a str, backend: &'a str, vip: std::net::IpAddr) "few_source_ports" Degraded Node after 1 s:
+        "A backend of a service with `forward = \"kernel\"` has 40,000 connections through one VIP. The kernel may find no source port for new ones.";
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
         "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
     KernelRefuses(reason: &'a str, hint: &'a str) "kernel_refuses" Degraded Node after 1 s:
@@ -399,6 +401,13 @@ impl Problem<'_> {
                     "`{service}/{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
                 ),
                 "move the backend to another machine, or use `forward = \"proxy\"`",
+            ),
+            Self::FewSourcePorts { service, backend, vip } => text(
+                &format!("{service}/{backend}"),
+                format!(
+                    "the source ports of {vip} for `{service}/{backend}` run out on `{node}`; new clients may get no answer"
+                ),
+                "add backend addresses or VIPs; for UDP, a shorter `timeout.client` helps, too",
             ),
             Self::NodeLate {} => text(
                 node,
