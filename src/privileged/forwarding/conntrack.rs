@@ -193,6 +193,11 @@ pub(super) fn list_open() -> [Vec<u8>; 2] {
     [list_marked(0, CLIENT_ENDED), list_marked(CLIENT_ENDED, ENDED)]
 }
 
+/// A request for a list that no entry matches. The kernel removes the expired entries that it passes.
+pub(super) fn remove_expired() -> Vec<u8> {
+    list_marked(ENDED, CLIENT_ENDED)
+}
+
 /// A request for the entries of connections that both sides have ended.
 pub(super) fn list_ended() -> Vec<u8> {
     list_marked(ENDED, ENDED)

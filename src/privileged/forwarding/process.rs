@@ -78,6 +78,9 @@ const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration
 const COMPARE_SHARE: u32 = 100;
 /// The share of the time for comparisons after the kernel's reports, which other programs can cause at any rate.
 const URGENT_COMPARE_SHARE: u32 = 5;
+/// Expired entries are removed after so many new UDP sessions, but in at most one of so many parts of the time.
+const SESSIONS_PER_SWEEP: usize = 64;
+const SWEEP_SHARE: u32 = 30;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
@@ -158,6 +161,10 @@ struct Forwarder {
     urgent_compare_at: Instant,
     findings: Findings,
     session_limit: SessionLimit,
+    /// How many UDP sessions have begun since the last removal of expired entries.
+    new_sessions: usize,
+    /// The earliest time for the next one.
+    sweep_at: Instant,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
@@ -203,6 +210,8 @@ impl Forwarder {
             urgent_compare_at: Instant::now(),
             findings: Findings::default(),
             session_limit: SessionLimit::default(),
+            new_sessions: 0,
+            sweep_at: Instant::now(),
             overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
@@ -242,6 +251,7 @@ impl Forwarder {
             if self.is_comparison_due() {
                 self.compare()?;
             }
+            self.remove_expired_sessions()?;
             self.remove_closed_connections()?;
             if !self.replica.has_backlog() {
                 self.deleted_sessions.empty_queue(Instant::now())?;
@@ -400,6 +410,8 @@ impl Forwarder {
             self.replica.record_stream(&entry.connection);
         }
         self.replica.handle_entry(&entry, now);
+        self.new_sessions +=
+            usize::from(entry.state == EntryState::Open && reported.key.transport == Transport::Udp);
         self.has_closed_connections |=
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
     }
@@ -693,6 +705,17 @@ impl Forwarder {
             }
         }
         self.check_at = Instant::now() + CHECK_INTERVAL;
+    }
+
+    /// Lets the kernel report the end of UDP sessions early. By itself it often does so only when a new session takes the source port.
+    /// If the VIP moved at that moment, the next holder would send the new client's answer to the former one.
+    fn remove_expired_sessions(&mut self) -> io::Result<()> {
+        let began = Instant::now();
+        if began >= self.sweep_at && self.new_sessions >= SESSIONS_PER_SWEEP {
+            request(&self.requests, &conntrack::remove_expired())?;
+            (self.new_sessions, self.sweep_at) = (0, began + began.elapsed() * SWEEP_SHARE);
+        }
+        Ok(())
     }
 
     /// Removes closed connections through VIPs that have moved away. Their clients may use the same ports again on the new holder.

@@ -71,6 +71,8 @@ pub struct Replica {
     frontends: BTreeSet<(Transport, SocketAddr)>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
+    /// When this node has last released VIPs, and their addresses.
+    released: Option<(Instant, BTreeSet<IpAddr>)>,
     /// See [`settle`](Self::settle).
     settled: BTreeSet<IpAddr>,
     /// When `settled` follows `held` at the latest.
@@ -189,6 +191,7 @@ impl Replica {
         }
         if !self.held.is_subset(held) {
             self.send_young(now);
+            self.released = Some((now, &self.held - held));
         }
         self.settled.extend(self.held.difference(held));
         self.held.clone_from(held);
@@ -240,6 +243,10 @@ impl Replica {
         let Entry { connection, state } = *entry;
         let key = connection.key();
         let is_held = self.held.contains(&key.frontend.ip());
+        // Clients' datagrams still arrive for a moment, and one of them may have got the source port.
+        let is_just_released = |(at, vips): &(Instant, BTreeSet<IpAddr>)| {
+            key.transport == Transport::Udp && now < *at + SETTLE_TIME && vips.contains(&key.frontend.ip())
+        };
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
@@ -249,7 +256,9 @@ impl Replica {
             _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
-            EntryState::Expired if is_held => self.close_everywhere(key),
+            EntryState::Expired if is_held || self.released.iter().any(is_just_released) => {
+                self.close_everywhere(key)
+            }
             EntryState::Expired | EntryState::Deleted => {
                 self.backlog.push_back(KernelChange::Add(connection));
             }
@@ -894,6 +903,24 @@ mod tests {
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Add(one)]);
         cluster.report(21, Entry { state: EntryState::Expired, ..open(one) });
         assert_eq!(cluster.kernel_changes(22), [KernelChange::Remove(one.key())]);
+    }
+
+    #[test]
+    fn a_udp_session_that_expires_right_after_the_release_ends_but_no_later_one() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let [early, late] =
+            [1, 2].map(|port| Connection { transport: Transport::Udp, ..connection(port, 11) });
+        [early, late].into_iter().for_each(|session| cluster.report(21, open(session)));
+        cluster.settle();
+        cluster.hold(21, &[]);
+        cluster.hold(22, &[VIP]);
+        for session in [early, late] {
+            cluster.report(21, Entry { state: EntryState::Expired, ..open(session) });
+            cluster.settle();
+        }
+        for host in [21, 22] {
+            assert_eq!([early, late].map(|session| cluster.node(host).has(&session)), [false, true]);
+        }
     }
 
     #[test]
