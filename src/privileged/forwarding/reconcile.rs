@@ -105,11 +105,14 @@ impl Expected {
         let frontend = self.held.get(&(Transport::Udp, entry.key.frontend));
         let timeout = frontend.filter(|_| entry.key.transport == Transport::Udp)?.timeout.or(udp_timeout)?;
         let (timeout, left) = (timeout.min(MAX_TIMEOUT), entry.time_left?);
-        if left <= timeout {
-            return Some(timeout - left);
+        // The forwarder gives an entry another timeout when it adds or renews it. The next datagram replaces that.
+        let renewed = lifetime(Transport::Udp);
+        let may_be_renewed = left <= renewed && (left > timeout || timeout >= renewed);
+        if !may_be_renewed {
+            return Some(timeout.saturating_sub(left));
         }
-        // No datagram has passed since the forwarder has added or renewed the entry. Most young sessions have ended with their first answer.
-        let since_renewal = lifetime(Transport::Udp).saturating_sub(left);
+        // Most young sessions have ended with their first answer.
+        let since_renewal = renewed.saturating_sub(left);
         Some(if since_renewal > STREAM_PAUSE && age < timeout { age } else { since_renewal })
     }
 
@@ -201,11 +204,36 @@ mod tests {
             assert_eq!(expected.repair(&entry), repair, "{name}");
             assert_eq!(expected.is_overridden(&entry), entry == masqueraded, "{name}");
         }
-        // The seconds that an entry has left, the age of its session, and its idle time.
-        for (left, age, idle) in [(80, 50, 10), (119, 50, 1), (118, 50, 50), (118, 100, 2)] {
-            let found =
-                expected.idle_time(&with_time(open(Udp, held, ready), left), Duration::from_secs(age), None);
-            assert_eq!(found, Some(Duration::from_secs(idle)), "{left} s left");
+    }
+
+    #[test]
+    fn a_renewed_session_is_idle_since_its_renewal_or_if_it_is_young_since_its_start() {
+        let (client, frontend, target) = (address(1, 40_000), address(69, 53), address(11, 53));
+        let held = Held { usable: BTreeSet::new(), alive: BTreeSet::new(), timeout: None };
+        let expected = Expected { held: [((Udp, frontend), held)].into() };
+        // In seconds: the timeout, the time that the entry has left, the age of its session, and the idle time.
+        let rows = [
+            [30, 20, 50, 10],
+            [30, 119, 20, 1],
+            [30, 118, 20, 20],
+            [30, 118, 50, 2],
+            [300, 290, 50, 10],
+            [300, 119, 50, 1],
+        ];
+        for row in rows {
+            let [timeout, left, age, idle] = row.map(Duration::from_secs);
+            let entry = KernelEntry {
+                key: Key { transport: Udp, client, frontend },
+                target,
+                source: frontend,
+                state: EntryState::Open,
+                is_answered: true,
+                is_stream: false,
+                is_guessed: false,
+                is_half_closed: false,
+                time_left: Some(left),
+            };
+            assert_eq!(expected.idle_time(&entry, age, Some(timeout)), Some(idle), "{row:?}");
         }
     }
 }

@@ -257,7 +257,7 @@ impl Replica {
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
             EntryState::Expired if is_held || self.released.iter().any(is_just_released) => {
-                self.close_everywhere(key)
+                self.close_everywhere(key);
             }
             EntryState::Expired | EntryState::Deleted => {
                 self.backlog.push_back(KernelChange::Add(connection));
@@ -910,7 +910,8 @@ mod tests {
         let mut cluster = Cluster::new(&[21, 22]);
         let [early, late] =
             [1, 2].map(|port| Connection { transport: Transport::Udp, ..connection(port, 11) });
-        [early, late].into_iter().for_each(|session| cluster.report(21, open(session)));
+        cluster.report(21, open(early));
+        cluster.report(21, open(late));
         cluster.settle();
         cluster.hold(21, &[]);
         cluster.hold(22, &[VIP]);
