@@ -957,7 +957,7 @@ fn many_sessions(sandbox: Sandbox) -> Outcome {
     open(10_000..13_000)?;
     let sessions = |node| count_entries(node, " dport=81 ");
     lab.wait_for("sessions to end", PATIENCE, || {
-        [ha1, ha2].into_iter().all(|node| (24_000..26_000).contains(&sessions(node)))
+        [ha1, ha2].into_iter().all(|node| (18_000..20_000).contains(&sessions(node)))
     })?;
     assert_eq!(count_entries(ha2, " sport=10000 dport=81 "), 1);
     Ok(())

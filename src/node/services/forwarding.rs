@@ -16,7 +16,7 @@ use chinthe_config::{Config, Forward, Service, Transport};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    CROWDED, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task,
+    CROWDED, Count, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task,
 };
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -337,14 +337,22 @@ impl Forwarding {
             let (service, backend) = core.backend(id)?;
             Some(Problem::BackendOnNode { service: service.name(), backend: backend.name(), address })
         });
-        let crowded = self.state.counts.iter().filter(|count| count.open >= CROWDED).filter_map(|count| {
-            let (service, backend) = core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
-            Some(Problem::FewSourcePorts {
-                service: service.name(),
-                backend: backend.name(),
-                vip: count.frontend.ip(),
-            })
-        });
+        // Services with the same VIP and the same backend share their source ports.
+        let ports = |count: &Count| (count.frontend.ip(), count.backend);
+        let mut used = BTreeMap::new();
+        for count in &self.state.counts {
+            *used.entry(ports(count)).or_insert(0) += count.open as usize;
+        }
+        let crowded =
+            self.state.counts.iter().filter(|count| used[&ports(count)] >= CROWDED).filter_map(|count| {
+                let (service, backend) =
+                    core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
+                Some(Problem::FewSourcePorts {
+                    service: service.name(),
+                    backend: backend.name(),
+                    vip: count.frontend.ip(),
+                })
+            });
         missing.chain(overridden).chain(on_nodes).chain(crowded).collect()
     }
 
@@ -413,7 +421,6 @@ fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
 mod tests {
     use super::*;
     use crate::setup::example;
-    use chinthe_privileged::forwarding::Count;
 
     #[test]
     fn the_backends_of_a_forwarded_service_get_connections_at_all_vips_by_weight() {
@@ -464,8 +471,9 @@ mod tests {
         core.handle(Input::HealthChecked { backend: id, address: Some(backend), success: true }, Time::ZERO);
         let mut forwarding = Forwarding::new(1);
         forwarding.set_services(&core, &config, &identity.name);
-        for (open, expected) in [(39_999, false), (40_000, true)] {
-            let counts = vec![Count { frontend, backend, open, begun: 0 }];
+        for (open, expected) in [(19_999, false), (20_000, true)] {
+            let own = Count { frontend, backend, open, begun: 0 };
+            let counts = vec![own, Count { frontend: "192.0.2.69:54".parse().unwrap(), open: 20_000, ..own }];
             forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
             let problems = forwarding.problems(&core);
             let is_named =

@@ -165,6 +165,8 @@ struct Forwarder {
     new_sessions: usize,
     /// The earliest time for the next one.
     sweep_at: Instant,
+    /// Until then the forwarder begins no session itself, because it has found no free source port.
+    ports_full_until: Instant,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
@@ -212,6 +214,7 @@ impl Forwarder {
             session_limit: SessionLimit::default(),
             new_sessions: 0,
             sweep_at: Instant::now(),
+            ports_full_until: Instant::now(),
             overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
@@ -241,7 +244,9 @@ impl Forwarder {
                 self.change_kernel(usize::MAX)?;
                 return self.clean_up_after_lease();
             }
+            let open = self.replica.open_count();
             self.read_reports()?;
+            self.end_surplus_sessions(self.replica.open_count().saturating_sub(open));
             self.maintain_rules();
             self.reserve_ports();
             self.change_kernel(BACKLOG_PER_ROUND)?;
@@ -282,7 +287,10 @@ impl Forwarder {
     }
 
     fn wait(&self) -> io::Result<()> {
-        let is_busy = self.replica.unconfirmed() > 0 || self.replica.has_young() || !self.removals.is_empty();
+        let is_busy = self.replica.unconfirmed() > 0
+            || self.replica.has_young()
+            || !self.removals.is_empty()
+            || self.session_limit.has_surplus();
         let sockets =
             [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd(), self.dropped.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
@@ -476,7 +484,10 @@ impl Forwarder {
                 return Ok(());
             }
         }
-        // Only the host's firewall drops the last attempt. The datagram has passed its `forward` chain, but now counts as outgoing.
+        if Instant::now() < self.ports_full_until {
+            return Ok(());
+        }
+        // The host's firewall may have dropped the last attempt. The datagram has passed its `forward` chain, but now counts as outgoing.
         self.establish(Key {
             transport: Transport::Udp,
             client: datagram.source(),
@@ -494,14 +505,15 @@ impl Forwarder {
             if let Some(connection) = self.replica.get(key) {
                 return self.apply(&replacements(&[connection], &[Connection::key])).map(drop);
             }
-            let Some(connection) = self.task.random_connection(key) else { break };
+            let Some(connection) = self.task.random_connection(key) else { return Ok(()) };
             if !self.deleted_sessions.has_port(&connection)
                 && self.apply(&[KernelChange::Add(connection)])?.is_empty()
             {
                 self.replica.handle_entry(&Entry { connection, state: EntryState::Open }, Instant::now());
-                break;
+                return Ok(());
             }
         }
+        self.ports_full_until = Instant::now() + CHECK_INTERVAL;
         Ok(())
     }
 
@@ -558,7 +570,7 @@ impl Forwarder {
                 None => {}
             }
         }
-        self.end_surplus_sessions(&entries);
+        self.find_surplus_sessions(&entries);
         self.change_kernel(0)?;
         self.read_reports()?;
         // The reports of the other missing entries are lost.
@@ -572,11 +584,11 @@ impl Forwarder {
         let time = began.elapsed();
         self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
         let interval = (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
-        self.compare_at = began + interval;
+        self.compare_at = began + if self.session_limit.is_crowded { COMPARE_INTERVAL.0 } else { interval };
         self.change_kernel(0)
     }
 
-    fn end_surplus_sessions(&mut self, entries: &[KernelEntry]) {
+    fn find_surplus_sessions(&mut self, entries: &[KernelEntry]) {
         let now = Instant::now();
         let session = |entry: &KernelEntry| {
             let (stored_at, is_stream) = self.replica.history(entry.key)?;
@@ -584,8 +596,14 @@ impl Forwarder {
             Some(Session { connection: entry.forwarded()?.connection, idle, is_stream })
         };
         let sessions = entries.iter().filter_map(session).collect();
-        for connection in self.session_limit.surplus(sessions, self.replica.open_count()) {
-            self.replica.expire(connection.key());
+        self.session_limit.find_surplus(sessions, self.replica.open_count());
+    }
+
+    fn end_surplus_sessions(&mut self, begun: usize) {
+        for session in self.session_limit.take_surplus(begun) {
+            if self.replica.has(&session) && !self.is_held_elsewhere(&session) {
+                self.replica.expire(session.key());
+            }
         }
     }
 

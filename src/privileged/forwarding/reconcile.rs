@@ -111,9 +111,10 @@ impl Expected {
         if !may_be_renewed {
             return Some(timeout.saturating_sub(left));
         }
-        // Most young sessions have ended with their first answer.
+        // A session that has outlived its timeout is probably a stream, and counts as active. Most others have ended with their first answer.
         let since_renewal = renewed.saturating_sub(left);
-        Some(if since_renewal > STREAM_PAUSE && age < timeout { age } else { since_renewal })
+        let is_young = age.saturating_sub(since_renewal) < timeout;
+        Some(if is_young && since_renewal > STREAM_PAUSE { age } else { Duration::ZERO })
     }
 
     /// Whether a rule of another program has translated an entry that the forwarder's rules should have. No other node can
@@ -207,18 +208,19 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_session_is_idle_since_its_renewal_or_if_it_is_young_since_its_start() {
+    fn a_session_that_was_young_at_its_renewal_is_idle_since_its_start_and_an_old_one_is_active() {
         let (client, frontend, target) = (address(1, 40_000), address(69, 53), address(11, 53));
         let held = Held { usable: BTreeSet::new(), alive: BTreeSet::new(), timeout: None };
         let expected = Expected { held: [((Udp, frontend), held)].into() };
         // In seconds: the timeout, the time that the entry has left, the age of its session, and the idle time.
         let rows = [
             [30, 20, 50, 10],
-            [30, 119, 20, 1],
+            [30, 119, 20, 0],
             [30, 118, 20, 20],
-            [30, 118, 50, 2],
+            [30, 90, 50, 50],
+            [30, 90, 70, 0],
             [300, 290, 50, 10],
-            [300, 119, 50, 1],
+            [300, 119, 50, 0],
         ];
         for row in rows {
             let [timeout, left, age, idle] = row.map(Duration::from_secs);

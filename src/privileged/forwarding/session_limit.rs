@@ -3,64 +3,92 @@
 //! The kernel keeps a session for 30 s after a single question, and a new holder keeps its copies for 2 minutes. So about a thousand
 //! clients per second would use all ports.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::protocol::Connection;
 use super::table::PORT_RESERVATION;
 
-/// A VIP and a backend have 64,512 ports. From about this number of connections on, the kernel's search for a free one can fail.
-pub const CROWDED: u64 = 40_000;
-/// Idle sessions end until a VIP and a backend have so many.
-const MAX_SESSIONS: usize = 24_000;
-/// Sessions end only after so many more have begun.
+/// A VIP and a backend have 64,512 ports. From about this number of connections on, the kernel's search for a free one can fail, and the
+/// status reports that.
+pub const CROWDED: usize = 40_000;
+/// When the sessions of a VIP and a backend grow to the first number, idle ones end until the second number is left.
+const MAX_SESSIONS: usize = 28_000;
+const KEPT_SESSIONS: usize = 18_000;
+/// After one search for idle sessions, at least so many begin before the next one.
 const MIN_GROWTH: usize = 4000;
+/// So many sessions end in a round in which none has begun.
+const MIN_PER_ROUND: usize = 50;
 
 /// A UDP session of a VIP that this node holds.
 pub(super) struct Session {
     pub(super) connection: Connection,
-    /// The time since its last datagram on this node.
+    /// The time since its last datagram.
     pub(super) idle: Duration,
     pub(super) is_stream: bool,
 }
 
-/// Decides when sessions have to end. A new holder can't tell an idle stream from a single question, so it ends none without need.
+/// Decides which sessions end, and when.
 pub(super) struct SessionLimit {
-    /// The number of open connections at which sessions may have to end.
+    /// At this number of all open connections, some VIP and backend may have reached the limit.
     due_at: usize,
+    /// The sessions that have to end. The last one was idle longest.
+    surplus: Vec<Connection>,
+    /// A VIP and a backend had [`CROWDED`] sessions at the last search.
+    pub(super) is_crowded: bool,
 }
 
 impl Default for SessionLimit {
     fn default() -> Self {
-        Self { due_at: MAX_SESSIONS + MIN_GROWTH }
+        Self { due_at: MAX_SESSIONS, surplus: Vec::new(), is_crowded: false }
     }
 }
 
 impl SessionLimit {
-    /// Whether [`surplus`](Self::surplus) should run. `open` counts all connections and copies.
+    /// Whether it is time for a [search](Self::find_surplus). `open` counts all connections and copies.
     pub(super) fn is_due(&self, open: usize) -> bool {
-        open >= self.due_at
+        open >= self.due_at + self.surplus.len()
     }
 
-    /// The sessions that have to end: those that were idle longest. Streams stay, and so do sessions that may wait for an answer.
-    pub(super) fn surplus(&mut self, sessions: Vec<Session>, open: usize) -> Vec<Connection> {
+    /// Finds the sessions that were idle longest. Streams stay, and so do sessions that may wait for an answer.
+    ///
+    /// A node that has just started can't tell an idle stream from a single question. So sessions end only if their number grows, or if
+    /// it is so high that new clients may get no port.
+    pub(super) fn find_surplus(&mut self, sessions: Vec<Session>, open: usize) {
         let mut by_ports: BTreeMap<_, Vec<Session>> = BTreeMap::new();
         for session in sessions {
             let Connection { frontend, backend, .. } = session.connection;
             by_ports.entry((frontend.ip(), backend)).or_default().push(session);
         }
-        let (is_due, mut surplus, mut most) = (self.is_due(open), Vec::new(), 0);
+        let has_grown = self.is_due(open);
+        let limit = if has_grown { MAX_SESSIONS } else { CROWDED };
+        self.is_crowded = by_ports.values().any(|sessions| sessions.len() >= CROWDED);
+        let (mut surplus, mut most_left) = (Vec::new(), 0);
         for mut sessions in by_ports.into_values() {
             let count = sessions.len();
-            sessions.retain(|session| is_due && !session.is_stream && session.idle > PORT_RESERVATION);
-            sessions.sort_unstable_by_key(|session| std::cmp::Reverse(session.idle));
-            sessions.truncate(count.saturating_sub(MAX_SESSIONS));
-            most = most.max(count - sessions.len());
-            surplus.extend(sessions.iter().map(|session| session.connection));
+            sessions.retain(|session| !session.is_stream && session.idle > PORT_RESERVATION);
+            sessions.sort_unstable_by_key(|session| Reverse(session.idle));
+            sessions.truncate(if count >= limit { count - KEPT_SESSIONS } else { 0 });
+            most_left = most_left.max(count - sessions.len());
+            surplus.extend(sessions);
         }
-        let next = open.saturating_sub(surplus.len()) + MAX_SESSIONS.saturating_sub(most) + MIN_GROWTH;
-        self.due_at = if is_due { next } else { next.min(self.due_at) };
-        surplus
+        surplus.sort_unstable_by_key(|session| session.idle);
+        self.surplus = surplus.into_iter().map(|session| session.connection).collect();
+        // All new connections may go to the fullest backend.
+        let room = MAX_SESSIONS.saturating_sub(most_left).max(MIN_GROWTH);
+        let next = open.saturating_sub(self.surplus.len()) + room;
+        self.due_at = if has_grown { next } else { next.min(self.due_at) };
+    }
+
+    /// The sessions that end in this round, in which so many have `begun`. Ending all at once would delay the copies of new sessions,
+    /// and those would get ports that the other nodes still know as used.
+    pub(super) fn take_surplus(&mut self, begun: usize) -> Vec<Connection> {
+        self.surplus.split_off(self.surplus.len().saturating_sub(MIN_PER_ROUND + begun))
+    }
+
+    pub(super) fn has_surplus(&self) -> bool {
+        !self.surplus.is_empty()
     }
 }
 
@@ -87,7 +115,14 @@ mod tests {
         }
         let open = sessions.len();
         let mut counts = vec![0; groups.len()];
-        limit.surplus(sessions, open).iter().for_each(|ended| counts[usize::from(ended.source_port)] += 1);
+        limit.find_surplus(sessions, open);
+        while limit.has_surplus() {
+            let round = limit.take_surplus(10);
+            assert!(round.len() <= 60);
+            for ended in round {
+                counts[usize::from(ended.source_port)] += 1;
+            }
+        }
         counts
     }
 
@@ -95,10 +130,10 @@ mod tests {
     fn the_sessions_that_were_idle_longest_end_but_no_stream_and_none_that_may_wait_for_an_answer() {
         let rows: [(Groups<'_>, &[usize]); 5] = [
             (&[(27_000, 11, 9, false)], &[0]),
-            (&[(26_000, 11, 9, false), (3000, 11, 20, false)], &[2000, 3000]),
+            (&[(26_000, 11, 9, false), (3000, 11, 20, false)], &[8000, 3000]),
             (&[(28_000, 11, 90, true), (1000, 11, 9, false)], &[0, 1000]),
             (&[(28_000, 11, 5, false), (1000, 11, 6, false)], &[0, 1000]),
-            (&[(23_000, 11, 20, false), (25_000, 12, 9, false)], &[0, 1000]),
+            (&[(23_000, 11, 20, false), (28_000, 12, 9, false)], &[0, 10_000]),
         ];
         for (groups, expected) in rows {
             assert_eq!(ended(&mut SessionLimit::default(), groups), expected, "{groups:?}");
@@ -110,6 +145,12 @@ mod tests {
         let mut limit = SessionLimit::default();
         let rounds = [(32_000, 0), (32_000, 9), (34_000, 9), (36_000, 9), (27_000, 9), (28_000, 9)];
         let counts = rounds.map(|(count, idle)| ended(&mut limit, &[(count, 11, idle, false)])[0]);
-        assert_eq!(counts, [0, 0, 0, 12_000, 0, 4000]);
+        assert_eq!(counts, [0, 0, 0, 18_000, 0, 10_000]);
+    }
+
+    #[test]
+    fn sessions_end_after_a_burst_that_has_left_no_port_for_more() {
+        let mut limit = SessionLimit::default();
+        assert_eq!([0, 9].map(|idle| ended(&mut limit, &[(64_512, 11, idle, false)])[0]), [0, 46_512]);
     }
 }
