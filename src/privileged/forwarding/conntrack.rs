@@ -38,6 +38,9 @@ const UNUSED_ZONE: u16 = 7780;
 /// How long such an entry lasts, in seconds.
 const ANSWER_TIME: u32 = 1;
 
+/// How long an entry lasts after [`KernelChange::Expire`].
+pub(super) const EXPIRY_TIME: Duration = Duration::from_secs(1);
+
 /// Bits of `CTA_STATUS`: an answer was seen, the handshake is complete, and the entry is in use.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const IPS_ASSURED: u32 = 1 << 2;
@@ -244,7 +247,9 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
-            KernelChange::Expire(_) => (IPCTNL_MSG_CT_NEW, 0, key.number(CTA_TIMEOUT, 0)),
+            KernelChange::Expire(_) => {
+                (IPCTNL_MSG_CT_NEW, 0, key.number(CTA_TIMEOUT, EXPIRY_TIME.as_secs() as u32))
+            }
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };

@@ -401,6 +401,12 @@ impl Forwarder {
             && entry.forwarded().is_some_and(|entry| self.replica.doubts_guess(&entry.connection))
     }
 
+    /// Whether the entry is left from a session that has ended early.
+    fn is_expiring(&self, entry: &KernelEntry) -> bool {
+        entry.time_left.is_some_and(|left| left < conntrack::EXPIRY_TIME)
+            && entry.forwarded().is_some_and(|entry| !self.replica.has(&entry.connection))
+    }
+
     fn handle_report(&mut self, reported: &KernelEntry, now: Instant) {
         if self.is_wrong_guess(reported) {
             return;
@@ -551,7 +557,7 @@ impl Forwarder {
             let answer = request(&self.requests, &list)?.accepted()?;
             entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
         }
-        entries.retain(|entry| !self.is_wrong_guess(entry));
+        entries.retain(|entry| !self.is_wrong_guess(entry) && !self.is_expiring(entry));
         let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
         // The report of a stream's deletion can be lost.

@@ -40,7 +40,7 @@ pub enum KernelChange {
     AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
     Renew(Key),
-    /// End the entry's timeout. The next forwarder would take a removal for a flush, and add the entry again.
+    /// Let the entry expire in a moment. The other nodes have to remove their copies before a new session gets its source port.
     Expire(Key),
     /// Remove the entry.
     Remove(Key),
