@@ -244,9 +244,8 @@ impl Forwarder {
                 self.change_kernel(usize::MAX)?;
                 return self.clean_up_after_lease();
             }
-            let open = self.replica.open_count();
             self.read_reports()?;
-            self.end_surplus_sessions(self.replica.open_count().saturating_sub(open));
+            self.end_surplus_sessions();
             self.maintain_rules();
             self.reserve_ports();
             self.change_kernel(BACKLOG_PER_ROUND)?;
@@ -432,10 +431,14 @@ impl Forwarder {
 
     /// Sends the UDP datagrams again that were dropped because entries were missing.
     fn send_dropped(&mut self) -> io::Result<()> {
+        self.send_sign_of_life();
+        self.send_datagrams(MAX_DATAGRAMS, false)
+    }
+
+    fn send_sign_of_life(&mut self) {
         if self.has_waiting_rules {
             self.dropped.send_sign_of_life(Instant::now());
         }
-        self.send_datagrams(MAX_DATAGRAMS, false)
     }
 
     /// Handles up to `count` dropped datagrams, and stops at one that has to wait. `has_new_copies`: any answer may have an entry by now.
@@ -536,8 +539,9 @@ impl Forwarder {
         }
         // A long comparison would delay the sessions that wait on a new holder.
         let is_settled = !self.has_waiting_rules || self.task.held.is_subset(&self.settled);
-        let is_crowded = is_settled && self.session_limit.is_due(self.replica.open_count());
-        let is_urgent = self.findings.has_lost_reports || self.findings.has_deletions || is_crowded;
+        let has_grown =
+            is_settled && !self.expected.is_standby() && self.session_limit.is_due(self.replica.open_count());
+        let is_urgent = self.findings.has_lost_reports || self.findings.has_deletions || has_grown;
         !self.task.frontends.is_empty()
             && (is_settled && now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
     }
@@ -555,6 +559,7 @@ impl Forwarder {
             conntrack::list_open().into_iter().chain(self.replica.needs_ended().then(conntrack::list_ended))
         {
             let answer = request(&self.requests, &list)?.accepted()?;
+            self.send_sign_of_life();
             entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
         }
         entries.retain(|entry| !self.is_wrong_guess(entry) && !self.is_expiring(entry));
@@ -605,8 +610,8 @@ impl Forwarder {
         self.session_limit.find_surplus(sessions, self.replica.open_count());
     }
 
-    fn end_surplus_sessions(&mut self, begun: usize) {
-        for session in self.session_limit.take_surplus(begun) {
+    fn end_surplus_sessions(&mut self) {
+        for session in self.session_limit.take_surplus(self.replica.open_count()) {
             if self.replica.has(&session) && !self.is_held_elsewhere(&session) {
                 self.replica.expire(session.key());
             }

@@ -18,8 +18,8 @@ const MAX_SESSIONS: usize = 28_000;
 const KEPT_SESSIONS: usize = 18_000;
 /// After one search for idle sessions, at least so many begin before the next one.
 const MIN_GROWTH: usize = 4000;
-/// So many sessions end in a round in which none has begun.
-const MIN_PER_ROUND: usize = 50;
+/// So many sessions end in one round of the forwarder, and two more for each one that has begun.
+const MIN_PER_ROUND: usize = 100;
 
 /// A UDP session of a VIP that this node holds.
 pub(super) struct Session {
@@ -35,13 +35,15 @@ pub(super) struct SessionLimit {
     due_at: usize,
     /// The sessions that have to end. The last one was idle longest.
     surplus: Vec<Connection>,
+    /// The number of open connections after the last round.
+    last_open: usize,
     /// A VIP and a backend had [`CROWDED`] sessions at the last search.
     pub(super) is_crowded: bool,
 }
 
 impl Default for SessionLimit {
     fn default() -> Self {
-        Self { due_at: MAX_SESSIONS, surplus: Vec::new(), is_crowded: false }
+        Self { due_at: MAX_SESSIONS, surplus: Vec::new(), last_open: 0, is_crowded: false }
     }
 }
 
@@ -79,12 +81,16 @@ impl SessionLimit {
         let room = MAX_SESSIONS.saturating_sub(most_left).max(MIN_GROWTH);
         let next = open.saturating_sub(self.surplus.len()) + room;
         self.due_at = if has_grown { next } else { next.min(self.due_at) };
+        self.last_open = open;
     }
 
-    /// The sessions that end in this round, in which so many have `begun`. Ending all at once would delay the copies of new sessions,
+    /// The sessions that end in this round. Ending all at once would delay the copies of new sessions,
     /// and those would get ports that the other nodes still know as used.
-    pub(super) fn take_surplus(&mut self, begun: usize) -> Vec<Connection> {
-        self.surplus.split_off(self.surplus.len().saturating_sub(MIN_PER_ROUND + begun))
+    pub(super) fn take_surplus(&mut self, open: usize) -> Vec<Connection> {
+        let count = MIN_PER_ROUND + 2 * open.saturating_sub(self.last_open);
+        let ending = self.surplus.split_off(self.surplus.len().saturating_sub(count));
+        self.last_open = open.saturating_sub(ending.len());
+        ending
     }
 
     pub(super) fn has_surplus(&self) -> bool {
@@ -113,12 +119,13 @@ mod tests {
                 is_stream,
             }));
         }
-        let open = sessions.len();
+        let mut open = sessions.len();
         let mut counts = vec![0; groups.len()];
         limit.find_surplus(sessions, open);
         while limit.has_surplus() {
-            let round = limit.take_surplus(10);
-            assert!(round.len() <= 60);
+            let round = limit.take_surplus(open + 10);
+            assert!(round.len() == 120 || !limit.has_surplus() && round.len() < 120);
+            open = open + 10 - round.len();
             for ended in round {
                 counts[usize::from(ended.source_port)] += 1;
             }
