@@ -165,7 +165,7 @@ struct Forwarder {
     new_sessions: usize,
     /// The earliest time for the next one.
     sweep_at: Instant,
-    /// Until then the forwarder begins no session itself, because it has found no free source port.
+    /// Until then the forwarder assumes that a backend has no free source port, because it has found none.
     ports_full_until: Instant,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
@@ -487,13 +487,15 @@ impl Forwarder {
 
     /// Sends a client's datagram, until the kernel chooses a source port that is not reserved.
     fn send_to_backend(&mut self, mut datagram: Datagram) -> io::Result<()> {
-        for hop_limit in (LAST_ATTEMPT..=FIRST_ATTEMPT).rev() {
+        // Without free ports, more attempts would only delay the other datagrams.
+        let is_full = Instant::now() < self.ports_full_until;
+        for hop_limit in (LAST_ATTEMPT..=if is_full { LAST_ATTEMPT } else { FIRST_ATTEMPT }).rev() {
             datagram.hop_limit = hop_limit;
             if self.dropped.send(&datagram) {
                 return Ok(());
             }
         }
-        if Instant::now() < self.ports_full_until {
+        if is_full {
             return Ok(());
         }
         // The host's firewall may have dropped the last attempt. The datagram has passed its `forward` chain, but now counts as outgoing.
