@@ -95,7 +95,7 @@ impl Outgoing {
 
     /// Whether the recipient has all connections but the very latest ones.
     pub(super) fn is_up_to_date(&self, now: Instant) -> bool {
-        self.transfer_left == 0 && self.oldest_age(now) < MAX_DELAY
+        self.transfer_left == 0 && self.waiting.is_empty() && self.oldest_age(now) < MAX_DELAY
     }
 
     /// How long the latest confirmation took, or the next one has taken so far if that is longer.
@@ -213,6 +213,17 @@ mod tests {
     fn change(port: u16) -> Change {
         let client = SocketAddr::from(([192, 0, 2, 1], port));
         Change::Closed(Key { transport: Transport::Tcp, client, frontend: client })
+    }
+
+    #[test]
+    fn a_recipient_is_behind_while_changes_wait_for_room_in_the_window() {
+        let (mut outgoing, now) = (Outgoing::new(1, Vec::new()), Instant::now());
+        (0..2000).for_each(|port| outgoing.add(change(port)));
+        outgoing.due(now);
+        assert!(!outgoing.is_up_to_date(now));
+        outgoing.confirm(WINDOW, now);
+        outgoing.due(now);
+        assert!(outgoing.is_up_to_date(now));
     }
 
     /// Passes messages between the two ends until all changes have arrived. `arrives` decides for each datagram.
