@@ -5,7 +5,7 @@
 //!          <── reports: messages for other nodes, numbers ────             <── reports of connections ──
 //! ```
 //!
-//! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`), and copies the kernel's
+//! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`, `rules`), and copies the kernel's
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
 //! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
 //! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP datagrams that the rules have dropped
@@ -19,6 +19,7 @@ mod process;
 mod protocol;
 mod reconcile;
 mod replica;
+mod rules;
 mod session_limit;
 mod settings;
 mod stream;

@@ -1,8 +1,8 @@
 //! The forwarder's own process.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -15,10 +15,7 @@ use rustix::thread::CapabilitySet;
 use crate::launcher::channel::{Channel, Received, decode, encode, poll_for};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
-use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
-use crate::netlink::{
-    adopt_socket, drops, messages, only_of_firewall, open_socket, port, read_reports, request,
-};
+use crate::netlink::{drops, messages, only_of_firewall, open_socket, port, read_reports, request};
 use chinthe_config::Transport;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_wire::random;
@@ -26,14 +23,13 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
-use super::protocol::{
-    Connection, ForwarderReport, ForwarderState, Key, Message, Missing, Order, Queue, Task,
-};
+use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Order, Queue, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
+use super::rules::Rules;
 use super::session_limit::{Session, SessionLimit};
-use super::settings::{has_flowtables, max_entries, missing_setting, udp_timeout};
-use super::table::{self, FAMILY, FIRST_ATTEMPT, LAST_ATTEMPT};
+use super::settings::max_entries;
+use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -62,15 +58,12 @@ const MAX_ANSWER_ATTEMPTS: usize = 8;
 const MAX_PORT_CHOICES: usize = 32;
 /// The time between two searches for the owners of source ports while there is a backlog. Each one reads all connections.
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the process checks whether the kernel still forwards, and tries to install missing rules.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After a failed search for a source port, the forwarder assumes for this time that none is free.
+const FULL_TIME: Duration = Duration::from_millis(500);
 /// The shortest time between two reports that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two signs of life.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The errors with which a kernel refuses a rule that it doesn't know, for example because it lacks a module.
-const UNKNOWN_RULE: [i32; 3] = [libc::ENOENT, libc::EOPNOTSUPP, libc::EINVAL];
 
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry for 60 s.
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
@@ -132,27 +125,11 @@ struct Forwarder {
     port: u32,
     /// The kernel's reports of connections.
     reports: Rc<OwnedFd>,
-    /// The kernel's reports of changed firewall rules.
-    rule_changes: OwnedFd,
+    rules: Rules,
     task: Task,
     replica: Replica,
     dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
-    has_rules: bool,
-    /// The [settled](Replica::settle) VIPs that the rules have got.
-    settled: BTreeSet<IpAddr>,
-    /// The kernel's timeout of UDP sessions when the rules were installed.
-    udp_timeout: Option<Duration>,
-    /// The socket for the spare table, from the daemon.
-    spare_owner: Option<OwnedFd>,
-    /// The forwarder of a crashed daemon has not ended yet, and still has the spare table.
-    is_spare_due: bool,
-    /// The spare table has the rules for UDP sessions that wait.
-    has_waiting_rules: bool,
-    /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
-    is_flowtable_due: bool,
-    /// `None` until the kernel was asked.
-    has_flowtables: Option<bool>,
     /// The entries that `task` allows.
     expected: Expected,
     /// When to compare the kernel's entries with those.
@@ -177,11 +154,7 @@ struct Forwarder {
     without_port: Vec<Connection>,
     /// When to look for the owners of their ports, even if there is a backlog.
     owners_at: Instant,
-    /// Why the kernel does not forward; `None` if it does.
-    missing: Option<Missing>,
     dropping_chains: Vec<String>,
-    /// When to check whether the kernel still forwards.
-    check_at: Instant,
     last_state: Option<(ForwarderState, Instant)>,
     /// When the next sign of life is due.
     alive_at: Instant,
@@ -198,15 +171,7 @@ impl Forwarder {
             port: port(&requests)?,
             requests,
             reports: Rc::new(reports),
-            rule_changes: watch_changes()?,
-            has_rules: false,
-            settled: BTreeSet::new(),
-            udp_timeout: None,
-            spare_owner: None,
-            is_spare_due: false,
-            has_waiting_rules: false,
-            is_flowtable_due: false,
-            has_flowtables: None,
+            rules: Rules::open()?,
             expected: Expected::default(),
             compare_at: Instant::now(),
             urgent_compare_at: Instant::now(),
@@ -224,9 +189,7 @@ impl Forwarder {
             replica: Replica::default(),
             dropped,
             deleted_sessions: DeletedSessions::default(),
-            missing: Some(Missing::starting()),
             dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
-            check_at: Instant::now(),
             last_state: None,
             alive_at: Instant::now(),
             is_stopped: false,
@@ -246,7 +209,9 @@ impl Forwarder {
             }
             self.read_reports()?;
             self.end_surplus_sessions();
-            self.maintain_rules();
+            if self.rules.maintain(&self.task) {
+                self.make_room_for_reports();
+            }
             self.reserve_ports();
             self.change_kernel(BACKLOG_PER_ROUND)?;
             self.send_dropped()?;
@@ -269,18 +234,18 @@ impl Forwarder {
     fn clean_up_after_lease(self) -> io::Result<()> {
         let end = Instant::now() + self.task.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            if self.has_foreign_change() {
+            if self.rules.has_foreign_change(&self.task) {
                 return Ok(());
             }
             let timeout = Timespec::try_from(left).ok();
-            poll(&mut [PollFd::new(&self.rule_changes, PollFlags::IN)], timeout.as_ref())?;
+            poll(&mut [PollFd::new(&self.rules, PollFlags::IN)], timeout.as_ref())?;
         }
         self.clean_up()
     }
 
-    /// Removes the rules and the connections from the kernel. The spare table ends with the last copy of its socket.
+    /// Removes the rules and the connections from the kernel.
     fn clean_up(mut self) -> io::Result<()> {
-        request(&self.requests, &Batch::removal(FAMILY, &self.table()).encode())?;
+        self.rules.remove(&self.task)?;
         self.replica.remove_all();
         self.change_kernel(usize::MAX)
     }
@@ -290,8 +255,7 @@ impl Forwarder {
             || self.replica.has_young()
             || !self.removals.is_empty()
             || self.session_limit.has_surplus();
-        let sockets =
-            [self.channel.as_fd(), self.rule_changes.as_fd(), self.reports.as_fd(), self.dropped.as_fd()];
+        let sockets = [self.channel.as_fd(), self.rules.as_fd(), self.reports.as_fd(), self.dropped.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
         poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
         if polled[2..].iter().any(|socket| !socket.revents().is_empty()) {
@@ -319,7 +283,7 @@ impl Forwarder {
         match order {
             Order::SetTask(task) => self.set_task(task)?,
             Order::Stop => self.is_stopped = true,
-            Order::UseSpareOwner => self.spare_owner = attached.and_then(|socket| adopt_socket(socket).ok()),
+            Order::UseSpareOwner => self.rules.use_spare_owner(attached),
             Order::UseQueue(queue) => {
                 let socket = only_of_firewall(attached.ok_or(io::ErrorKind::InvalidData)?)?;
                 make_room(&socket, REPORT_COUNT.0)?;
@@ -346,9 +310,9 @@ impl Forwarder {
         let before = std::mem::replace(&mut self.task, task);
         let is_first = before.frontends.is_empty();
         if is_first {
-            self.settled.clone_from(&self.task.held);
+            self.rules.settled.clone_from(&self.task.held);
         }
-        if before.frontends != self.task.frontends || !self.has_rules {
+        if before.frontends != self.task.frontends || !self.rules.are_installed {
             self.install_rules();
         }
         self.has_closed_connections |= !before.held.is_subset(&self.task.held);
@@ -436,7 +400,7 @@ impl Forwarder {
     }
 
     fn send_sign_of_life(&mut self) {
-        if self.has_waiting_rules {
+        if self.rules.can_hold_back {
             self.dropped.send_sign_of_life(Instant::now());
         }
     }
@@ -454,12 +418,12 @@ impl Forwarder {
                     (datagram.target(), self.deleted_sessions.find(&datagram, Instant::now()));
                 if session.is_none()
                     && self.task.held.contains(&target.ip())
-                    && !self.settled.contains(&target.ip())
+                    && !self.rules.settled.contains(&target.ip())
                 {
                     self.replica.ask_for_connections();
                     return Ok(());
                 }
-                if session.is_none() && self.udp_frontends().any(|frontend| frontend == target) {
+                if session.is_none() && self.task.udp_frontends().any(|frontend| frontend == target) {
                     self.send_to_backend(datagram)?;
                 } else if session.is_some() || has_new_copies {
                     self.send_to_client(datagram)?;
@@ -524,13 +488,8 @@ impl Forwarder {
                 return Ok(());
             }
         }
-        self.ports_full_until = Instant::now() + CHECK_INTERVAL;
+        self.ports_full_until = Instant::now() + FULL_TIME;
         Ok(())
-    }
-
-    fn udp_frontends(&self) -> impl Iterator<Item = SocketAddr> {
-        let udp = self.task.frontends.iter().filter(|frontend| frontend.transport == Transport::Udp);
-        udp.map(|frontend| frontend.address)
     }
 
     fn is_comparison_due(&self) -> bool {
@@ -540,7 +499,7 @@ impl Forwarder {
             return now >= self.compare_at + COMPARE_INTERVAL.0;
         }
         // A long comparison would delay the sessions that wait on a new holder.
-        let is_settled = !self.has_waiting_rules || self.task.held.is_subset(&self.settled);
+        let is_settled = !self.rules.can_hold_back || self.task.held.is_subset(&self.rules.settled);
         let has_grown =
             is_settled && !self.expected.is_standby() && self.session_limit.is_due(self.replica.open_count());
         let is_urgent = self.findings.has_lost_reports || self.findings.has_deletions || has_grown;
@@ -605,7 +564,7 @@ impl Forwarder {
         let now = Instant::now();
         let session = |entry: &KernelEntry| {
             let (stored_at, is_stream) = self.replica.history(entry.key)?;
-            let idle = self.expected.idle_time(entry, now - stored_at, self.udp_timeout)?;
+            let idle = self.expected.idle_time(entry, now - stored_at, self.rules.udp_timeout)?;
             Some(Session { connection: entry.forwarded()?.connection, idle, is_stream })
         };
         let sessions = entries.iter().filter_map(session).collect();
@@ -620,122 +579,35 @@ impl Forwarder {
         }
     }
 
-    fn table(&self) -> TableName {
-        TableName::of_instance(self.task.instance)
-    }
-
-    /// Whether another process has changed the table since the last call.
-    fn has_foreign_change(&self) -> bool {
-        read_changes(&self.rule_changes, &[self.table()], &[self.port]).contains(&FAMILY)
-    }
-
-    /// Installs the rules again if another program has changed them or a setting that they follow, or if the kernel has refused them.
-    fn maintain_rules(&mut self) {
-        let was_changed = self.has_foreign_change();
-        // Before the first task, the name of the table and its content are unknown.
-        if self.task.frontends.is_empty() {
-            return;
-        }
-        let is_due = Instant::now() >= self.check_at;
-        let is_outdated = || self.udp_frontends().next().is_some() && self.udp_timeout != udp_timeout();
-        if was_changed || (is_due && (!self.has_rules || is_outdated())) {
-            self.install_rules();
-        } else if is_due {
-            self.check_settings();
-            self.install_flowtable();
-        }
-        if self.is_spare_due {
-            self.install_spare();
-        }
-    }
-
     /// Lets the rules follow the settled VIPs, and sends the datagrams that have waited for that.
     fn settle(&mut self) -> io::Result<()> {
         let settled = self.replica.settle(&self.task.suspects, Instant::now());
-        if *settled == self.settled {
+        if !self.rules.settle(&self.task, settled) {
             return Ok(());
         }
-        self.settled.clone_from(settled);
-        let Some(owner) = self.spare_owner.as_ref().filter(|_| self.has_waiting_rules) else {
-            return Ok(());
-        };
-        // Only the sets change: new rules would begin with the first backend again.
-        let mut batch = Batch::new(FAMILY, &self.table().spare());
-        table::set_settled(&mut batch, &self.task.frontends, &self.settled);
-        // The rules end the wait by themselves, too.
-        let _ = request(owner, &batch.encode());
         self.send_datagrams(MAX_WAITING_DATAGRAMS, true)?;
         // If the VIP has left meanwhile, the next holder waits for these sessions.
         self.read_reports()
     }
 
-    /// Rewrites a table, or replaces it if the kernel refuses that. If the kernel can't copy packets to a `group`, the rules do without.
-    fn write(&self, socket: &OwnedFd, name: &TableName, group: Option<u16>) -> io::Result<()> {
-        let table = table::install(name, &self.task.frontends, &self.settled, group, udp_timeout());
-        let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
-        match send(&table).or_else(|_| send(&table.after_removal())) {
-            Err(error)
-                if group.is_some()
-                    && error.raw_os_error().is_some_and(|code| UNKNOWN_RULE.contains(&code)) =>
-            {
-                self.write(socket, name, None)
-            }
-            result => result,
-        }
-    }
-
-    fn install_flowtable(&mut self) {
-        if std::mem::take(&mut self.is_flowtable_due)
-            && *self.has_flowtables.get_or_insert_with(|| has_flowtables().unwrap_or(false))
-        {
-            // If the kernel refuses this, it forwards all packets in the ordinary way.
-            let flowtable = table::add_flowtable(&self.table(), &self.task.interfaces);
-            let _ = request(&self.requests, &flowtable.encode());
-        }
-    }
-
     fn install_rules(&mut self) {
-        self.udp_timeout = udp_timeout();
-        let group = self.copy_group();
-        let installed = self.write(&self.requests, &self.table(), group);
-        self.install_spare();
-        self.has_rules = installed.is_ok();
-        self.is_flowtable_due = self.has_rules;
-        self.check_settings();
-        if let Err(error) = installed {
-            let hint = "it needs nf_tables with address translation (Linux 5.2, the modules nft_nat, nft_numgen and nft_reject_inet)";
-            let reason = format!("the kernel refused the rules: {error}");
-            self.missing = Some(Missing { reason, hint: hint.into() });
+        let has_udp = self.task.udp_frontends().next().is_some();
+        let group = has_udp.then(|| self.dropped.group()).flatten();
+        if group.is_some() {
+            // Only the next forwarder needs these reports.
+            let _ = self.deleted_sessions.subscribe();
         }
+        self.rules.install(&self.task, group);
+        self.make_room_for_reports();
     }
 
-    /// The rules work without the spare table, which an old kernel refuses.
-    fn install_spare(&mut self) {
-        let group = self.copy_group();
-        let Some(owner) = &self.spare_owner else { return };
-        let installed = self.write(owner, &self.table().spare(), group);
-        self.has_waiting_rules = installed.is_ok() && group.is_some();
-        self.is_spare_due = installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
-    }
-
-    fn copy_group(&mut self) -> Option<u16> {
-        let has_udp = self.udp_frontends().next().is_some();
-        let group = has_udp.then(|| self.dropped.group()).flatten()?;
-        // Only the next forwarder needs these reports.
-        let _ = self.deleted_sessions.subscribe();
-        Some(group)
-    }
-
-    fn check_settings(&mut self) {
-        let frontends = self.task.frontends.iter().map(|frontend| &frontend.address);
-        self.missing = missing_setting(&self.task.interfaces, frontends);
-        // The setting exists only once the kernel has loaded connection tracking, and operators raise it when the table is full.
+    /// The kernel's limit of entries exists only once it has loaded connection tracking, and operators raise it when the table is full.
+    fn make_room_for_reports(&self) {
         if let Some(count) = max_entries() {
             for socket in [&*self.reports].into_iter().chain(self.deleted_sessions.queue()) {
                 let _ = make_room(socket, count);
             }
         }
-        self.check_at = Instant::now() + CHECK_INTERVAL;
     }
 
     /// Lets the kernel report the end of UDP sessions early. By itself it often does so only when a new session takes the source port.
@@ -817,16 +689,8 @@ impl Forwarder {
 
     /// Reserves the source ports of some adopted UDP sessions. The requests are short, because the guard's own have to wait for them.
     fn reserve_ports(&mut self) {
-        let sessions = self.replica.take_adopted(BACKLOG_PER_ROUND);
-        let Some(owner) = &self.spare_owner else { return };
-        for sessions in sessions.rchunks(MAX_CHANGES) {
-            let spare = self.table().spare();
-            let batch =
-                table::reserve_adopted_ports(&spare, sessions, &self.task.frontends, self.udp_timeout);
-            // The sessions work without it. An old kernel has no such sets, and they can be full.
-            let _ = request(owner, &batch.encode());
-            // The kernel reports each element, which would soon leave no room for the report of another program's change.
-            self.has_rules &= !self.has_foreign_change();
+        for sessions in self.replica.take_adopted(BACKLOG_PER_ROUND).rchunks(MAX_CHANGES) {
+            self.rules.reserve_ports(&self.task, sessions);
         }
     }
 
@@ -856,7 +720,7 @@ impl Forwarder {
                 encode(&message).and_then(|message| self.channel.add(&ForwarderReport::Send { to, message }));
         }
         let state = ForwarderState {
-            missing: self.missing.clone(),
+            missing: self.rules.missing.clone(),
             dropping_chains: self.dropping_chains.clone(),
             overridden: self.findings.overridden.or(self.overridden),
             transfers: self.replica.transfers(now),

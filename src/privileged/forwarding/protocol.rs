@@ -31,6 +31,12 @@ pub struct Task {
 }
 
 impl Task {
+    /// Where the clients of UDP services send to.
+    pub(super) fn udp_frontends(&self) -> impl Iterator<Item = SocketAddr> {
+        let udp = self.frontends.iter().filter(|frontend| frontend.transport == Transport::Udp);
+        udp.map(|frontend| frontend.address)
+    }
+
     /// A connection with a random backend and a random source port. `None` if its frontend has no backend.
     pub(super) fn random_connection(&self, Key { transport, client, frontend }: Key) -> Option<Connection> {
         let found =
