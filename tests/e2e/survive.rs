@@ -84,9 +84,17 @@ pub(crate) const TESTS: &[Test] = &[
         late_copies,
     ),
     Test::inside(
-        "survive::a_new_holder_serves_new_udp_clients_although_its_forwarder_hangs",
-        takeover_without_forwarder,
+        "survive::a_new_holder_sends_no_udp_answer_to_the_former_client_of_its_port",
+        outdated_copies,
     ),
+    Test::inside("survive::a_new_holder_serves_new_udp_clients_although_its_forwarder_hangs", |sandbox| {
+        takeover_without_forwarder(sandbox, |node| Ok(node.power_off()?))
+    }),
+    Test::inside("survive::new_udp_clients_are_served_after_a_move_to_a_hanging_forwarder", |sandbox| {
+        takeover_without_forwarder(sandbox, |node| {
+            Ok(node.command().args(["move", "vi_1", "ha2"]).succeed().map(drop)?)
+        })
+    }),
     Test::inside("survive::udp_datagrams_that_have_waited_pass_a_strict_output_chain", strict_output_chain),
     Test::inside(
         "survive::idle_udp_sessions_end_on_all_nodes_before_the_source_ports_run_out",
@@ -897,12 +905,9 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    // A path check would begin the wait of new sessions too early.
-    let scene = start_with_service(sandbox, &[SLOW_SERVICE, "path_check = false\n"].concat())?;
+    let scene = start_for_hangs(sandbox, "")?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
     let backend = bind_udp(lab, "web1", 82)?;
-    await_settled(lab, ha1)?;
-    lab.wait_for("the nodes to be well", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?;
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     let mut waiting = Vec::new();
     for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
@@ -917,8 +922,7 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
     for (vip, _, source, other) in &waiting {
         backend.send_to(&[3], source)?;
-        // The stopped forwarder's sign of life, with its log group. The rules drop it.
-        let _ = on_holder.send_to(&7780_u16.to_be_bytes(), (Ipv4Addr::LOCALHOST, 9));
+        send_sign_of_life(&on_holder);
         other.send_to(&[2], (*vip, 81))?;
     }
     forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
@@ -929,6 +933,72 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
         assert_eq!((receive(other)?.0, receive(client)?.0), (4, 3));
     }
     Ok(())
+}
+
+/// The first sessions expire, and clients on web2 get their ports. The new holder learns both only after the answers have arrived.
+fn outdated_copies(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_for_hangs(sandbox, "timeout = { client = '3s', server = '3s' }\n")?;
+    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let (backend, on_holder) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "ha2", 0)?);
+    let ask = |client: &UdpSocket, vip: IpAddr| {
+        client.send_to(&[1], (vip, 81))?;
+        receive(&backend).map(|(_, source)| source)
+    };
+    let (mut sessions, active) = (Vec::new(), bind_udp(lab, "client", 20_002)?);
+    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        sessions.push((vip, port, bind_udp(lab, "client", port)?, bind_udp(lab, "web2", port)?));
+    }
+    lab.wait_for("the copies", PATIENCE, || {
+        sessions.iter().all(|(vip, _, former, _)| ask(former, *vip).is_ok())
+            && ask(&active, VIP.into()).is_ok()
+            && (20_000..20_003).all(|port| count_entries(ha2, &format!(" sport={port} dport=81 ")) == 1)
+    })?;
+    let forwarders = [ha2.forwarder()?, ha1.forwarder()?];
+    kill_process(forwarders[1], Signal::STOP)?;
+    lab.wait_for("the sessions to expire", PATIENCE, || {
+        is_empty(ha1, "udp_ports4") && is_empty(ha1, "udp_ports6") && count_entries(ha1, " dport=81 ") == 0
+    })?;
+    let sources: Vec<_> = sessions.iter().map(|(vip, _, _, new)| ask(new, *vip)).collect::<Result<_, _>>()?;
+    kill_process(forwarders[0], Signal::STOP)?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    // A session whose client has reached the new holder doesn't wait.
+    send_sign_of_life(&on_holder);
+    backend.send_to(&[2], ask(&active, VIP.into())?)?;
+    assert_eq!(receive(&active)?.0, 2);
+    for (source, (_, port, _, _)) in sources.iter().zip(&sessions) {
+        assert_eq!(source.port(), *port);
+        send_sign_of_life(&on_holder);
+        backend.send_to(&[3], source)?;
+        backend.send_to(&[4], source)?;
+    }
+    forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
+    for (_, _, _, new) in &sessions {
+        assert_eq!((receive(new)?.0, receive(new)?.0), (3, 4));
+    }
+    let counts =
+        |node| [" sport=20000 dport=81 ", " sport=20001 dport=81 "].map(|ports| count_entries(node, ports));
+    assert_eq!(counts(ha2), [1, 1]);
+    Ok(())
+}
+
+/// Sends the sign of life of a stopped forwarder, with its log group. The rules drop it.
+fn send_sign_of_life(on_its_node: &UdpSocket) {
+    let _ = on_its_node.send_to(&7780_u16.to_be_bytes(), (Ipv4Addr::LOCALHOST, 9));
+}
+
+/// Starts nodes whose daemons don't replace a stopped forwarder soon, with further `options` of [`SLOW_SERVICE`].
+fn start_for_hangs(sandbox: Sandbox, options: &str) -> Result<Scene, Box<dyn std::error::Error>> {
+    // A path check would begin the wait on a new holder before the clients do.
+    let service = [SLOW_SERVICE, "path_check = false\n", options].concat();
+    let patient = "[cluster]\nhang_timeout = '10s'\n";
+    let scene = start_with(sandbox, |config| config.replacen("[cluster]\n", patient, 1) + &service)?;
+    let ha1 = scene.node("ha1")?;
+    await_settled(&scene.lab, ha1)?;
+    scene.lab.wait_for("the nodes to be well", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?;
+    Ok(scene)
 }
 
 /// The idle sessions are copies on a new holder, which the kernel would keep for 2 minutes.
@@ -995,22 +1065,20 @@ fn strict_output_chain(sandbox: Sandbox) -> Outcome {
 }
 
 /// The forwarder would send the datagram with a random source port.
-fn takeover_without_forwarder(sandbox: Sandbox) -> Outcome {
-    // The last signal fails if the daemon has replaced the forwarder.
-    let patient = "[cluster]\nhang_timeout = '10s'\n";
-    // A path check would begin the wait before the client does.
-    let service = [SLOW_SERVICE, "path_check = false\n"].concat();
-    let scene = start_with(sandbox, |config| config.replacen("[cluster]\n", patient, 1) + &service)?;
+fn takeover_without_forwarder(sandbox: Sandbox, give_up: fn(&Node) -> Outcome) -> Outcome {
+    let scene = start_for_hangs(sandbox, "")?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
     let (backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
-    lab.wait_for("the nodes to be well", PATIENCE, || ha1.command().arg("status").succeed().is_ok())?;
     let forwarder = ha2.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     lab.wait_for("the last sign of life to expire", PATIENCE, || is_empty(ha2, "forwarder_runs"))?;
-    ha1.power_off()?;
+    give_up(ha1)?;
     scene.await_holder("ha2", PATIENCE)?;
     client.send_to(&[1], (VIP, 81))?;
-    assert_eq!(receive(&backend)?.1.port(), 20_000);
+    let (_, source) = receive(&backend)?;
+    backend.send_to(&[2], source)?;
+    assert_eq!((source.port(), receive(&client)?.0), (20_000, 2));
+    // This fails if the daemon has replaced the forwarder.
     Ok(kill_process(forwarder, Signal::CONT)?)
 }
 

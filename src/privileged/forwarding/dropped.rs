@@ -5,7 +5,8 @@
 //!
 //! - A backend's answer whose entry was deleted lately ([`DeletedSessions`]). The forwarder first makes sure that one exists.
 //! - A client's first datagram, for which the kernel has chosen the source port of another session.
-//! - Any other datagram without an entry, on a new holder. It stays in the socket until the VIP is [settled](super::Replica::settle).
+//! - On a new holder, any datagram without an entry, and answers whose entry may be outdated. All datagrams stay in the socket until
+//!   the VIP is [settled](super::Replica::settle).
 //!
 //! A forwarder can be killed at any time, for example in an upgrade. The next one finds the unhandled datagrams and the latest deletions
 //! in [two sockets](super::Queue) that the daemon keeps.
@@ -113,7 +114,7 @@ impl DroppedDatagrams {
         Ok(())
     }
 
-    /// Tells the rules that new sessions may wait for this process.
+    /// Tells the rules that datagrams may wait for this process.
     pub(super) fn send_sign_of_life(&mut self, now: Instant) {
         if let Some(group) = self.group.filter(|_| now >= self.sign_at) {
             self.sign_at = now + SIGN_INTERVAL;

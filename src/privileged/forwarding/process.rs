@@ -396,7 +396,7 @@ impl Forwarder {
     /// Sends the UDP datagrams again that were dropped because entries were missing.
     fn send_dropped(&mut self) -> io::Result<()> {
         self.send_sign_of_life();
-        self.send_datagrams(MAX_DATAGRAMS, false)
+        self.send_datagrams(MAX_DATAGRAMS)
     }
 
     fn send_sign_of_life(&mut self) {
@@ -405,8 +405,8 @@ impl Forwarder {
         }
     }
 
-    /// Handles up to `count` dropped datagrams, and stops at one that has to wait. `has_new_copies`: any answer may have an entry by now.
-    fn send_datagrams(&mut self, count: usize, has_new_copies: bool) -> io::Result<()> {
+    /// Handles up to `count` dropped datagrams, and stops at one that has to wait.
+    fn send_datagrams(&mut self, count: usize) -> io::Result<()> {
         // Those of an earlier forwarder wait for the first task.
         let count = if self.task.frontends.is_empty() { 0 } else { count };
         for _ in 0..count {
@@ -414,18 +414,15 @@ impl Forwarder {
             // The kernel has reported each deletion before it dropped the answer.
             self.read_reports()?;
             for datagram in datagrams {
-                let (target, session) =
-                    (datagram.target(), self.deleted_sessions.find(&datagram, Instant::now()));
-                if session.is_none()
-                    && self.task.held.contains(&target.ip())
-                    && !self.rules.settled.contains(&target.ip())
-                {
+                let target = datagram.target();
+                if self.task.held.contains(&target.ip()) && !self.rules.settled.contains(&target.ip()) {
                     self.replica.ask_for_connections();
                     return Ok(());
                 }
-                if session.is_none() && self.task.udp_frontends().any(|frontend| frontend == target) {
+                let is_answer = self.deleted_sessions.find(&datagram, Instant::now()).is_some();
+                if !is_answer && self.task.udp_frontends().any(|frontend| frontend == target) {
                     self.send_to_backend(datagram)?;
-                } else if session.is_some() || has_new_copies {
+                } else {
                     self.send_to_client(datagram)?;
                 }
             }
@@ -585,7 +582,7 @@ impl Forwarder {
         if !self.rules.settle(&self.task, settled) {
             return Ok(());
         }
-        self.send_datagrams(MAX_WAITING_DATAGRAMS, true)?;
+        self.send_datagrams(MAX_WAITING_DATAGRAMS)?;
         // If the VIP has left meanwhile, the next holder waits for these sessions.
         self.read_reports()
     }

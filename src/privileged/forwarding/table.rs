@@ -6,7 +6,8 @@
 //!   tcp_vips4, udp_vips6, …             the VIPs
 //!   reset_ports                         the ports of clients that have just reset a handshake
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
-//!   udp_unsettled4, udp_waiting4, …     the VIPs whose new UDP sessions have to wait, before and after the first one
+//!   udp_unsettled4, udp_waiting4, …     the VIPs whose UDP datagrams may have to wait, before and after the first one
+//!   udp_active4, udp_active6            the UDP sessions whose client has sent a datagram during that wait
 //!   forwarder_runs                      not empty while the forwarder sends signs of life
 //! ```
 //!
@@ -90,7 +91,7 @@ pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 /// could not separate them.
 const LONGEST_WAITING: u16 = 1480;
 const FORWARDER_RUNS: &str = "forwarder_runs";
-/// New UDP sessions don't wait for a forwarder whose last [sign of life](sign_of_life) is older.
+/// UDP datagrams don't wait for a forwarder whose last [sign of life](sign_of_life) is older.
 const LONGEST_SILENCE: Duration = Duration::from_millis(250);
 /// The port of the discard service (RFC 863).
 const DISCARD_PORT: u16 = 9;
@@ -256,7 +257,9 @@ pub(super) fn install(
             let traffic = Traffic { version, transport: Transport::Udp };
             if frontends.iter().any(|frontend| traffic.has(frontend)) {
                 avoid_reserved_ports(&mut batch, traffic, group);
+                begin_wait(&mut batch, traffic);
                 hold_back_sessions(&mut batch, traffic);
+                hold_back_answers(&mut batch, traffic, group);
                 reserve_ports(&mut batch, traffic, frontends, udp_timeout);
             }
         }
@@ -370,9 +373,8 @@ fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
 fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
     let version = traffic.version;
     let [ports, sessions, reserved] = ["ports", "sessions", "reserved"].map(|what| traffic.name(what));
-    let (kind, length) = with_port(version);
     for set in [&ports, &sessions] {
-        batch.keep_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, (kind << 12 | kind, 2 * length), None);
+        batch.keep_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, two_with_ports(version), None);
     }
     batch.add_chain(&reserved);
     // The forwarder's last attempt passes. So does a client on this host, to which the kernel would report an error.
@@ -401,23 +403,47 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
     batch.add_rule(SOURCE_PORTS, &by_other.verdict(Verdict::Jump(&reserved)));
 }
 
-/// Gives the first datagrams of new UDP sessions to the forwarder while their VIP is not [settled](set_settled). The kernel does not
-/// know the former holder's last sessions yet, and would give their source ports to other clients. The first datagram
-/// moves the VIP to a set in which it expires, which limits the wait. No datagram waits for a forwarder that hangs.
-fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
-    let [unsettled, waiting, reserved] = ["unsettled", "waiting", "reserved"].map(|what| traffic.name(what));
+/// Lets the first datagram for a VIP that is not [settled](set_settled) move it to a set in which it expires. That limits the wait.
+fn begin_wait(batch: &mut Batch, traffic: Traffic) {
+    let [unsettled, waiting] = ["unsettled", "waiting"].map(|what| traffic.name(what));
     let version = traffic.version;
     // Only a holder has the VIP on that interface. So the wait can begin before the forwarder knows of the takeover.
     let taken = version.target(traffic.packet()).in_set(&unsettled).only_to_this_interface();
     let begin = version.target(taken).renew_in(&waiting, SETTLE_TIME);
-    batch.add_rule("unmatched", &version.target(begin).remove_from(&unsettled));
+    batch.add_rule("track", &version.target(begin).remove_from(&unsettled));
+}
 
+/// Gives the first datagrams of new UDP sessions to the forwarder during the [wait](begin_wait). The kernel does not know the former
+/// holder's last sessions yet, and would give their source ports to other clients.
+fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
+    let version = traffic.version;
     let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
     let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
-    let single = first.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
-    let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
-    let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
-    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&reserved)));
+    let waits = can_wait(first).load_tracked(version.original_target, 0).in_set(&traffic.name("waiting"));
+    let waits = translated(traffic, waits);
+    batch.add_rule(SOURCE_PORTS, &waits.verdict(Verdict::Jump(&traffic.name("reserved"))));
+}
+
+/// Gives the backends' answers to the forwarder during the [wait](begin_wait). A copy can be outdated: its session has just expired on
+/// the former holder, and another client has got the source port. A datagram of the copy's own client shows that it is not.
+fn hold_back_answers(batch: &mut Batch, traffic: Traffic, group: u16) {
+    let [waiting, active, chain] = ["waiting", "active", "answers"].map(|what| traffic.name(what));
+    batch.keep_set(&active, NFT_SET_TIMEOUT | NFT_SET_EVAL, two_with_ports(traffic.version), None);
+    batch.add_chain(&chain);
+    let waits = traffic.version.target(traffic.packet()).in_set(&waiting);
+    batch.add_rule("track", &translated(traffic, waits).verdict(Verdict::Jump(&chain)));
+
+    let from = |side: &[u8]| traffic.packet().tracked_is(Tracked::Direction, side);
+    batch.add_rule(&chain, &traffic.session_key(from(&FROM_CLIENT)).renew_in(&active, SETTLE_TIME));
+    let doubtful = traffic.session_key(can_wait(from(&FROM_BACKEND))).not_in_set(&active);
+    batch.add_rule(&chain, &doubtful.copy_to_group(group).verdict(Verdict::Drop));
+}
+
+/// Continues `rule` if the forwarder can send the datagram again: it is a single one, and the forwarder does not hang.
+/// This has to come before any port of the entry is loaded, or nft(8) could not read its own listing.
+fn can_wait(rule: Rule) -> Rule {
+    let single = rule.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
+    single.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS)
 }
 
 /// The datagram by which the forwarder of this log group tells the rules that it runs. A request for each sign would disturb other
@@ -435,7 +461,7 @@ fn record_signs_of_life(batch: &mut Batch, group: u16) {
     batch.add_rule("track_from_here", &recorded.verdict(Verdict::Drop));
 }
 
-/// Sets the VIPs whose new UDP sessions pass at once, in a spare table.
+/// Sets the VIPs whose UDP datagrams pass at once, in a spare table.
 pub(super) fn set_settled(batch: &mut Batch, frontends: &[Frontend], settled: &BTreeSet<IpAddr>) {
     for version in Version::ALL {
         let traffic = Traffic { version, transport: Transport::Udp };
@@ -624,6 +650,12 @@ fn icmp_message(version: Version, kind: u8) -> Rule {
 /// The type and the length of an address with a port. nft(8) numbers a concatenation of types with six bits for each part.
 fn with_port(version: Version) -> (u32, u32) {
     (version.address.0 << 6 | TYPE_PORT, version.address.1 + 4)
+}
+
+/// The type and the length of two addresses, each with a port.
+fn two_with_ports(version: Version) -> (u32, u32) {
+    let (kind, length) = with_port(version);
+    (kind << 12 | kind, 2 * length)
 }
 
 /// Address and port as in a packet, each padded to four bytes.
