@@ -384,9 +384,10 @@ impl Forwarder {
             self.findings.has_deletions = true;
         }
         if reported.is_stream {
-            self.replica.record_stream(&entry.connection);
+            self.replica.handle_stream(&entry, now);
+        } else {
+            self.replica.handle_entry(&entry, now);
         }
-        self.replica.handle_entry(&entry, now);
         self.new_sessions +=
             usize::from(entry.state == EntryState::Open && reported.key.transport == Transport::Udp);
         self.has_closed_connections |=

@@ -265,6 +265,18 @@ impl Replica {
         }
     }
 
+    /// Handles the kernel's report of a UDP session that is a stream.
+    ///
+    /// An unknown one has continued after its [early end](Self::expire), and needs copies again. But until the VIP is settled, it can be
+    /// an outdated copy that has got a waiting answer.
+    pub(super) fn handle_stream(&mut self, entry: &Entry, now: Instant) {
+        let vip = entry.connection.frontend.ip();
+        if entry.state != EntryState::Open || self.held.contains(&vip) && self.settled.contains(&vip) {
+            self.handle_entry(entry, now);
+        }
+        self.record_stream(&entry.connection);
+    }
+
     /// Whether the next list has to include the connections that have ended.
     pub(super) fn needs_ended(&self) -> bool {
         !self.has_listed && !self.held.is_empty()
@@ -922,6 +934,30 @@ mod tests {
         for host in [21, 22] {
             assert_eq!([early, late].map(|session| cluster.node(host).has(&session)), [false, true]);
         }
+    }
+
+    #[test]
+    fn a_session_that_continues_after_its_early_end_gets_copies_again_but_an_outdated_copy_does_not() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let session = Connection { transport: Transport::Udp, ..connection(1, 11) };
+        let is_known_after_report = |cluster: &mut Cluster, host| {
+            let now = cluster.now;
+            cluster.node(host).handle_stream(&open(session), now);
+            cluster.settle();
+            [21, 22].map(|host| cluster.node(host).has(&session))
+        };
+        cluster.report(21, open(session));
+        cluster.settle();
+        let now = cluster.now;
+        cluster.node(22).handle_list(&[open(session)], now);
+        cluster.node(21).expire(session.key());
+        assert_eq!(is_known_after_report(&mut cluster, 21), [true; 2]);
+
+        cluster.report(21, Entry { state: EntryState::Expired, ..open(session) });
+        cluster.hold(21, &[]);
+        cluster.hold(22, &[VIP]);
+        cluster.exchange(2);
+        assert_eq!(is_known_after_report(&mut cluster, 22), [false; 2]);
     }
 
     #[test]

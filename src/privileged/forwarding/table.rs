@@ -58,7 +58,7 @@ pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 pub(super) const GUESSED: u32 = 1 << 28;
 
 /// Bits of [`Tracked::Events`]. Each report costs about as much as a packet, so a short TCP connection has only two: its completed
-/// handshake, and the mark of its end.
+/// handshake, and the mark of its end. A UDP session has its start, its end, and one more if it becomes a stream.
 const EVENT_NEW: u32 = 1;
 const EVENT_REMOVED: u32 = 1 << 2;
 const EVENT_ASSURED: u32 = 1 << 4;
@@ -329,7 +329,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         .zip(frontend.backends.iter().filter(|backend| version.has(backend.ip())))
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(*backend)))
         .collect();
-    let start = if frontend.transport == Transport::Tcp { EVENT_ASSURED } else { EVENT_NEW };
+    let start = if frontend.transport == Transport::Tcp { 0 } else { EVENT_NEW };
     let rules = [
         // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
         ("to_backend", Traffic { version, transport: frontend.transport }.path_check(to.clone())),
@@ -340,7 +340,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     for (chain, rule) in rules {
         if !turns.is_empty() {
             let backends = batch.add_anonymous_map(Key::Number, with_port(version), &turns);
-            let rule = rule.report_only(start | EVENT_REMOVED);
+            let rule = rule.report_only(start | EVENT_ASSURED | EVENT_REMOVED);
             let target = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
             batch.add_rule(chain, &target.translate_target(version));
         } else if frontend.has_unchecked {
