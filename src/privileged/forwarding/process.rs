@@ -142,8 +142,8 @@ struct Forwarder {
     new_sessions: usize,
     /// The earliest time for the next one.
     sweep_at: Instant,
-    /// Until then the forwarder assumes that a backend has no free source port, because it has found none.
-    ports_full_until: Instant,
+    /// The frontends for which the forwarder has lately found no free source port on any backend, each with the end of [`FULL_TIME`].
+    full_until: BTreeMap<SocketAddr, Instant>,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
@@ -179,7 +179,7 @@ impl Forwarder {
             session_limit: SessionLimit::default(),
             new_sessions: 0,
             sweep_at: Instant::now(),
-            ports_full_until: Instant::now(),
+            full_until: BTreeMap::new(),
             overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
@@ -450,7 +450,8 @@ impl Forwarder {
     /// Sends a client's datagram, until the kernel chooses a source port that is not reserved.
     fn send_to_backend(&mut self, mut datagram: Datagram) -> io::Result<()> {
         // Without free ports, more attempts would only delay the other datagrams.
-        let is_full = Instant::now() < self.ports_full_until;
+        self.full_until.retain(|_, until| Instant::now() < *until);
+        let is_full = self.full_until.contains_key(&datagram.target());
         for hop_limit in (LAST_ATTEMPT..=if is_full { LAST_ATTEMPT } else { FIRST_ATTEMPT }).rev() {
             datagram.hop_limit = hop_limit;
             if self.dropped.send(&datagram) {
@@ -486,7 +487,7 @@ impl Forwarder {
                 return Ok(());
             }
         }
-        self.ports_full_until = Instant::now() + FULL_TIME;
+        self.full_until.insert(key.frontend, Instant::now() + FULL_TIME);
         Ok(())
     }
 
