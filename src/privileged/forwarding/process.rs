@@ -416,8 +416,10 @@ impl Forwarder {
             self.read_reports()?;
             for datagram in datagrams {
                 let target = datagram.target();
-                if self.task.held.contains(&target.ip()) && !self.rules.settled.contains(&target.ip()) {
-                    self.replica.ask_for_connections();
+                if self.rules.has_to_wait(&self.task, target.ip()) {
+                    if self.task.held.contains(&target.ip()) {
+                        self.replica.ask_for_connections();
+                    }
                     return Ok(());
                 }
                 let is_answer = self.deleted_sessions.find(&datagram, Instant::now()).is_some();

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
-use crate::netlink::{adopt_socket, open_socket, port, request};
+use crate::netlink::nf_tables::{Batch, TableName, keys, read_changes, watch_changes};
+use crate::netlink::{Answer, adopt_socket, octets, open_socket, port, request};
 
 use super::protocol::{Connection, Missing, Task};
 use super::settings::{has_flowtables, missing_setting, udp_timeout};
@@ -130,6 +130,17 @@ impl Rules {
         // The rules end the wait by themselves, too.
         let _ = request(owner, &batch.encode());
         true
+    }
+
+    /// Whether the dropped datagrams for this address have to wait until it is settled.
+    pub(super) fn has_to_wait(&self, task: &Task, vip: IpAddr) -> bool {
+        // The task names a VIP only some milliseconds after the guard has added its address.
+        let has_wait_begun = || {
+            let list = table::list_waiting(&table_name(task).spare(), vip);
+            let parts = request(&self.requests, &list).and_then(Answer::accepted).unwrap_or_default();
+            parts.iter().flat_map(|part| keys(part)).any(|key| key == octets(vip))
+        };
+        !self.settled.contains(&vip) && (task.held.contains(&vip) || has_wait_begun())
     }
 
     /// Reserves the source ports of UDP sessions that this node has taken over.

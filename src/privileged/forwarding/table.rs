@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use crate::netlink::nf_tables::{
     ARRIVAL, Batch, DEPARTURE, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation,
-    TYPE_PORT, TYPE_PROTOCOL, TableName, element, pair,
+    TYPE_PORT, TYPE_PROTOCOL, TableName, element, list_elements, pair,
 };
 use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, Meta, NFT_OBJECT_CT_TIMEOUT, Rule, Tracked, Verdict};
 use crate::netlink::{Attributes, Version, octets};
@@ -411,6 +411,15 @@ fn begin_wait(batch: &mut Batch, traffic: Traffic) {
     let taken = version.target(traffic.packet()).in_set(&unsettled).only_to_this_interface();
     let begin = version.target(taken).renew_in(&waiting, SETTLE_TIME);
     batch.add_rule("track", &version.target(begin).remove_from(&unsettled));
+}
+
+/// A request for the VIPs of this one's IP version whose [wait](begin_wait) has begun.
+pub(super) fn list_waiting(spare: &TableName, vip: IpAddr) -> Vec<u8> {
+    list_elements(
+        FAMILY,
+        spare,
+        &Traffic { version: Version::of(vip), transport: Transport::Udp }.name("waiting"),
+    )
 }
 
 /// Gives the first datagrams of new UDP sessions to the forwarder during the [wait](begin_wait). The kernel does not know the former
