@@ -964,19 +964,20 @@ fn outdated_copies(sandbox: Sandbox) -> Outcome {
     let sources: Vec<_> = sessions.iter().map(|(vip, _, _, new)| ask(new, *vip)).collect::<Result<_, _>>()?;
     kill_process(forwarders[0], Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
-    // A session whose client has reached the new holder doesn't wait.
+    // Only the first answer of a stream waits.
+    let stream = ask(&active, VIP.into())?;
     send_sign_of_life(&on_holder);
-    backend.send_to(&[2], ask(&active, VIP.into())?)?;
+    backend.send_to(&[1], stream)?;
+    backend.send_to(&[2], stream)?;
     assert_eq!(receive(&active)?.0, 2);
     for (source, (_, port, _, _)) in sources.iter().zip(&sessions) {
         assert_eq!(source.port(), *port);
         send_sign_of_life(&on_holder);
         backend.send_to(&[3], source)?;
-        backend.send_to(&[4], source)?;
     }
     forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
     for (_, _, _, new) in &sessions {
-        assert_eq!((receive(new)?.0, receive(new)?.0), (3, 4));
+        assert_eq!(receive(new)?.0, 3);
     }
     let counts =
         |node| [" sport=20000 dport=81 ", " sport=20001 dport=81 "].map(|ports| count_entries(node, ports));

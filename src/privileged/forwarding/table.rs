@@ -7,7 +7,7 @@
 //!   reset_ports                         the ports of clients that have just reset a handshake
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
 //!   udp_unsettled4, udp_waiting4, …     the VIPs whose UDP datagrams may have to wait, before and after the first one
-//!   udp_active4, udp_active6            the UDP sessions whose client has sent a datagram during that wait
+//!   udp_answered4, udp_answered6        the UDP sessions that have had an answer during that wait
 //!   forwarder_runs                      not empty while the forwarder sends signs of life
 //! ```
 //!
@@ -258,8 +258,7 @@ pub(super) fn install(
             if frontends.iter().any(|frontend| traffic.has(frontend)) {
                 avoid_reserved_ports(&mut batch, traffic, group);
                 begin_wait(&mut batch, traffic);
-                hold_back_sessions(&mut batch, traffic);
-                hold_back_answers(&mut batch, traffic, group);
+                hold_back(&mut batch, traffic, group);
                 reserve_ports(&mut batch, traffic, frontends, udp_timeout);
             }
         }
@@ -385,16 +384,7 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
     );
     // The forwarder gets the error, and tries again.
     batch.add_rule(&reserved, &traffic.packet().only_to_socket_of_program().verdict(Verdict::Drop));
-    let mut original = traffic.packet();
-    for (what, header, offset, length) in [
-        (version.original_source, Header::Network, version.source_offset, version.address.1),
-        (version.original_target, Header::Network, version.target_offset, version.address.1),
-        (Tracked::SourcePort, Header::Transport, 0, 2),
-        (Tracked::TargetPort, Header::Transport, 2, 2),
-    ] {
-        original = original.load_tracked(what, 0).store(header, offset, length);
-    }
-    batch.add_rule(&reserved, &original.copy_to_group(group).verdict(Verdict::Drop));
+    batch.add_rule(&reserved, &give_to_forwarder(version, traffic.packet(), Rule::load_tracked, group));
 
     batch.add_base_chain(SOURCE_PORTS, "filter", &batch.hook(DEPARTURE, AFTER_FIREWALL));
     let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
@@ -422,37 +412,45 @@ pub(super) fn list_waiting(spare: &TableName, vip: IpAddr) -> Vec<u8> {
     )
 }
 
-/// Gives the first datagrams of new UDP sessions to the forwarder during the [wait](begin_wait). The kernel does not know the former
-/// holder's last sessions yet, and would give their source ports to other clients.
-fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
+/// Gives two kinds of datagrams to the forwarder during the [wait](begin_wait), unless it hangs. The kernel does not know the former
+/// holder's last changes yet.
+///
+/// - The first datagram of a new session, which could get the source port of one of that holder's last sessions.
+/// - The first answer of a copy, whose session may just have expired there, and have left its port to another client. Later answers
+///   pass: the forwarder is too slow for streams.
+fn hold_back(batch: &mut Batch, traffic: Traffic, group: u16) {
+    let [waiting, answered, chain] = ["waiting", "answered", "hold_back"].map(|what| traffic.name(what));
     let version = traffic.version;
-    let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
-    let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
-    let waits = can_wait(first).load_tracked(version.original_target, 0).in_set(&traffic.name("waiting"));
-    let waits = translated(traffic, waits);
-    batch.add_rule(SOURCE_PORTS, &waits.verdict(Verdict::Jump(&traffic.name("reserved"))));
-}
-
-/// Gives the backends' answers to the forwarder during the [wait](begin_wait). A copy can be outdated: its session has just expired on
-/// the former holder, and another client has got the source port. A datagram of the copy's own client shows that it is not.
-fn hold_back_answers(batch: &mut Batch, traffic: Traffic, group: u16) {
-    let [waiting, active, chain] = ["waiting", "active", "answers"].map(|what| traffic.name(what));
-    batch.keep_set(&active, NFT_SET_TIMEOUT | NFT_SET_EVAL, two_with_ports(traffic.version), None);
+    batch.keep_set(&answered, NFT_SET_TIMEOUT | NFT_SET_EVAL, two_with_ports(version), None);
     batch.add_chain(&chain);
-    let waits = traffic.version.target(traffic.packet()).in_set(&waiting);
-    batch.add_rule("track", &translated(traffic, waits).verdict(Verdict::Jump(&chain)));
+    let not_sent_again = version.ttl(traffic.packet()).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
+    // After a port of the entry, nft(8) could not read this in its own listing.
+    let single =
+        not_sent_again.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
+    let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
+    let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
+    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&chain)));
 
-    let from = |side: &[u8]| traffic.packet().tracked_is(Tracked::Direction, side);
-    batch.add_rule(&chain, &traffic.session_key(from(&FROM_CLIENT)).renew_in(&active, SETTLE_TIME));
-    let doubtful = traffic.session_key(can_wait(from(&FROM_BACKEND))).not_in_set(&active);
-    batch.add_rule(&chain, &doubtful.copy_to_group(group).verdict(Verdict::Drop));
+    let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
+    batch.add_rule(&chain, &first.verdict(Verdict::Jump(&traffic.name("reserved"))));
+    let answer = traffic.packet().tracked_is(Tracked::Direction, &FROM_BACKEND);
+    let first_answer = traffic.session_key(answer).not_in_set(&answered);
+    let recorded = traffic.session_key(first_answer).renew_in(&answered, SETTLE_TIME);
+    batch.add_rule(&chain, &give_to_forwarder(version, recorded, Rule::load_of_answers, group));
 }
 
-/// Continues `rule` if the forwarder can send the datagram again: it is a single one, and the forwarder does not hang.
-/// This has to come before any port of the entry is loaded, or nft(8) could not read its own listing.
-fn can_wait(rule: Rule) -> Rule {
-    let single = rule.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
-    single.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS)
+/// Continues `rule`: logs a translated datagram as it has arrived, and drops it. `load` reads the addresses of its direction.
+fn give_to_forwarder(version: Version, rule: Rule, load: fn(Rule, Tracked, u32) -> Rule, group: u16) -> Rule {
+    let mut original = rule;
+    for (what, header, offset, length) in [
+        (version.original_source, Header::Network, version.source_offset, version.address.1),
+        (version.original_target, Header::Network, version.target_offset, version.address.1),
+        (Tracked::SourcePort, Header::Transport, 0, 2),
+        (Tracked::TargetPort, Header::Transport, 2, 2),
+    ] {
+        original = load(original, what, 0).store(header, offset, length);
+    }
+    original.copy_to_group(group).verdict(Verdict::Drop)
 }
 
 /// The datagram by which the forwarder of this log group tells the rules that it runs. A request for each sign would disturb other
