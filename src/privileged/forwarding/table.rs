@@ -620,7 +620,15 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
     }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
         rules.extend([
-            ("unknown", stray.clone().copy_to_group(group)),
+            // An invalid datagram has a wrong checksum, which the forwarder would replace with a right one.
+            (
+                "unknown",
+                stray
+                    .clone()
+                    .load_tracked(Tracked::State, 0)
+                    .has_any(&NEW.to_ne_bytes())
+                    .copy_to_group(group),
+            ),
             // A flush that is still running can remove the entry that the forwarder has just added. Its answer must not begin another.
             ("track_from_here", stray.clone().only_to_this_host().verdict(Verdict::Drop)),
         ]);
