@@ -68,8 +68,9 @@ impl Datagram {
     }
 
     /// The IP packets for a raw socket. The kernel completes the header of IPv4 with its id and its checksum, and makes fragments.
-    /// For IPv6 it makes none, so a long datagram has several packets, which carry `id`.
-    pub fn packets(&self, id: u32) -> Vec<Vec<u8>> {
+    /// For IPv6 it makes none, so a datagram that exceeds `mtu` (in bytes, with all headers) has packets of up to 1,280 bytes, which
+    /// carry `id`.
+    pub fn packets(&self, id: u32, mtu: usize) -> Vec<Vec<u8>> {
         let length = (UDP_HEADER + self.payload.len()) as u16;
         let addresses = [octets(self.source.ip()), octets(self.target.ip())].concat();
         let mut udp = [self.source.port(), self.target.port(), length, 0].map(u16::to_be_bytes).concat();
@@ -87,7 +88,7 @@ impl Datagram {
             let (first, second) = (0x60 | self.traffic_class >> 4, self.traffic_class << 4);
             [&[first, second, 0, 0, high, low, kind, self.hop_limit], &addresses[..], content].concat()
         };
-        if udp.len() <= FRAGMENT_PAYLOAD {
+        if IPV6_HEADER + udp.len() <= mtu {
             return vec![ipv6(UDP, &udp)];
         }
         let fragment = |(part, offset): (&[u8], usize)| {
@@ -105,6 +106,19 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn a_datagram_of_ipv6_has_fragments_only_if_it_exceeds_the_mtu() {
+        let address = SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, 53));
+        let lengths = |bytes, mtu| -> Vec<usize> {
+            let datagram =
+                Datagram { source: address, target: address, ..Datagram::over_loopback(53, &vec![0; bytes]) };
+            datagram.packets(0, mtu).iter().map(Vec::len).collect()
+        };
+        assert_eq!(lengths(1452, 1500), [1500]);
+        assert_eq!(lengths(1453, 1500), [1280, 277]);
+        assert_eq!(lengths(1452, 1280), [1280, 276]);
+    }
+
     proptest! {
         #[test]
         fn a_datagram_is_read_from_its_whole_packet_and_from_no_part_of_it(
@@ -116,7 +130,7 @@ mod tests {
         ) {
             let [source, target] = ports.map(|port| SocketAddr::new(ip, port));
             let datagram = Datagram { source, target, hop_limit, traffic_class, payload };
-            let packet = datagram.packets(0).concat();
+            let packet = datagram.packets(0, 1280).concat();
             prop_assert_eq!(Datagram::parse(&packet), Some(datagram));
             prop_assert!((0..packet.len()).all(|end| Datagram::parse(&packet[..end]).is_none()));
         }

@@ -54,6 +54,8 @@ const REMOVAL_REPORTS: u32 = 0b100;
 const QUEUE_TIME: Duration = Duration::from_secs(5);
 /// The shortest time between two signs of life for the rules.
 const SIGN_INTERVAL: Duration = Duration::from_millis(25);
+/// The MTUs that the forwarder tries, in bytes. Many paths drop fragments, so that of Ethernet comes before the minimum of IPv6.
+const MTUS: [usize; 2] = [1500, 1280];
 /// The longest IP packet, and room for the kernel's description of it.
 const MAX_LOGGED: usize = 66 * 1024;
 
@@ -145,9 +147,11 @@ impl DroppedDatagrams {
     pub(super) fn send(&self, datagram: &Datagram) -> bool {
         let to = SocketAddr::new(datagram.target().ip(), 0);
         let Some(socket) = (if to.is_ipv4() { &self.ipv4 } else { &self.ipv6 }) else { return true };
-        let is_dropped = |error: io::Error| error.raw_os_error() == Some(libc::EPERM);
-        let packets = datagram.packets(u32::from_ne_bytes(random()));
-        !packets.iter().any(|packet| socket.send_to(packet, &to.into()).is_err_and(is_dropped))
+        let send = |mtu| {
+            let packets = datagram.packets(u32::from_ne_bytes(random()), mtu);
+            packets.iter().find_map(|packet| socket.send_to(packet, &to.into()).err()?.raw_os_error())
+        };
+        MTUS.into_iter().map(send).find(|error| *error != Some(libc::EMSGSIZE)) != Some(Some(libc::EPERM))
     }
 }
 

@@ -66,7 +66,7 @@ pub fn fuzz(bytes: &[u8]) {
         let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes(usize::MAX)));
     }
     let _ = conntrack::KernelEntry::read(bytes);
-    let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packets(0));
+    let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packets(0, 1280));
 }
 
 /// The daemon's handle on its forwarder process.
