@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::sockopt::{set_socket_send_buffer_size, set_socket_send_buffer_size_force};
 use rustix::net::{RecvFlags, bind, recv};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
@@ -56,6 +57,9 @@ const QUEUE_TIME: Duration = Duration::from_secs(5);
 const SIGN_INTERVAL: Duration = Duration::from_millis(25);
 /// The MTUs that the forwarder tries, in bytes. Many paths drop fragments, so that of Ethernet comes before the minimum of IPv6.
 const MTUS: [usize; 2] = [1500, 1280];
+/// The room for sent datagrams that have not left the host, in bytes. All waiting ones are sent at once, and those for a neighbour that
+/// doesn't answer stay for seconds.
+const SEND_BUFFER: usize = 32 << 20;
 /// The longest IP packet, and room for the kernel's description of it.
 const MAX_LOGGED: usize = 66 * 1024;
 
@@ -76,8 +80,12 @@ impl DroppedDatagrams {
     /// `logged` is a socket for the kernel's firewall. Needs `CAP_NET_RAW`; the other methods don't.
     pub(super) fn open(logged: OwnedFd) -> Self {
         let open = |domain| {
-            Socket::new(domain, Type::RAW.nonblocking().cloexec(), Some(Protocol::from(libc::IPPROTO_RAW)))
-                .ok()
+            let raw = Some(Protocol::from(libc::IPPROTO_RAW));
+            let socket = Socket::new(domain, Type::RAW.nonblocking().cloexec(), raw).ok()?;
+            // In a user namespace the kernel reduces the size to `net.core.wmem_max`.
+            let _ = set_socket_send_buffer_size_force(&socket, SEND_BUFFER)
+                .or_else(|_| set_socket_send_buffer_size(&socket, SEND_BUFFER));
+            Some(socket)
         };
         Self {
             logged,
