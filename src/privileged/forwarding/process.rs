@@ -231,10 +231,10 @@ impl Forwarder {
 
     /// Removes the rules some time after the daemon's death. Until the VIPs have left this node, the kernel needs the rules: without
     /// them it would reset the connections. The forwarder of the next daemon replaces them.
-    fn clean_up_after_lease(self) -> io::Result<()> {
+    fn clean_up_after_lease(mut self) -> io::Result<()> {
         let end = Instant::now() + self.task.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            if self.rules.has_foreign_change(&self.task) {
+            if self.rules.take_foreign_change(&self.task) {
                 return Ok(());
             }
             let timeout = Timespec::try_from(left).ok();
@@ -310,7 +310,7 @@ impl Forwarder {
         let before = std::mem::replace(&mut self.task, task);
         let is_first = before.frontends.is_empty();
         if is_first {
-            self.rules.settled.clone_from(&self.task.held);
+            self.rules.settle(&self.task, &self.task.held);
         }
         if before.frontends != self.task.frontends || !self.rules.are_installed {
             self.install_rules();

@@ -1,4 +1,6 @@
 //! Keeps the forwarder's two [tables](super::table) in the kernel, although other programs change or remove them.
+//!
+//! Both have the rules that forward. Only the spare table has the timeouts of UDP sessions, their reserved ports, and their wait on a new holder.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -93,7 +95,7 @@ impl Rules {
     /// Installs the rules again if another program has changed them or a setting that they follow, or if the kernel has refused them.
     /// Returns whether it was time for the periodic check.
     pub(super) fn maintain(&mut self, task: &Task) -> bool {
-        let was_changed = self.has_foreign_change(task);
+        let was_changed = self.take_foreign_change(task);
         // Before the first task, the name of the table and its content are unknown.
         if task.frontends.is_empty() {
             return false;
@@ -112,8 +114,8 @@ impl Rules {
         is_due
     }
 
-    /// Whether another process has changed the table since the last call.
-    pub(super) fn has_foreign_change(&self, task: &Task) -> bool {
+    /// Reads the kernel's reports. Returns whether another process has changed the table since the last call.
+    pub(super) fn take_foreign_change(&mut self, task: &Task) -> bool {
         read_changes(&self.changes, &[table_name(task)], &[self.port]).contains(&FAMILY)
     }
 
@@ -151,7 +153,7 @@ impl Rules {
         // The sessions work without it. An old kernel has no such sets, and they can be full.
         let _ = request(owner, &batch.encode());
         // The kernel reports each element, which would soon leave no room for the report of another program's change.
-        self.are_installed &= !self.has_foreign_change(task);
+        self.are_installed &= !self.take_foreign_change(task);
     }
 
     /// Removes the rules. The spare table ends with the last copy of its socket.
