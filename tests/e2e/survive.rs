@@ -108,6 +108,7 @@ pub(crate) const TESTS: &[Test] = &[
     }),
     Test::inside("survive::a_connection_that_no_node_knows_finds_its_only_backend", unknown_connection),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
+    Test::inside("survive::a_udp_client_on_the_former_holder_gets_answers_again", client_on_the_holder),
 ];
 
 /// The number of connections. For `every_fault`, `CHINTHE_CONNECTIONS` can set another.
@@ -1223,6 +1224,32 @@ fn unknown_connection(sandbox: Sandbox) -> Outcome {
 }
 
 /// The backup gets copies of its own connections, which must not replace the entries of its firewall.
+fn client_on_the_holder(sandbox: Sandbox) -> Outcome {
+    let scene = start_with_service(sandbox, SLOW_SERVICE)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let backend = bind_udp(lab, "web1", 82)?;
+    let client = ha1.machine().namespace().within(|| UdpSocket::bind("192.168.56.21:20000"))?;
+    await_settled(lab, ha1)?;
+    client.connect((VIP, 81))?;
+    for socket in [&backend, &client] {
+        socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+    }
+    let ask = || {
+        client.send(&[1])?;
+        backend.send_to(&[2], receive(&backend)?.1)?;
+        receive(&client)
+    };
+    lab.wait_for("an answer", PATIENCE, || ask().is_ok())?;
+    await_copies(lab, "ha2", 1)?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    let addresses = || ha1.machine().command("ip").arg("address").succeed().unwrap_or_default();
+    lab.wait_for("the draining to end", PATIENCE, || {
+        let _ = ask();
+        !addresses().contains(&VIP.to_string())
+    })?;
+    Ok(lab.wait_for("an answer through the new holder", PATIENCE, || ask().is_ok())?)
+}
+
 fn client_on_a_backup(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
     let sessions = scene.lab.machine("ha2")?.namespace().within(|| Sessions::open(10))?;

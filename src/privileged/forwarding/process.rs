@@ -28,7 +28,7 @@ use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
 use super::rules::Rules;
 use super::session_limit::{Session, SessionLimit};
-use super::settings::max_entries;
+use super::settings::{max_entries, own_addresses};
 use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
@@ -543,6 +543,7 @@ impl Forwarder {
                 None => {}
             }
         }
+        self.remove_local_clients(&forwarded)?;
         self.find_surplus_sessions(&entries);
         self.change_kernel(0)?;
         self.read_reports()?;
@@ -559,6 +560,18 @@ impl Forwarder {
         let interval = (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
         self.compare_at = began + if self.session_limit.is_crowded { COMPARE_INTERVAL.0 } else { interval };
         self.change_kernel(0)
+    }
+
+    /// Removes the entries of this host's own clients whose VIP has left. Their packets have to reach the holder as they are.
+    fn remove_local_clients(&self, entries: &[Entry]) -> io::Result<()> {
+        let own = own_addresses();
+        let removals: Vec<KernelChange> = entries
+            .iter()
+            .map(|entry| entry.connection)
+            .filter(|connection| own.contains(&connection.client.ip()) && self.is_held_elsewhere(connection))
+            .map(|connection| KernelChange::Remove(connection.key()))
+            .collect();
+        removals.chunks(MAX_CHANGES).try_for_each(|removals| self.apply(removals).map(drop))
     }
 
     fn find_surplus_sessions(&mut self, entries: &[KernelEntry]) {

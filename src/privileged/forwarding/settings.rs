@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use nix::ifaddrs::getifaddrs;
 use rustix::net::netlink::NETFILTER;
 
 use crate::netlink::nf_tables::TableName;
@@ -71,4 +72,15 @@ pub fn has_flowtables() -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
         result => Ok(result.is_ok()),
     }
+}
+
+/// The addresses of this host's interfaces; none if the kernel does not tell.
+pub(super) fn own_addresses() -> BTreeSet<IpAddr> {
+    let addresses = getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
+    addresses
+        .filter_map(|address| {
+            let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());
+            ipv4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
+        })
+        .collect()
 }
