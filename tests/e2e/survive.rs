@@ -906,8 +906,8 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start_for_hangs(sandbox, "")?;
-    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let lab = &without_client(start_for_hangs(sandbox, "")?);
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let backend = bind_udp(lab, "web1", 82)?;
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     let mut waiting = Vec::new();
@@ -941,8 +941,8 @@ fn outdated_copies(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start_for_hangs(sandbox, "timeout = { client = '3s', server = '3s' }\n")?;
-    let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
+    let lab = &without_client(start_for_hangs(sandbox, "timeout = { client = '3s', server = '3s' }\n")?);
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let (backend, on_holder) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "ha2", 0)?);
     let ask = |client: &UdpSocket, vip: IpAddr| {
         client.send_to(&[1], (vip, 81))?;
@@ -989,6 +989,11 @@ fn outdated_copies(sandbox: Sandbox) -> Outcome {
 /// Sends the sign of life of a stopped forwarder, with its log group. The rules drop it.
 fn send_sign_of_life(on_its_node: &UdpSocket) {
     let _ = on_its_node.send_to(&7780_u16.to_be_bytes(), (Ipv4Addr::LOCALHOST, 9));
+}
+
+/// Ends the scene's client. A stopped forwarder would need longer for the reports of its connections than a new holder waits.
+fn without_client(scene: Scene) -> Lab {
+    scene.lab
 }
 
 /// Starts nodes whose daemons don't replace a stopped forwarder soon, with further `options` of [`SLOW_SERVICE`].
