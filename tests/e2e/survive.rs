@@ -95,6 +95,7 @@ pub(crate) const TESTS: &[Test] = &[
             Ok(node.command().args(["move", "vi_1", "ha2"]).succeed().map(drop)?)
         })
     }),
+    Test::inside("survive::the_forwarder_sends_no_udp_answer_with_a_wrong_checksum", wrong_checksum),
     Test::inside("survive::udp_datagrams_that_have_waited_pass_a_strict_output_chain", strict_output_chain),
     Test::inside(
         "survive::idle_udp_sessions_end_on_all_nodes_before_the_source_ports_run_out",
@@ -1112,6 +1113,29 @@ fn next_forwarder(sandbox: Sandbox, replace: fn(&Node, Pid) -> Outcome) -> Outco
     // The first session is back, too.
     let ha2 = scene.node("ha2")?;
     Ok(lab.wait_for("both copies", PATIENCE, || count_entries(ha2, " sport=20000 dport=81 ") == 2)?)
+}
+
+/// The entry is missing, so both answers would take the way through the forwarder.
+fn wrong_checksum(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let scene = start_with_service(sandbox, SLOW_SERVICE)?;
+    let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
+    let (backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
+    let raw = || Socket::new(Domain::IPV4, Type::RAW, Some(socket2::Protocol::UDP));
+    let raw = lab.machine("web1")?.namespace().within(raw)?;
+    await_settled(lab, ha1)?;
+    client.send_to(&[1], (VIP, 81))?;
+    let (_, source) = receive(&backend)?;
+    let forwarder = flush_unnoticed(ha1)?;
+    // Ports, length, checksum and content.
+    let corrupted = [82, source.port(), 10, 1, 0x0202].map(u16::to_be_bytes).concat();
+    raw.send_to(&corrupted, &SocketAddr::from((VIP, 0)).into())?;
+    backend.send_to(&[3], source)?;
+    kill_process(forwarder, Signal::CONT)?;
+    assert_eq!(receive(&client)?.0, 3);
+    Ok(())
 }
 
 /// Waits until the holder's new UDP sessions pass at once.
