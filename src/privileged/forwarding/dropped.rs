@@ -155,11 +155,15 @@ impl DroppedDatagrams {
     pub(super) fn send(&self, datagram: &Datagram) -> bool {
         let to = SocketAddr::new(datagram.target().ip(), 0);
         let Some(socket) = (if to.is_ipv4() { &self.ipv4 } else { &self.ipv6 }) else { return true };
-        let send = |mtu| {
+        for mtu in MTUS {
             let packets = datagram.packets(u32::from_ne_bytes(random()), mtu);
-            packets.iter().find_map(|packet| socket.send_to(packet, &to.into()).err()?.raw_os_error())
-        };
-        MTUS.into_iter().map(send).find(|error| *error != Some(libc::EMSGSIZE)) != Some(Some(libc::EPERM))
+            let error =
+                packets.iter().find_map(|packet| socket.send_to(packet, &to.into()).err()?.raw_os_error());
+            if error != Some(libc::EMSGSIZE) {
+                return error != Some(libc::EPERM);
+            }
+        }
+        true
     }
 }
 
