@@ -84,9 +84,10 @@ pub(crate) const TESTS: &[Test] = &[
         late_copies,
     ),
     Test::inside(
-        "survive::a_new_holder_sends_no_udp_answer_to_the_former_client_of_its_port",
-        outdated_copies,
+        "survive::a_udp_session_loses_its_copy_before_its_port_and_a_late_datagram_restores_the_copy",
+        expiring_sessions,
     ),
+    Test::inside("survive::udp_streams_do_not_wait_on_a_new_holder", streams_in_a_move),
     Test::inside("survive::a_new_holder_serves_new_udp_clients_although_its_forwarder_hangs", |sandbox| {
         takeover_without_forwarder(sandbox, |node| Ok(node.power_off()?))
     }),
@@ -907,7 +908,7 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let lab = &without_client(start_for_hangs(sandbox, "")?);
+    let lab = &without_client(start_for_hangs(sandbox)?);
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let backend = bind_udp(lab, "web1", 82)?;
     kill_process(ha1.forwarder()?, Signal::STOP)?;
@@ -937,54 +938,61 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-/// The first sessions expire, and clients on web2 get their ports. The new holder learns both only after the answers have arrived.
-fn outdated_copies(sandbox: Sandbox) -> Outcome {
+/// An outdated copy would give the answers for the port's next client to the former one. The test has less than a second to see the entry
+/// without its copy, so it repeats an attempt that was too slow.
+fn expiring_sessions(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let lab = &without_client(start_for_hangs(sandbox, "timeout = { client = '3s', server = '3s' }\n")?);
+    let service = [SLOW_SERVICE, "timeout = { client = '1s', server = '1s' }\n"].concat();
+    let lab = &without_client(start_with_service(sandbox, &service)?);
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let (_backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
+    let entry_id = || {
+        let list = ha1.machine().command("conntrack").args(["-L", "-o", "id"]).succeed().ok()?;
+        let entry = list.lines().find(|line| line.contains(" sport=20000 dport=81 "))?;
+        Some(entry.rsplit_once(" id=")?.1.to_owned())
+    };
+    let await_copy =
+        |what, count| lab.wait_for(what, PATIENCE, || count_entries(ha2, " sport=20000 dport=81 ") == count);
+    await_settled(lab, ha1)?;
+    for vip in [IpAddr::from(VIP), TARGET_IPV6.into()] {
+        let is_continued = || -> Result<bool, Box<dyn std::error::Error>> {
+            client.send_to(&[1], (vip, 81))?;
+            await_copy("the copy", 1)?;
+            let id = entry_id();
+            await_copy("the end of the copy", 0)?;
+            client.send_to(&[2], (vip, 81))?;
+            await_copy("the next copy", 1)?;
+            let is_same_entry = id.is_some() && entry_id() == id;
+            await_copy("the end of the next copy", 0)?;
+            Ok(is_same_entry)
+        };
+        let result = (0..5).map(|_| is_continued()).find(|result| !matches!(result, Ok(false)));
+        assert!(result.transpose()?.is_some(), "the entry has always ended before its copy");
+        lab.wait_for("the entry to expire", PATIENCE, || entry_id().is_none())?;
+    }
+    Ok(())
+}
+
+/// The forwarder would be too slow for streams, and its datagrams can get another route.
+fn streams_in_a_move(sandbox: Sandbox) -> Outcome {
+    let lab = &without_client(start_for_hangs(sandbox)?);
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
     let (backend, on_holder) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "ha2", 0)?);
-    let ask = |client: &UdpSocket, vip: IpAddr| {
-        client.send_to(&[1], (vip, 81))?;
-        receive(&backend).map(|(_, source)| source)
-    };
-    let (mut sessions, active) = (Vec::new(), bind_udp(lab, "client", 20_002)?);
-    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
-        sessions.push((vip, port, bind_udp(lab, "client", port)?, bind_udp(lab, "web2", port)?));
-    }
-    lab.wait_for("the copies", PATIENCE, || {
-        sessions.iter().all(|(vip, _, former, _)| ask(former, *vip).is_ok())
-            && ask(&active, VIP.into()).is_ok()
-            && (20_000..20_003).all(|port| count_entries(ha2, &format!(" sport={port} dport=81 ")) == 1)
-    })?;
-    let forwarders = [ha2.forwarder()?, ha1.forwarder()?];
-    kill_process(forwarders[1], Signal::STOP)?;
-    lab.wait_for("the sessions to expire", PATIENCE, || {
-        is_empty(ha1, "udp_ports4") && is_empty(ha1, "udp_ports6") && count_entries(ha1, " dport=81 ") == 0
-    })?;
-    let sources: Vec<_> = sessions.iter().map(|(vip, _, _, new)| ask(new, *vip)).collect::<Result<_, _>>()?;
-    kill_process(forwarders[0], Signal::STOP)?;
+    let (client, new_client) = (bind_udp(lab, "client", 20_000)?, bind_udp(lab, "client", 20_001)?);
+    client.send_to(&[1], (VIP, 81))?;
+    let (_, source) = receive(&backend)?;
+    await_copies(lab, "ha2", 1)?;
+    let forwarder = ha2.forwarder()?;
+    kill_process(forwarder, Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
-    // Only the first answer of a stream waits.
-    let stream = ask(&active, VIP.into())?;
     send_sign_of_life(&on_holder);
-    backend.send_to(&[1], stream)?;
-    backend.send_to(&[2], stream)?;
-    assert_eq!(receive(&active)?.0, 2);
-    for (source, (_, port, _, _)) in sources.iter().zip(&sessions) {
-        assert_eq!(source.port(), *port);
-        send_sign_of_life(&on_holder);
-        backend.send_to(&[3], source)?;
-    }
-    forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
-    for (_, _, _, new) in &sessions {
-        assert_eq!(receive(new)?.0, 3);
-    }
-    let counts =
-        |node| [" sport=20000 dport=81 ", " sport=20001 dport=81 "].map(|ports| count_entries(node, ports));
-    assert_eq!(counts(ha2), [1, 1]);
-    Ok(())
+    new_client.send_to(&[2], (VIP, 81))?;
+    backend.send_to(&[3], source)?;
+    assert_eq!(receive(&client)?.0, 3);
+    // This fails if the daemon has replaced the forwarder.
+    Ok(kill_process(forwarder, Signal::CONT)?)
 }
 
 /// Sends the sign of life of a stopped forwarder, with its log group. The rules drop it.
@@ -997,10 +1005,10 @@ fn without_client(scene: Scene) -> Lab {
     scene.lab
 }
 
-/// Starts nodes whose daemons don't replace a stopped forwarder soon, with further `options` of [`SLOW_SERVICE`].
-fn start_for_hangs(sandbox: Sandbox, options: &str) -> Result<Scene, Box<dyn std::error::Error>> {
+/// Starts nodes whose daemons don't replace a stopped forwarder soon.
+fn start_for_hangs(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
     // A path check would begin the wait on a new holder before the clients do.
-    let service = [SLOW_SERVICE, "path_check = false\n", options].concat();
+    let service = [SLOW_SERVICE, "path_check = false\n"].concat();
     let patient = "[cluster]\nhang_timeout = '10s'\n";
     let scene = start_with(sandbox, |config| config.replacen("[cluster]\n", patient, 1) + &service)?;
     let ha1 = scene.node("ha1")?;
@@ -1074,7 +1082,7 @@ fn strict_output_chain(sandbox: Sandbox) -> Outcome {
 
 /// The forwarder would send the datagram with a random source port.
 fn takeover_without_forwarder(sandbox: Sandbox, give_up: fn(&Node) -> Outcome) -> Outcome {
-    let scene = start_for_hangs(sandbox, "")?;
+    let scene = start_for_hangs(sandbox)?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
     let (backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
     let forwarder = ha2.forwarder()?;

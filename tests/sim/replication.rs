@@ -165,6 +165,7 @@ impl Cluster {
                 KernelChange::Remove(key) | KernelChange::Expire(key) => kernel.remove(&key),
                 KernelChange::AcceptAnySequence(_)
                 | KernelChange::Renew(_)
+                | KernelChange::Watch(_)
                 | KernelChange::PassLastAnswers(_) => None,
             };
         }

@@ -12,9 +12,10 @@ use crate::netlink::{
 use chinthe_config::Transport;
 use chinthe_wire::to_ipv6;
 
+use super::expiry::EXPIRY_TIME;
 use super::protocol::{Connection, Key};
 use super::replica::KernelChange;
-use super::table::{CLIENT_ENDED, ENDED, GUESSED};
+use super::table::{CLIENT_ENDED, ENDED, GUESSED, WATCHED};
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
 const IPCTNL_MSG_CT_NEW: u16 = 0;
@@ -37,9 +38,6 @@ const CTA_TUPLE_ZONE: u16 = 3;
 const UNUSED_ZONE: u16 = 7780;
 /// How long such an entry lasts, in seconds.
 const ANSWER_TIME: u32 = 1;
-
-/// How long an entry lasts after [`KernelChange::Expire`].
-pub(super) const EXPIRY_TIME: Duration = Duration::from_secs(1);
 
 /// Bits of `CTA_STATUS`: an answer was seen, the handshake is complete, and the entry is in use.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
@@ -196,11 +194,6 @@ pub(super) fn list_open() -> [Vec<u8>; 2] {
     [list_marked(0, CLIENT_ENDED), list_marked(CLIENT_ENDED, ENDED)]
 }
 
-/// A request for a list that no entry matches. The kernel removes the expired entries that it passes.
-pub(super) fn remove_expired() -> Vec<u8> {
-    list_marked(ENDED, CLIENT_ENDED)
-}
-
 /// A request for the entries of connections that both sides have ended.
 pub(super) fn list_ended() -> Vec<u8> {
     list_marked(ENDED, ENDED)
@@ -231,6 +224,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
         let key = tuple(CTA_TUPLE_ORIG, transport, client, frontend);
         let any_sequence = |key: Attributes| key.append(&state(transport, Attributes::new()));
         let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
+        let watched = |key: Attributes| key.number(CTA_MARK, WATCHED).number(CTA_MARK_MASK, WATCHED);
         let (kind, flags, attributes) = match change {
             KernelChange::Add(connection) => {
                 (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection, 0))
@@ -247,8 +241,9 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
+            KernelChange::Watch(_) => (IPCTNL_MSG_CT_NEW, 0, watched(key)),
             KernelChange::Expire(_) => {
-                (IPCTNL_MSG_CT_NEW, 0, key.number(CTA_TIMEOUT, EXPIRY_TIME.as_secs() as u32))
+                (IPCTNL_MSG_CT_NEW, 0, watched(key).number(CTA_TIMEOUT, EXPIRY_TIME.as_secs() as u32))
             }
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };

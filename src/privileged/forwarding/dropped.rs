@@ -5,8 +5,8 @@
 //!
 //! - A backend's answer whose entry was deleted lately ([`DeletedSessions`]). The forwarder first makes sure that one exists.
 //! - A client's first datagram, for which the kernel has chosen the source port of another session.
-//! - On a new holder, any datagram without an entry, and the first answer of each copy. All datagrams stay in the socket until
-//!   the VIP is [settled](super::Replica::settle).
+//! - On a new holder, any datagram without an entry. All datagrams stay in the socket until the VIP is
+//!   [settled](super::Replica::settle).
 //!
 //! A forwarder can be killed at any time, for example in an upgrade. The next one finds the unhandled datagrams and the latest deletions
 //! in [two sockets](super::Queue) that the daemon keeps.

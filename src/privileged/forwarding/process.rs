@@ -23,6 +23,7 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
+use super::expiry::{EXPIRY_TIME, ExpiryTimes};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Order, Queue, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica};
@@ -71,9 +72,6 @@ const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration
 const COMPARE_SHARE: u32 = 100;
 /// The share of the time for comparisons after the kernel's reports, which other programs can cause at any rate.
 const URGENT_COMPARE_SHARE: u32 = 5;
-/// Expired entries are removed after so many new UDP sessions, but in at most one of so many parts of the time.
-const SESSIONS_PER_SWEEP: usize = 64;
-const SWEEP_SHARE: u32 = 30;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
@@ -138,10 +136,7 @@ struct Forwarder {
     urgent_compare_at: Instant,
     findings: Findings,
     session_limit: SessionLimit,
-    /// How many UDP sessions have begun since the last removal of expired entries.
-    new_sessions: usize,
-    /// The earliest time for the next one.
-    sweep_at: Instant,
+    expiry_times: ExpiryTimes,
     /// The frontends for which the forwarder has lately found no free source port on any backend, each with the end of [`FULL_TIME`].
     full_until: BTreeMap<SocketAddr, Instant>,
     /// The overridden frontend at the last comparison.
@@ -177,8 +172,7 @@ impl Forwarder {
             urgent_compare_at: Instant::now(),
             findings: Findings::default(),
             session_limit: SessionLimit::default(),
-            new_sessions: 0,
-            sweep_at: Instant::now(),
+            expiry_times: ExpiryTimes::default(),
             full_until: BTreeMap::new(),
             overridden: None,
             has_closed_connections: false,
@@ -209,6 +203,7 @@ impl Forwarder {
             }
             self.read_reports()?;
             self.end_surplus_sessions();
+            self.watch_idle_sessions();
             if self.rules.maintain(&self.task) {
                 self.make_room_for_reports();
             }
@@ -220,7 +215,6 @@ impl Forwarder {
             if self.is_comparison_due() {
                 self.compare()?;
             }
-            self.remove_expired_sessions()?;
             self.remove_closed_connections()?;
             if !self.replica.has_backlog() {
                 self.deleted_sessions.empty_queue(Instant::now())?;
@@ -346,6 +340,14 @@ impl Forwarder {
                 if is_foreign {
                     self.handle_report(&entry, now);
                 }
+                match self.time_left(&entry) {
+                    // The entry is watched, so no datagram after this report can pass unnoticed.
+                    Some(left) if left < EXPIRY_TIME && !is_foreign => {
+                        self.replica.close_everywhere(entry.key)
+                    }
+                    Some(left) => self.expiry_times.record(entry.key, left, now),
+                    None => {}
+                }
             }
         })?;
         if has_lost && !self.findings.has_lost_reports {
@@ -364,10 +366,18 @@ impl Forwarder {
             && entry.forwarded().is_some_and(|entry| self.replica.doubts_guess(&entry.connection))
     }
 
-    /// Whether the entry is left from a session that has ended early.
+    /// Whether the entry is left from a session that this node has ended.
     fn is_expiring(&self, entry: &KernelEntry) -> bool {
-        entry.time_left.is_some_and(|left| left < conntrack::EXPIRY_TIME)
+        entry.time_left.is_some_and(|left| left < EXPIRY_TIME)
             && entry.forwarded().is_some_and(|entry| !self.replica.has(&entry.connection))
+    }
+
+    /// The time until the entry expires, if it is that of an open UDP session through a VIP of this node.
+    fn time_left(&self, entry: &KernelEntry) -> Option<Duration> {
+        let is_own =
+            entry.key.transport == Transport::Udp && self.task.held.contains(&entry.key.frontend.ip());
+        let is_open = |entry: Entry| entry.state == EntryState::Open && self.replica.has(&entry.connection);
+        entry.time_left.filter(|_| is_own && entry.forwarded().is_some_and(is_open))
     }
 
     fn handle_report(&mut self, reported: &KernelEntry, now: Instant) {
@@ -388,8 +398,6 @@ impl Forwarder {
         } else {
             self.replica.handle_entry(&entry, now);
         }
-        self.new_sessions +=
-            usize::from(entry.state == EntryState::Open && reported.key.transport == Transport::Udp);
         self.has_closed_connections |=
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
     }
@@ -524,8 +532,9 @@ impl Forwarder {
             self.send_sign_of_life();
             entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
         }
-        entries.retain(|entry| !self.is_wrong_guess(entry) && !self.is_expiring(entry));
-        let forwarded: Vec<Entry> = entries.iter().filter_map(KernelEntry::forwarded).collect();
+        entries.retain(|entry| !self.is_wrong_guess(entry));
+        let lasting = entries.iter().filter(|entry| !self.is_expiring(entry));
+        let forwarded: Vec<Entry> = lasting.filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
         // The report of a stream's deletion can be lost.
         for stream in entries.iter().filter(|entry| entry.is_stream).filter_map(KernelEntry::forwarded) {
@@ -542,7 +551,11 @@ impl Forwarder {
                 Some(Repair::Renew) => self.replica.renew(entry.key),
                 None => {}
             }
+            if let Some(left) = self.time_left(entry) {
+                self.expiry_times.record(entry.key, left, began);
+            }
         }
+        self.expiry_times.retain(|key| self.replica.get(key).is_some());
         self.remove_local_clients(&forwarded)?;
         self.find_surplus_sessions(&entries);
         self.change_kernel(0)?;
@@ -593,6 +606,14 @@ impl Forwarder {
         }
     }
 
+    fn watch_idle_sessions(&mut self) {
+        for key in self.expiry_times.take_due(Instant::now()) {
+            if self.task.held.contains(&key.frontend.ip()) {
+                self.replica.watch(key);
+            }
+        }
+    }
+
     /// Lets the rules follow the settled VIPs, and sends the datagrams that have waited for that.
     fn settle(&mut self) -> io::Result<()> {
         let settled = self.replica.settle(&self.task.suspects, Instant::now());
@@ -622,17 +643,6 @@ impl Forwarder {
                 let _ = make_room(socket, count);
             }
         }
-    }
-
-    /// Lets the kernel report the end of UDP sessions early. By itself it often does so only when a new session takes the source port.
-    /// If the VIP moved at that moment, the next holder would send the new client's answer to the former one.
-    fn remove_expired_sessions(&mut self) -> io::Result<()> {
-        let began = Instant::now();
-        if began >= self.sweep_at && self.new_sessions >= SESSIONS_PER_SWEEP {
-            request(&self.requests, &conntrack::remove_expired())?;
-            (self.new_sessions, self.sweep_at) = (0, began + began.elapsed() * SWEEP_SHARE);
-        }
-        Ok(())
     }
 
     /// Removes closed connections through VIPs that have moved away. Their clients may use the same ports again on the new holder.

@@ -40,7 +40,10 @@ pub enum KernelChange {
     AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
     Renew(Key),
-    /// Let the entry expire in a moment. The other nodes have to remove their copies before a new session gets its source port.
+    /// Report the entry of a UDP session now, and again at its next datagram.
+    Watch(Key),
+    /// Let the entry expire in a moment, and report a datagram until then. The other nodes have to remove their copies before a new
+    /// session gets its source port.
     Expire(Key),
     /// Remove the entry.
     Remove(Key),
@@ -53,7 +56,11 @@ impl KernelChange {
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Add(connection) | Self::PassLastAnswers(connection) => connection.key(),
-            Self::AcceptAnySequence(key) | Self::Renew(key) | Self::Expire(key) | Self::Remove(key) => *key,
+            Self::AcceptAnySequence(key)
+            | Self::Renew(key)
+            | Self::Watch(key)
+            | Self::Expire(key)
+            | Self::Remove(key) => *key,
         }
     }
 }
@@ -90,7 +97,7 @@ pub struct Replica {
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
-    /// Entries to add again or to renew, the oldest change first.
+    /// Entries to add again, to renew or to watch, the oldest change first.
     backlog: VecDeque<KernelChange>,
     /// See [`take_adopted`](Self::take_adopted).
     adopted: Vec<Connection>,
@@ -243,10 +250,6 @@ impl Replica {
         let Entry { connection, state } = *entry;
         let key = connection.key();
         let is_held = self.held.contains(&key.frontend.ip());
-        // Clients' datagrams still arrive for a moment, and one of them may have got the source port.
-        let is_just_released = |(at, vips): &(Instant, BTreeSet<IpAddr>)| {
-            key.transport == Transport::Udp && now < *at + SETTLE_TIME && vips.contains(&key.frontend.ip())
-        };
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
@@ -256,22 +259,29 @@ impl Replica {
             _ if !self.has(&connection) => {}
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
-            EntryState::Expired if is_held || self.released.iter().any(is_just_released) => {
-                self.close_everywhere(key);
-            }
+            EntryState::Expired if is_held || self.is_just_released(key, now) => self.close_everywhere(key),
             EntryState::Expired | EntryState::Deleted => {
                 self.backlog.push_back(KernelChange::Add(connection));
             }
         }
     }
 
+    /// Whether this is a UDP session whose datagrams can still arrive, although this node has released its VIP.
+    fn is_just_released(&self, key: Key, now: Instant) -> bool {
+        let is_recent = |(at, vips): &(Instant, BTreeSet<IpAddr>)| {
+            now < *at + SETTLE_TIME && vips.contains(&key.frontend.ip())
+        };
+        key.transport == Transport::Udp && self.released.iter().any(is_recent)
+    }
+
     /// Handles the kernel's report of a UDP session that is a stream.
     ///
     /// An unknown one has continued after its [early end](Self::expire), and needs copies again. But until the VIP is settled, it can be
-    /// an outdated copy that has got a waiting answer.
+    /// a copy that the former holder has just ended.
     pub(super) fn handle_stream(&mut self, entry: &Entry, now: Instant) {
         let vip = entry.connection.frontend.ip();
-        if entry.state != EntryState::Open || self.held.contains(&vip) && self.settled.contains(&vip) {
+        let is_own = self.held.contains(&vip) && self.settled.contains(&vip);
+        if entry.state != EntryState::Open || is_own || self.is_just_released(entry.connection.key(), now) {
             self.handle_entry(entry, now);
         }
         self.record_stream(&entry.connection);
@@ -648,6 +658,11 @@ impl Replica {
         self.close_everywhere(key);
     }
 
+    /// Lets the kernel report how long the entry of an open UDP session still lasts.
+    pub(super) fn watch(&mut self, key: Key) {
+        self.backlog.push_back(KernelChange::Watch(key));
+    }
+
     /// Restarts the timeout of an open connection's entry.
     pub(super) fn renew(&mut self, key: Key) {
         if self.open.contains_key(&key) {
@@ -655,8 +670,8 @@ impl Replica {
         }
     }
 
-    /// A connection of this node has ended.
-    fn close_everywhere(&mut self, key: Key) {
+    /// A connection of this node has ended. Its entry stays as it is.
+    pub(super) fn close_everywhere(&mut self, key: Key) {
         if let Some(known) = self.open.remove(&key) {
             self.count(&known.connection).open -= 1;
             if !known.is_young {
@@ -958,6 +973,8 @@ mod tests {
         cluster.hold(22, &[VIP]);
         cluster.exchange(2);
         assert_eq!(is_known_after_report(&mut cluster, 22), [false; 2]);
+        // The datagram has passed the former holder just before the move.
+        assert_eq!(is_known_after_report(&mut cluster, 21), [true; 2]);
     }
 
     #[test]

@@ -6,8 +6,7 @@
 //!   tcp_vips4, udp_vips6, …             the VIPs
 //!   reset_ports                         the ports of clients that have just reset a handshake
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
-//!   udp_unsettled4, udp_waiting4, …     the VIPs whose UDP datagrams may have to wait, before and after the first one
-//!   udp_answered4, udp_answered6        the UDP sessions that have had an answer during that wait
+//!   udp_unsettled4, udp_waiting4, …     the VIPs whose new UDP sessions have to wait, before and after the first one
 //!   forwarder_runs                      not empty while the forwarder sends signs of life
 //! ```
 //!
@@ -40,8 +39,8 @@ use chinthe_config::Transport;
 use chinthe_wire::path_check;
 use chinthe_wire::udp::Datagram;
 
+use super::expiry::entry_timeout;
 use super::protocol::{Connection, Frontend};
-use super::reconcile::MAX_TIMEOUT;
 use super::replica::SETTLE_TIME;
 
 /// The table sees IPv4 and IPv6.
@@ -54,11 +53,15 @@ const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
+/// The next datagram of this UDP session causes a report, and clears the bit. It has another meaning only for TCP.
+pub(super) const WATCHED: u32 = BACKEND_ENDED;
+
 /// The entry has begun in the middle of a connection, so its backend and its source port may be wrong.
 pub(super) const GUESSED: u32 = 1 << 28;
 
 /// Bits of [`Tracked::Events`]. Each report costs about as much as a packet, so a short TCP connection has only two: its completed
-/// handshake, and the mark of its end. A UDP session has its start, its end, and one more if it becomes a stream.
+/// handshake, and the mark of its end. A UDP session has its start, the [look](super::expiry) before its end, its end, and one
+/// more if it becomes a stream.
 const EVENT_NEW: u32 = 1;
 const EVENT_REMOVED: u32 = 1 << 2;
 const EVENT_ASSURED: u32 = 1 << 4;
@@ -91,7 +94,7 @@ pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 /// could not separate them.
 const LONGEST_WAITING: u16 = 1480;
 const FORWARDER_RUNS: &str = "forwarder_runs";
-/// UDP datagrams don't wait for a forwarder whose last [sign of life](sign_of_life) is older.
+/// New UDP sessions don't wait for a forwarder whose last [sign of life](sign_of_life) is older.
 const LONGEST_SILENCE: Duration = Duration::from_millis(250);
 /// The port of the discard service (RFC 863).
 const DISCARD_PORT: u16 = 9;
@@ -102,6 +105,8 @@ pub(super) const LAST_ATTEMPT: u8 = 201;
 
 /// The first translation of each kind counts, so these chains have the lowest priority that the kernel allows. Masquerading has 100.
 const FIRST_TRANSLATION: i32 = -199;
+/// Before the host's firewall can read a connection's mark.
+const BEFORE_FIREWALL: i32 = -199;
 /// After connection tracking, and before the host's firewall.
 const AFTER_TRACKING: i32 = -150;
 
@@ -227,6 +232,7 @@ pub(super) fn install(
     }
     if frontends.iter().any(|frontend| frontend.transport == Transport::Udp) {
         batch.add_base_chain("path_checks", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
+        batch.add_base_chain("watch", "filter", &batch.hook(ARRIVAL, BEFORE_FIREWALL));
     }
     batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
     let mut rules = tracking_rules();
@@ -257,8 +263,7 @@ pub(super) fn install(
             let traffic = Traffic { version, transport: Transport::Udp };
             if frontends.iter().any(|frontend| traffic.has(frontend)) {
                 avoid_reserved_ports(&mut batch, traffic, group);
-                begin_wait(&mut batch, traffic);
-                hold_back(&mut batch, traffic, group);
+                hold_back_sessions(&mut batch, traffic);
                 reserve_ports(&mut batch, traffic, frontends, udp_timeout);
             }
         }
@@ -352,7 +357,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
 fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
     let Some(timeout) = frontend.timeout.filter(|_| frontend.transport == Transport::Udp) else { return };
     let (version, to) = packet_to(frontend.transport, frontend.address);
-    let seconds = timeout.min(MAX_TIMEOUT).as_millis().div_ceil(1000) as u32;
+    let seconds = entry_timeout(timeout).as_millis().div_ceil(1000) as u32;
     let timeouts = Attributes::new()
         .bytes(1, &u16::from(version.family).to_be_bytes())
         .bytes(2, &[frontend.transport.number()])
@@ -384,7 +389,16 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
     );
     // The forwarder gets the error, and tries again.
     batch.add_rule(&reserved, &traffic.packet().only_to_socket_of_program().verdict(Verdict::Drop));
-    batch.add_rule(&reserved, &give_to_forwarder(version, traffic.packet(), Rule::load_tracked, group));
+    let mut original = traffic.packet();
+    for (what, header, offset, length) in [
+        (version.original_source, Header::Network, version.source_offset, version.address.1),
+        (version.original_target, Header::Network, version.target_offset, version.address.1),
+        (Tracked::SourcePort, Header::Transport, 0, 2),
+        (Tracked::TargetPort, Header::Transport, 2, 2),
+    ] {
+        original = original.load_tracked(what, 0).store(header, offset, length);
+    }
+    batch.add_rule(&reserved, &original.copy_to_group(group).verdict(Verdict::Drop));
 
     batch.add_base_chain(SOURCE_PORTS, "filter", &batch.hook(DEPARTURE, AFTER_FIREWALL));
     let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
@@ -393,64 +407,32 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
     batch.add_rule(SOURCE_PORTS, &by_other.verdict(Verdict::Jump(&reserved)));
 }
 
-/// Lets the first datagram for a VIP that is not [settled](set_settled) move it to a set in which it expires. That limits the wait.
-fn begin_wait(batch: &mut Batch, traffic: Traffic) {
-    let [unsettled, waiting] = ["unsettled", "waiting"].map(|what| traffic.name(what));
+/// Gives the first datagrams of new UDP sessions to the forwarder while their VIP is not [settled](set_settled). The kernel does not
+/// know the former holder's last sessions yet, and would give their source ports to other clients. The first datagram
+/// moves the VIP to a set in which it expires, which limits the wait. No datagram waits for a forwarder that hangs.
+fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
+    let [unsettled, waiting, reserved] = ["unsettled", "waiting", "reserved"].map(|what| traffic.name(what));
     let version = traffic.version;
     // Only a holder has the VIP on that interface. So the wait can begin before the forwarder knows of the takeover.
     let taken = version.target(traffic.packet()).in_set(&unsettled).only_to_this_interface();
     let begin = version.target(taken).renew_in(&waiting, SETTLE_TIME);
-    batch.add_rule("track", &version.target(begin).remove_from(&unsettled));
+    batch.add_rule("unmatched", &version.target(begin).remove_from(&unsettled));
+
+    let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
+    let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
+    let single = first.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
+    let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
+    let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
+    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&reserved)));
 }
 
-/// A request for the VIPs of this one's IP version whose [wait](begin_wait) has begun.
+/// A request for the VIPs of this one's IP version whose [wait](hold_back_sessions) has begun.
 pub(super) fn list_waiting(spare: &TableName, vip: IpAddr) -> Vec<u8> {
     list_elements(
         FAMILY,
         spare,
         &Traffic { version: Version::of(vip), transport: Transport::Udp }.name("waiting"),
     )
-}
-
-/// Gives two kinds of datagrams to the forwarder during the [wait](begin_wait), unless it hangs. The kernel does not know the former
-/// holder's last changes yet.
-///
-/// - The first datagram of a new session, which could get the source port of one of that holder's last sessions.
-/// - The first answer of a copy, whose session may just have expired there, and have left its port to another client. Later answers
-///   pass: the forwarder is too slow for streams.
-fn hold_back(batch: &mut Batch, traffic: Traffic, group: u16) {
-    let [waiting, answered, chain] = ["waiting", "answered", "hold_back"].map(|what| traffic.name(what));
-    let version = traffic.version;
-    batch.keep_set(&answered, NFT_SET_TIMEOUT | NFT_SET_EVAL, two_with_ports(version), None);
-    batch.add_chain(&chain);
-    let not_sent_again = version.ttl(traffic.packet()).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
-    // After a port of the entry, nft(8) could not read this in its own listing.
-    let single =
-        not_sent_again.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
-    let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
-    let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
-    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&chain)));
-
-    let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
-    batch.add_rule(&chain, &first.verdict(Verdict::Jump(&traffic.name("reserved"))));
-    let answer = traffic.packet().tracked_is(Tracked::Direction, &FROM_BACKEND);
-    let first_answer = traffic.session_key(answer).not_in_set(&answered);
-    let recorded = traffic.session_key(first_answer).renew_in(&answered, SETTLE_TIME);
-    batch.add_rule(&chain, &give_to_forwarder(version, recorded, Rule::load_of_answers, group));
-}
-
-/// Continues `rule`: logs a translated datagram as it has arrived, and drops it. `load` reads the addresses of its direction.
-fn give_to_forwarder(version: Version, rule: Rule, load: fn(Rule, Tracked, u32) -> Rule, group: u16) -> Rule {
-    let mut original = rule;
-    for (what, header, offset, length) in [
-        (version.original_source, Header::Network, version.source_offset, version.address.1),
-        (version.original_target, Header::Network, version.target_offset, version.address.1),
-        (Tracked::SourcePort, Header::Transport, 0, 2),
-        (Tracked::TargetPort, Header::Transport, 2, 2),
-    ] {
-        original = load(original, what, 0).store(header, offset, length);
-    }
-    original.copy_to_group(group).verdict(Verdict::Drop)
 }
 
 /// The datagram by which the forwarder of this log group tells the rules that it runs. A request for each sign would disturb other
@@ -617,6 +599,9 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
         // The forwarder sends a client's datagram again.
         let sent_again = version.ttl(traffic.packet()).within(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
         rules.push(("from_vip", from_vip(sent_again, true)));
+        let watched = traffic.packet().load_tracked(Tracked::Mark, 0).has_any(&WATCHED.to_ne_bytes());
+        let reported = translated(traffic, watched).report_only(EVENT_ASSURED | EVENT_REMOVED | EVENT_MARK);
+        rules.push(("watch", reported.unmark(WATCHED)));
     }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
         rules.extend([

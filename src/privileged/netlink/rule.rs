@@ -394,6 +394,12 @@ impl Rule {
         self.load_tracked(Tracked::Mark, 0).set_bits(bits).set_tracked(Tracked::Mark)
     }
 
+    /// Clears bits of the connection's mark.
+    pub(crate) fn unmark(self, bits: u32) -> Self {
+        let cleared = self.load_tracked(Tracked::Mark, 0).change_bits(&(!bits).to_ne_bytes(), &[0; 4]);
+        cleared.set_tracked(Tracked::Mark)
+    }
+
     fn set_bits(self, bits: u32) -> Self {
         self.change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
     }
