@@ -1260,24 +1260,30 @@ fn unknown_connection(sandbox: Sandbox) -> Outcome {
     Ok(echo(&stream)?)
 }
 
-/// The backup gets copies of its own connections, which must not replace the entries of its firewall.
+/// The second client only receives, through the node's stateful firewall.
 fn client_on_the_holder(sandbox: Sandbox) -> Outcome {
     let scene = start_with_service(sandbox, SLOW_SERVICE)?;
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     let backend = bind_udp(lab, "web1", 82)?;
-    let client = ha1.machine().namespace().within(|| UdpSocket::bind("192.168.56.21:20000"))?;
+    let bind = |port: u16| ha1.machine().namespace().within(|| UdpSocket::bind(("192.168.56.21", port)));
+    let (client, listener) = (bind(20_000)?, bind(20_001)?);
     await_settled(lab, ha1)?;
     client.connect((VIP, 81))?;
-    for socket in [&backend, &client] {
+    listener.connect((VIP, 81))?;
+    listener.send(&[1])?;
+    let (_, stream) = receive(&backend)?;
+    for socket in [&backend, &client, &listener] {
         socket.set_read_timeout(Some(Duration::from_millis(200)))?;
     }
     let ask = || {
+        backend.send_to(&[3], stream)?;
+        let streamed = receive(&listener);
         client.send(&[1])?;
         backend.send_to(&[2], receive(&backend)?.1)?;
-        receive(&client)
+        receive(&client).and(streamed)
     };
     lab.wait_for("an answer", PATIENCE, || ask().is_ok())?;
-    await_copies(lab, "ha2", 1)?;
+    await_copies(lab, "ha2", 2)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
     let addresses = || ha1.machine().command("ip").arg("address").succeed().unwrap_or_default();
     lab.wait_for("the draining to end", PATIENCE, || {
@@ -1287,6 +1293,7 @@ fn client_on_the_holder(sandbox: Sandbox) -> Outcome {
     Ok(lab.wait_for("an answer through the new holder", PATIENCE, || ask().is_ok())?)
 }
 
+/// The backup gets copies of its own connections, which must not replace the entries of its firewall.
 fn client_on_a_backup(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 2)?;
     let sessions = scene.lab.machine("ha2")?.namespace().within(|| Sessions::open(10))?;

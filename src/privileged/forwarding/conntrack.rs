@@ -229,6 +229,14 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             KernelChange::Add(connection) => {
                 (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection, 0))
             }
+            KernelChange::AddUntranslated(_) => {
+                let entry = renewed(key).append(&tuple(CTA_TUPLE_REPLY, transport, frontend, client));
+                (
+                    IPCTNL_MSG_CT_NEW,
+                    NLM_F_CREATE | NLM_F_EXCL,
+                    entry.number(CTA_STATUS, IPS_SEEN_REPLY | IPS_CONFIRMED),
+                )
+            }
             KernelChange::PassLastAnswers(connection) => {
                 let zone =
                     directed(transport, client, frontend).bytes(CTA_TUPLE_ZONE, &UNUSED_ZONE.to_be_bytes());

@@ -556,7 +556,7 @@ impl Forwarder {
             }
         }
         self.expiry_times.retain(|key| self.replica.get(key).is_some());
-        self.remove_local_clients(&forwarded)?;
+        self.untranslate_local_clients(&forwarded)?;
         self.find_surplus_sessions(&entries);
         self.change_kernel(0)?;
         self.read_reports()?;
@@ -575,16 +575,20 @@ impl Forwarder {
         self.change_kernel(0)
     }
 
-    /// Removes the entries of this host's own clients whose VIP has left. Their packets have to reach the holder as they are.
-    fn remove_local_clients(&self, entries: &[Entry]) -> io::Result<()> {
-        let own = own_addresses();
-        let removals: Vec<KernelChange> = entries
-            .iter()
-            .map(|entry| entry.connection)
-            .filter(|connection| own.contains(&connection.client.ip()) && self.is_held_elsewhere(connection))
-            .map(|connection| KernelChange::Remove(connection.key()))
-            .collect();
-        removals.chunks(MAX_CHANGES).try_for_each(|removals| self.apply(removals).map(drop))
+    /// Removes the translation for this host's own clients whose VIP has left. Their packets have to reach the holder as they are.
+    fn untranslate_local_clients(&self, entries: &[Entry]) -> io::Result<()> {
+        let (own, mut changes) = (own_addresses(), Vec::new());
+        for Entry { connection, .. } in entries {
+            if own.contains(&connection.client.ip()) && self.is_held_elsewhere(connection) {
+                let key = connection.key();
+                // The new holder's answers can have begun a second entry, which got another port because of the first one.
+                changes.extend([key, key.reversed()].map(KernelChange::Remove));
+                // A stateful firewall needs an entry, and a client that only receives would begin none.
+                changes
+                    .extend((key.transport == Transport::Udp).then_some(KernelChange::AddUntranslated(key)));
+            }
+        }
+        changes.chunks(MAX_CHANGES).try_for_each(|changes| self.apply(changes).map(drop))
     }
 
     fn find_surplus_sessions(&mut self, entries: &[KernelEntry]) {

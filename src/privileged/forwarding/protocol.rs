@@ -202,6 +202,13 @@ pub struct Key {
     pub(super) frontend: SocketAddr,
 }
 
+impl Key {
+    /// The key of an entry that a packet from the frontend to the client has begun.
+    pub(super) fn reversed(self) -> Self {
+        Self { client: self.frontend, frontend: self.client, ..self }
+    }
+}
+
 /// A change of a node's connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {

@@ -36,6 +36,8 @@ const MAX_ADOPTED: usize = 32_768;
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
+    /// Add the entry of a UDP client on this host whose datagrams another node translates.
+    AddUntranslated(Key),
     /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
     AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
@@ -56,7 +58,8 @@ impl KernelChange {
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Add(connection) | Self::PassLastAnswers(connection) => connection.key(),
-            Self::AcceptAnySequence(key)
+            Self::AddUntranslated(key)
+            | Self::AcceptAnySequence(key)
             | Self::Renew(key)
             | Self::Watch(key)
             | Self::Expire(key)
