@@ -1,9 +1,11 @@
 //! This node's address, and the interfaces and subnets of the VIPs.
 
 use std::collections::BTreeSet;
-use std::ffi::CStr;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ptr;
+use std::net::IpAddr;
+
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
+use nix::sys::socket::SockaddrStorage;
 
 use super::{Case, Finding};
 use chinthe_config::{IpNet, Vip, VipAddress};
@@ -18,61 +20,30 @@ pub(super) struct Interface {
     pub(super) addresses: Vec<IpNet>,
 }
 
-/// All interfaces of this host.
-#[allow(unsafe_code)]
+/// All interfaces of this host; none if the kernel does not tell.
 pub(super) fn list() -> Vec<Interface> {
     let mut interfaces: Vec<Interface> = Vec::new();
-    let mut first = ptr::null_mut();
-    // SAFETY: the call sets `first` to a list that is valid until `freeifaddrs`.
-    if unsafe { libc::getifaddrs(&raw mut first) } != 0 {
-        return interfaces;
-    }
-    let mut next = first;
-    // SAFETY: every entry of the list is valid, or the pointer is null.
-    while let Some(entry) = unsafe { next.as_ref() } {
-        next = entry.ifa_next;
-        // SAFETY: the name ends with a zero byte.
-        let name = unsafe { CStr::from_ptr(entry.ifa_name) }.to_string_lossy().into_owned();
+    for entry in getifaddrs().into_iter().flatten() {
+        let name = entry.interface_name;
         let index = interfaces.iter().position(|interface| interface.name == name).unwrap_or_else(|| {
-            let has = |flag: libc::c_int| entry.ifa_flags & flag as libc::c_uint != 0;
-            let (is_up, has_carrier) = (has(libc::IFF_UP), has(libc::IFF_RUNNING));
+            let has = |flag| entry.flags.contains(flag);
+            let (is_up, has_carrier) = (has(InterfaceFlags::IFF_UP), has(InterfaceFlags::IFF_RUNNING));
             interfaces.push(Interface { name, is_up, has_carrier, addresses: Vec::new() });
             interfaces.len() - 1
         });
-        // SAFETY: both point to a socket address whose size follows from its family, or are null.
-        let (address, mask) = unsafe { (ip(entry.ifa_addr), ip(entry.ifa_netmask)) };
-        if let Some(address) = address {
+        if let Some(address) = entry.address.and_then(ip) {
             // Without a mask the address is not part of a network.
-            let network = mask.and_then(|mask| IpNet::with_netmask(address, mask).ok());
+            let network = entry.netmask.and_then(ip).and_then(|mask| IpNet::with_netmask(address, mask).ok());
             interfaces[index].addresses.push(network.unwrap_or(address.into()));
         }
     }
-    // SAFETY: `first` is from `getifaddrs`, and no reference to the list is left.
-    unsafe { libc::freeifaddrs(first) };
     interfaces
 }
 
 /// The IP address in a socket address.
-///
-/// # Safety
-///
-/// The pointer is null, or points to a socket address of the size that its family has.
-#[allow(unsafe_code)]
-unsafe fn ip(address: *const libc::sockaddr) -> Option<IpAddr> {
-    // SAFETY: as above.
-    unsafe {
-        match i32::from(address.as_ref()?.sa_family) {
-            libc::AF_INET => {
-                let address = ptr::read_unaligned(address.cast::<libc::sockaddr_in>());
-                Some(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)).into())
-            }
-            libc::AF_INET6 => {
-                let address = ptr::read_unaligned(address.cast::<libc::sockaddr_in6>());
-                Some(Ipv6Addr::from(address.sin6_addr.s6_addr).into())
-            }
-            _ => None,
-        }
-    }
+fn ip(address: SockaddrStorage) -> Option<IpAddr> {
+    let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());
+    ipv4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
 }
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
@@ -197,7 +168,7 @@ mod tests {
         let loopback = all.iter().find(|interface| interface.name == "lo").expect("`lo`");
         if loopback.is_up {
             assert!(
-                loopback.addresses.contains(&IpNet::new_assert(Ipv4Addr::LOCALHOST.into(), 8)),
+                loopback.addresses.contains(&IpNet::new_assert([127, 0, 0, 1].into(), 8)),
                 "{loopback:?}"
             );
         }
