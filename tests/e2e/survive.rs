@@ -87,6 +87,7 @@ pub(crate) const TESTS: &[Test] = &[
         "survive::a_udp_session_loses_its_copy_before_its_port_and_a_late_datagram_restores_the_copy",
         expiring_sessions,
     ),
+    Test::inside("survive::a_former_holder_renews_udp_entries_before_they_expire", short_timeout_in_a_move),
     Test::inside("survive::udp_streams_do_not_wait_on_a_new_holder", streams_in_a_move),
     Test::inside("survive::a_new_holder_serves_new_udp_clients_although_its_forwarder_hangs", |sandbox| {
         takeover_without_forwarder(sandbox, |node| Ok(node.power_off()?))
@@ -944,34 +945,56 @@ fn expiring_sessions(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let service = [SLOW_SERVICE, "timeout = { client = '1s', server = '1s' }\n"].concat();
-    let lab = &without_client(start_with_service(sandbox, &service)?);
+    let lab = &without_client(start_with_service(sandbox, SLOW_SERVICE)?);
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
-    let (_backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
-    let entry_id = || {
-        let list = ha1.machine().command("conntrack").args(["-L", "-o", "id"]).succeed().ok()?;
-        let entry = list.lines().find(|line| line.contains(" sport=20000 dport=81 "))?;
-        Some(entry.rsplit_once(" id=")?.1.to_owned())
-    };
-    let await_copy =
-        |what, count| lab.wait_for(what, PATIENCE, || count_entries(ha2, " sport=20000 dport=81 ") == count);
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=1").succeed()?;
+    let _backend = bind_udp(lab, "web1", 82)?;
+    let outside = bind_udp(lab, "client", 20_000)?;
+    let on_holder = ha1.machine().namespace().within(|| UdpSocket::bind("192.168.56.21:20000"))?;
+    let entries = |node| count_entries(node, " sport=20000 dport=81 ");
+    let await_copy = |what, count| lab.wait_for(what, PATIENCE, || entries(ha2) == count);
     await_settled(lab, ha1)?;
-    for vip in [IpAddr::from(VIP), TARGET_IPV6.into()] {
-        let is_continued = || -> Result<bool, Box<dyn std::error::Error>> {
+    for (client, vip) in [(&on_holder, IpAddr::from(VIP)), (&outside, TARGET_IPV6.into())] {
+        let outlasts_copy = || -> Result<bool, Box<dyn std::error::Error>> {
             client.send_to(&[1], (vip, 81))?;
             await_copy("the copy", 1)?;
-            let id = entry_id();
             await_copy("the end of the copy", 0)?;
+            let has_port = entries(ha1) == 1;
             client.send_to(&[2], (vip, 81))?;
             await_copy("the next copy", 1)?;
-            let is_same_entry = id.is_some() && entry_id() == id;
             await_copy("the end of the next copy", 0)?;
-            Ok(is_same_entry)
+            Ok(has_port)
         };
-        let result = (0..5).map(|_| is_continued()).find(|result| !matches!(result, Ok(false)));
+        let result = (0..5).map(|_| outlasts_copy()).find(|result| !matches!(result, Ok(false)));
         assert!(result.transpose()?.is_some(), "the entry has always ended before its copy");
-        lab.wait_for("the entry to expire", PATIENCE, || entry_id().is_none())?;
+        lab.wait_for("the entry to expire", PATIENCE, || entries(ha1) == 0)?;
     }
+    Ok(())
+}
+
+/// The kernel can report an expiry seconds later. If the VIP returned in that time, the session would have no entry.
+fn short_timeout_in_a_move(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let service = [SLOW_SERVICE, "timeout = { client = '3s', server = '3s' }\n"].concat();
+    let lab = &without_client(start_with_service(sandbox, &service)?);
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    let (backend, client) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "client", 20_000)?);
+    // A takeover causes a comparison, so the next regular one is 5 s away.
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    await_settled(lab, ha2)?;
+    client.send_to(&[1], (VIP, 81))?;
+    receive(&backend)?;
+    ha2.command().args(["move", "vi_1", "ha1"]).succeed()?;
+    let mut entry = String::new();
+    lab.wait_for("the timeout of a copy", PATIENCE, || {
+        let list = ha2.machine().command("conntrack").args(["-L", "-p", "udp", "--sport", "20000"]).succeed();
+        entry = list.unwrap_or_default();
+        entry.split_whitespace().nth(2).and_then(|seconds| seconds.parse::<u32>().ok()) > Some(60)
+    })?;
+    // An entry that the forwarder has added again counts as answered.
+    assert!(entry.contains("[UNREPLIED]"), "{entry}");
     Ok(())
 }
 

@@ -166,7 +166,8 @@ impl Cluster {
                 KernelChange::AcceptAnySequence(_)
                 | KernelChange::AddUntranslated(_)
                 | KernelChange::Renew(_)
-                | KernelChange::Watch(_)
+                | KernelChange::Report(_)
+                | KernelChange::Extend(_)
                 | KernelChange::PassLastAnswers(_) => None,
             };
         }

@@ -12,10 +12,10 @@ use crate::netlink::{
 use chinthe_config::Transport;
 use chinthe_wire::to_ipv6;
 
-use super::expiry::EXPIRY_TIME;
+use super::expiry::EXTENDED_TIMEOUT;
 use super::protocol::{Connection, Key};
 use super::replica::KernelChange;
-use super::table::{CLIENT_ENDED, ENDED, GUESSED, WATCHED};
+use super::table::{CLIENT_ENDED, ENDED, EXPIRING, GUESSED};
 
 const NFNL_SUBSYS_CTNETLINK: u16 = 1 << 8;
 const IPCTNL_MSG_CT_NEW: u16 = 0;
@@ -38,6 +38,9 @@ const CTA_TUPLE_ZONE: u16 = 3;
 const UNUSED_ZONE: u16 = 7780;
 /// How long such an entry lasts, in seconds.
 const ANSWER_TIME: u32 = 1;
+
+/// How long an entry lasts after [`KernelChange::Expire`].
+pub(super) const EXPIRY_TIME: Duration = Duration::from_secs(1);
 
 /// Bits of `CTA_STATUS`: an answer was seen, the handshake is complete, and the entry is in use.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
@@ -99,6 +102,8 @@ pub(super) struct KernelEntry {
     pub(super) is_answered: bool,
     /// A UDP session has had an answer, and more datagrams after its first two seconds. For an added entry any datagram counts.
     pub(super) is_stream: bool,
+    /// A UDP session has had no datagram since [`KernelChange::Extend`] or [`KernelChange::Expire`].
+    pub(super) is_expiring: bool,
     /// The first packet that the kernel saw was no SYN.
     pub(super) is_guessed: bool,
     /// One side has ended its direction, and the other one has acknowledged that. Only lists have this.
@@ -146,6 +151,7 @@ impl KernelEntry {
             state,
             is_answered: status & IPS_SEEN_REPLY != 0,
             is_stream: transport == Transport::Udp && status & IPS_ASSURED != 0,
+            is_expiring: transport == Transport::Udp && mark & EXPIRING != 0,
             is_guessed: mark & GUESSED != 0,
             is_half_closed: tcp_state(entry) == Some(TCP_CONNTRACK_CLOSE_WAIT),
             time_left: number(entry, CTA_TIMEOUT).map(|seconds| Duration::from_secs(seconds.into())),
@@ -224,7 +230,10 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
         let key = tuple(CTA_TUPLE_ORIG, transport, client, frontend);
         let any_sequence = |key: Attributes| key.append(&state(transport, Attributes::new()));
         let renewed = |key: Attributes| key.number(CTA_TIMEOUT, lifetime(transport).as_secs() as u32);
-        let watched = |key: Attributes| key.number(CTA_MARK, WATCHED).number(CTA_MARK_MASK, WATCHED);
+        let expiring = |key: Attributes, timeout: Duration| {
+            let marked = key.number(CTA_MARK, EXPIRING).number(CTA_MARK_MASK, EXPIRING);
+            marked.number(CTA_TIMEOUT, timeout.as_secs() as u32)
+        };
         let (kind, flags, attributes) = match change {
             KernelChange::Add(connection) => {
                 (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection, 0))
@@ -249,10 +258,9 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
             KernelChange::Renew(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(renewed(key))),
-            KernelChange::Watch(_) => (IPCTNL_MSG_CT_NEW, 0, watched(key)),
-            KernelChange::Expire(_) => {
-                (IPCTNL_MSG_CT_NEW, 0, watched(key).number(CTA_TIMEOUT, EXPIRY_TIME.as_secs() as u32))
-            }
+            KernelChange::Report(_) => (IPCTNL_MSG_CT_NEW, 0, key),
+            KernelChange::Extend(_) => (IPCTNL_MSG_CT_NEW, 0, expiring(key, EXTENDED_TIMEOUT)),
+            KernelChange::Expire(_) => (IPCTNL_MSG_CT_NEW, 0, expiring(key, EXPIRY_TIME)),
             KernelChange::Remove(_) => (IPCTNL_MSG_CT_DELETE, 0, key),
         };
         let flags = if index + 1 == changes.len() { flags | NLM_F_ACK } else { flags };

@@ -1,17 +1,23 @@
-//! When the holder looks at a UDP session again, to end it shortly before the kernel does.
+//! Ends idle UDP sessions on all nodes before their entries expire on the holder.
 //!
 //! The kernel can give the source port of an expired entry to another client at once. If the VIP moved before the other nodes had learned
-//! that, their outdated copy would send the new client's answers to the former one. So the holder ends a session on all nodes when its
-//! entry has less than a second left. The entry keeps the port for that time, and a datagram in it begins the session again.
+//! that, their outdated copy would send the new client's answers to the former one. So the holder looks at each entry in its last second:
+//!
+//! ```text
+//!   last datagram ── timeout ──> the entry is extended ── 1 s ──> the copies end ── 1 s ──> the port is free
+//! ```
+//!
+//! The rules report a datagram of an extended entry, and end the extension. If the copies have ended, that begins the session again.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use super::protocol::Key;
-use super::reconcile::MAX_TIMEOUT;
 
-/// A session ends when its entry has less than this time left. The kernel reports that time in whole seconds, rounded down.
-pub(super) const EXPIRY_TIME: Duration = Duration::from_secs(1);
+/// The kernel reports the time that an entry has left in whole seconds, rounded down.
+const SECOND: Duration = Duration::from_secs(1);
+/// The timeout of an extended entry: a second for the rest of its own timeout, and one for the end of its copies.
+pub(super) const EXTENDED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The holder looks at an entry this long before its earliest expiry.
 const LEAD_TIME: Duration = Duration::from_millis(900);
 /// The shortest time between two looks at one entry.
@@ -19,12 +25,16 @@ const MIN_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest time between two searches for due sessions. Each one reads all times.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The timeout of an entry whose session has to last for `timeout` without a datagram.
-pub(super) fn entry_timeout(timeout: Duration) -> Duration {
-    timeout.min(MAX_TIMEOUT) + EXPIRY_TIME
+/// What the holder does with an entry in its last second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Give it [`EXTENDED_TIMEOUT`].
+    Extend,
+    /// End the session on all nodes, and let the entry expire.
+    End,
 }
 
-/// The UDP sessions of this node's VIPs, each with the time at which it may be about to expire.
+/// The UDP sessions of this node's VIPs, each with the time of the next look at its entry.
 #[derive(Default)]
 pub(super) struct ExpiryTimes {
     due_at: HashMap<Key, Instant>,
@@ -32,23 +42,47 @@ pub(super) struct ExpiryTimes {
 }
 
 impl ExpiryTimes {
-    /// Records the time that the kernel has reported for an entry.
+    /// Records the time that an entry has left, from any report or list of the kernel.
     pub(super) fn record(&mut self, key: Key, time_left: Duration, now: Instant) {
         let earliest = now + time_left.saturating_sub(LEAD_TIME).max(MIN_INTERVAL);
         let due_at = self.due_at.entry(key).or_insert(earliest);
-        // A time that fits the rounded one is more exact.
-        if !(earliest..earliest + EXPIRY_TIME).contains(due_at) {
+        // An earlier report can be more exact than this rounded one. Near the end, no report may delay the look.
+        if time_left <= SECOND {
+            *due_at = earliest.min(*due_at);
+        } else if !(earliest..earliest + SECOND).contains(due_at) {
             *due_at = earliest;
         }
     }
 
-    /// Removes and returns the sessions whose time has come, in no order.
-    pub(super) fn take_due(&mut self, now: Instant) -> Vec<Key> {
+    /// Handles the result of a look at an entry. `None` if it has more than its last second left.
+    pub(super) fn decide(
+        &mut self,
+        key: Key,
+        time_left: Duration,
+        is_extended: bool,
+        now: Instant,
+    ) -> Option<Step> {
+        if time_left >= SECOND {
+            self.record(key, time_left, now);
+            return None;
+        }
+        Some(if is_extended { Step::End } else { Step::Extend })
+    }
+
+    /// Removes and returns up to `count` sessions whose time has come, in no order.
+    pub(super) fn take_due(&mut self, count: usize, now: Instant) -> Vec<Key> {
         if self.search_at.is_some_and(|at| now < at) {
             return Vec::new();
         }
-        self.search_at = Some(now + SEARCH_INTERVAL);
-        self.due_at.extract_if(|_, at| *at <= now).map(|(key, _)| key).collect()
+        let due: Vec<Key> =
+            self.due_at.extract_if(|_, at| *at <= now).map(|(key, _)| key).take(count).collect();
+        self.search_at = (due.len() < count).then_some(now + SEARCH_INTERVAL);
+        due
+    }
+
+    /// Whether the last search has left due sessions.
+    pub(super) fn has_due(&self) -> bool {
+        self.search_at.is_none() && !self.due_at.is_empty()
     }
 
     /// Forgets the other sessions.
@@ -64,39 +98,47 @@ mod tests {
 
     use super::*;
 
-    /// Follows an entry that expires after `lifetime` ms, of which the kernel also reports at these times. Returns the number of looks at
-    /// it, and the ms that it has left at the last one.
-    fn follow(lifetime: u64, reports: &[u64]) -> (usize, u64) {
+    /// Follows a silent session with this timeout, which the kernel also reports at these times. Returns the number of looks at its entry,
+    /// when its copies end, and when its port is free. All times are in ms.
+    fn follow(timeout: u64, reports: &[u64]) -> (usize, u64, u64) {
         let address = ([192, 0, 2, 1], 53).into();
         let key = Key { transport: Transport::Udp, client: address, frontend: address };
-        let (mut times, start, mut looks) = (ExpiryTimes::default(), Instant::now(), 0);
-        for passed in (0..lifetime).step_by(10) {
-            let now = start + Duration::from_millis(passed);
-            let left = Duration::from_secs((lifetime - passed) / 1000);
-            let is_due = times.take_due(now) == [key];
-            looks += usize::from(is_due);
-            if is_due && left < EXPIRY_TIME {
-                return (looks, lifetime - passed);
-            }
-            if is_due || reports.contains(&passed) {
+        let (mut times, start) = (ExpiryTimes::default(), Instant::now());
+        let (mut looks, mut expiry) = (0, timeout);
+        for passed in (0..timeout + 3000).step_by(10) {
+            let Some(left) = expiry.checked_sub(passed) else { break };
+            let (now, left) = (start + Duration::from_millis(passed), Duration::from_secs(left / 1000));
+            if reports.contains(&passed) {
                 times.record(key, left, now);
             }
+            for key in times.take_due(2, now) {
+                looks += 1;
+                match times.decide(key, left, expiry != timeout, now) {
+                    Some(Step::Extend) => {
+                        expiry = passed + EXTENDED_TIMEOUT.as_millis() as u64;
+                        assert_eq!(times.decide(key, EXTENDED_TIMEOUT, true, now), None);
+                    }
+                    Some(Step::End) => return (looks, passed, expiry),
+                    None => {}
+                }
+            }
         }
-        (looks, 0)
+        (looks, expiry, expiry)
     }
 
     #[test]
-    fn each_session_is_due_in_its_last_second_and_long_before_the_end_of_that() {
-        for lifetime in (2000..5000).step_by(30) {
-            for reports in [&[0][..], &[0, 470, 930]] {
-                let (_, left) = follow(lifetime, reports);
-                assert!(left >= 700, "{left} of {lifetime} ms are left");
+    fn copies_last_for_the_whole_timeout_and_end_long_before_the_port_is_free() {
+        let often: Vec<u64> = (0..8000).step_by(70).collect();
+        for timeout in (1000..5000).step_by(30) {
+            for reports in [&[0][..], &[0, 470, 930], &often] {
+                let (_, end, free) = follow(timeout, reports);
+                assert!(end >= timeout && end + 600 <= free, "{timeout} ms: end at {end}, free at {free}");
             }
         }
     }
 
     #[test]
-    fn a_rounded_time_of_a_later_list_causes_no_further_looks() {
-        assert_eq!(follow(30_000, &[0, 5010, 10_500, 15_990]), (1, 900));
+    fn the_rounded_times_of_later_lists_cause_no_further_looks() {
+        assert_eq!(follow(30_000, &[0, 5010, 10_500, 15_990]), (2, 30_200, 31_100));
     }
 }

@@ -23,10 +23,10 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
-use super::expiry::{EXPIRY_TIME, ExpiryTimes};
+use super::expiry::ExpiryTimes;
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Order, Queue, Task};
 use super::reconcile::{Expected, Repair};
-use super::replica::{KernelChange, Replica};
+use super::replica::{KernelChange, Replica, SETTLE_TIME};
 use super::rules::Rules;
 use super::session_limit::{Session, SessionLimit};
 use super::settings::{max_entries, own_addresses};
@@ -47,7 +47,9 @@ const SHORT_SLEEP: Duration = Duration::from_millis(5);
 const LONG_SLEEP: Duration = Duration::from_millis(100);
 /// The number of changes per request to the kernel.
 const MAX_CHANGES: usize = 200;
-/// So many changes of the backlog, and so many adopted sessions, are handled in one round. New connections wait meanwhile.
+/// The number of looks at idle UDP sessions per request.
+const MAX_LOOKS: usize = 50;
+/// So many changes of the backlog, adopted sessions and idle ones are handled in one round. New connections wait meanwhile.
 const BACKLOG_PER_ROUND: usize = 1000;
 /// Any machine can forge answers, so at most so many dropped datagrams are handled at once.
 const MAX_DATAGRAMS: usize = 200;
@@ -203,7 +205,7 @@ impl Forwarder {
             }
             self.read_reports()?;
             self.end_surplus_sessions();
-            self.watch_idle_sessions();
+            self.end_idle_sessions()?;
             if self.rules.maintain(&self.task) {
                 self.make_room_for_reports();
             }
@@ -248,7 +250,8 @@ impl Forwarder {
         let is_busy = self.replica.unconfirmed() > 0
             || self.replica.has_young()
             || !self.removals.is_empty()
-            || self.session_limit.has_surplus();
+            || self.session_limit.has_surplus()
+            || self.expiry_times.has_due();
         let sockets = [self.channel.as_fd(), self.rules.as_fd(), self.reports.as_fd(), self.dropped.as_fd()];
         let mut polled = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
         poll_for(&mut polled, if is_busy { SHORT_SLEEP } else { LONG_SLEEP })?;
@@ -309,11 +312,15 @@ impl Forwarder {
         if before.frontends != self.task.frontends || !self.rules.are_installed {
             self.install_rules();
         }
-        self.has_closed_connections |= !before.held.is_subset(&self.task.held);
+        let has_released = !before.held.is_subset(&self.task.held);
+        self.has_closed_connections |= has_released;
         let expected_before = std::mem::replace(&mut self.expected, Expected::new(&self.task));
         if has_other_frontends {
             // Before the next order: another node may ask for all connections.
             self.compare()?;
+        } else if has_released {
+            // The entries are copies now, but have the timeouts of their last datagrams. Some more of those are on their way.
+            self.compare_at = Instant::now() + SETTLE_TIME;
         } else if self.expected != expected_before && !self.expected.is_standby() {
             self.compare_at = Instant::now();
         }
@@ -339,14 +346,8 @@ impl Forwarder {
                 }
                 if is_foreign {
                     self.handle_report(&entry, now);
-                }
-                match self.time_left(&entry) {
-                    // The entry is watched, so no datagram after this report can pass unnoticed.
-                    Some(left) if left < EXPIRY_TIME && !is_foreign => {
-                        self.replica.close_everywhere(entry.key)
-                    }
-                    Some(left) => self.expiry_times.record(entry.key, left, now),
-                    None => {}
+                } else {
+                    self.handle_own_report(&entry, now);
                 }
             }
         })?;
@@ -367,8 +368,8 @@ impl Forwarder {
     }
 
     /// Whether the entry is left from a session that this node has ended.
-    fn is_expiring(&self, entry: &KernelEntry) -> bool {
-        entry.time_left.is_some_and(|left| left < EXPIRY_TIME)
+    fn is_left_over(&self, entry: &KernelEntry) -> bool {
+        entry.time_left.is_some_and(|left| left < conntrack::EXPIRY_TIME)
             && entry.forwarded().is_some_and(|entry| !self.replica.has(&entry.connection))
     }
 
@@ -378,6 +379,14 @@ impl Forwarder {
             entry.key.transport == Transport::Udp && self.task.held.contains(&entry.key.frontend.ip());
         let is_open = |entry: Entry| entry.state == EntryState::Open && self.replica.has(&entry.connection);
         entry.time_left.filter(|_| is_own && entry.forwarded().is_some_and(is_open))
+    }
+
+    /// Handles the report of a change that this process has requested, such as a look at an idle session.
+    fn handle_own_report(&mut self, entry: &KernelEntry, now: Instant) {
+        let Some(left) = self.time_left(entry) else { return };
+        if let Some(step) = self.expiry_times.decide(entry.key, left, entry.is_expiring, now) {
+            self.replica.take_step(entry.key, step);
+        }
     }
 
     fn handle_report(&mut self, reported: &KernelEntry, now: Instant) {
@@ -397,6 +406,9 @@ impl Forwarder {
             self.replica.handle_stream(&entry, now);
         } else {
             self.replica.handle_entry(&entry, now);
+        }
+        if let Some(left) = self.time_left(reported) {
+            self.expiry_times.record(reported.key, left, now);
         }
         self.has_closed_connections |=
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
@@ -533,7 +545,7 @@ impl Forwarder {
             entries.extend(answer.iter().filter_map(|entry| KernelEntry::read(entry)));
         }
         entries.retain(|entry| !self.is_wrong_guess(entry));
-        let lasting = entries.iter().filter(|entry| !self.is_expiring(entry));
+        let lasting = entries.iter().filter(|entry| !self.is_left_over(entry));
         let forwarded: Vec<Entry> = lasting.filter_map(KernelEntry::forwarded).collect();
         let missing = self.replica.handle_list(&forwarded, began);
         // The report of a stream's deletion can be lost.
@@ -610,12 +622,17 @@ impl Forwarder {
         }
     }
 
-    fn watch_idle_sessions(&mut self) {
-        for key in self.expiry_times.take_due(Instant::now()) {
-            if self.task.held.contains(&key.frontend.ip()) {
-                self.replica.watch(key);
-            }
+    /// Looks at the entries that may be about to expire.
+    fn end_idle_sessions(&mut self) -> io::Result<()> {
+        let mut due = self.expiry_times.take_due(BACKLOG_PER_ROUND, Instant::now());
+        due.retain(|key| self.task.held.contains(&key.frontend.ip()) && self.replica.get(*key).is_some());
+        // An extension follows its look at once, because it would shorten the timeout of a datagram between them.
+        for keys in due.chunks(MAX_LOOKS) {
+            self.apply(&keys.iter().copied().map(KernelChange::Report).collect::<Vec<_>>())?;
+            self.read_reports()?;
+            self.change_kernel(0)?;
         }
+        Ok(())
     }
 
     /// Lets the rules follow the settled VIPs, and sends the datagrams that have waited for that.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use chinthe_config::Transport;
 
 use super::conntrack::{EntryState, KernelEntry, lifetime};
-use super::expiry::entry_timeout;
 use super::protocol::{Frontend, Task};
 
 /// How long a half-closed connection lasts without a packet, if its service sets no timeout. kube-proxy has the same time.
@@ -104,8 +103,8 @@ impl Expected {
         udp_timeout: Option<Duration>,
     ) -> Option<Duration> {
         let frontend = self.held.get(&(Transport::Udp, entry.key.frontend));
-        let own = frontend.filter(|_| entry.key.transport == Transport::Udp)?.timeout;
-        let (timeout, left) = (own.map(entry_timeout).or(udp_timeout)?, entry.time_left?);
+        let timeout = frontend.filter(|_| entry.key.transport == Transport::Udp)?.timeout.or(udp_timeout)?;
+        let (timeout, left) = (timeout.min(MAX_TIMEOUT), entry.time_left?);
         // The forwarder gives an entry another timeout when it adds or renews it. The next datagram replaces that.
         let renewed = lifetime(Transport::Udp);
         let may_be_renewed = left <= renewed && (left > timeout || timeout >= renewed);
@@ -163,6 +162,7 @@ mod tests {
             state: EntryState::Open,
             is_answered: true,
             is_stream: false,
+            is_expiring: false,
             is_guessed: false,
             is_half_closed: false,
             time_left: Some(Duration::from_secs(100)),
@@ -232,6 +232,7 @@ mod tests {
                 state: EntryState::Open,
                 is_answered: true,
                 is_stream: false,
+                is_expiring: false,
                 is_guessed: false,
                 is_half_closed: false,
                 time_left: Some(left),

@@ -12,6 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use super::conntrack::{Entry, EntryState};
+use super::expiry::Step;
 use super::protocol::{Change, Connection, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use super::table::PORT_RESERVATION;
@@ -42,8 +43,10 @@ pub enum KernelChange {
     AcceptAnySequence(Key),
     /// Accept any sequence number, and restart the entry's timeout.
     Renew(Key),
-    /// Report the entry of a UDP session now, and again at its next datagram.
-    Watch(Key),
+    /// Report the entry as it is.
+    Report(Key),
+    /// Keep the entry of an idle UDP session a moment longer, and report a datagram in that time.
+    Extend(Key),
     /// Let the entry expire in a moment, and report a datagram until then. The other nodes have to remove their copies before a new
     /// session gets its source port.
     Expire(Key),
@@ -61,7 +64,8 @@ impl KernelChange {
             Self::AddUntranslated(key)
             | Self::AcceptAnySequence(key)
             | Self::Renew(key)
-            | Self::Watch(key)
+            | Self::Report(key)
+            | Self::Extend(key)
             | Self::Expire(key)
             | Self::Remove(key) => *key,
         }
@@ -100,7 +104,7 @@ pub struct Replica {
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
-    /// Entries to add again, to renew or to watch, the oldest change first.
+    /// Entries to add again or to renew, the oldest change first.
     backlog: VecDeque<KernelChange>,
     /// See [`take_adopted`](Self::take_adopted).
     adopted: Vec<Connection>,
@@ -661,9 +665,12 @@ impl Replica {
         self.close_everywhere(key);
     }
 
-    /// Lets the kernel report how long the entry of an open UDP session still lasts.
-    pub(super) fn watch(&mut self, key: Key) {
-        self.backlog.push_back(KernelChange::Watch(key));
+    /// Carries out a step towards the end of an idle UDP session.
+    pub(super) fn take_step(&mut self, key: Key, step: Step) {
+        match step {
+            Step::Extend => self.kernel_changes.push(KernelChange::Extend(key)),
+            Step::End => self.close_everywhere(key),
+        }
     }
 
     /// Restarts the timeout of an open connection's entry.
@@ -673,8 +680,8 @@ impl Replica {
         }
     }
 
-    /// A connection of this node has ended. Its entry stays as it is.
-    pub(super) fn close_everywhere(&mut self, key: Key) {
+    /// A connection of this node has ended.
+    fn close_everywhere(&mut self, key: Key) {
         if let Some(known) = self.open.remove(&key) {
             self.count(&known.connection).open -= 1;
             if !known.is_young {
@@ -976,8 +983,12 @@ mod tests {
         cluster.hold(22, &[VIP]);
         cluster.exchange(2);
         assert_eq!(is_known_after_report(&mut cluster, 22), [false; 2]);
+
         // The datagram has passed the former holder just before the move.
-        assert_eq!(is_known_after_report(&mut cluster, 21), [true; 2]);
+        cluster.hold(22, &[]);
+        cluster.hold(21, &[VIP]);
+        cluster.exchange(2);
+        assert_eq!(is_known_after_report(&mut cluster, 22), [true; 2]);
     }
 
     #[test]

@@ -39,8 +39,8 @@ use chinthe_config::Transport;
 use chinthe_wire::path_check;
 use chinthe_wire::udp::Datagram;
 
-use super::expiry::entry_timeout;
 use super::protocol::{Connection, Frontend};
+use super::reconcile::MAX_TIMEOUT;
 use super::replica::SETTLE_TIME;
 
 /// The table sees IPv4 and IPv6.
@@ -53,15 +53,15 @@ const BACKEND_ENDED: u32 = 1 << 30;
 /// Both directions have ended.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
-/// The next datagram of this UDP session causes a report, and clears the bit. It has another meaning only for TCP.
-pub(super) const WATCHED: u32 = BACKEND_ENDED;
+/// The forwarder has set the last timeout of a UDP session. A datagram clears the bit, which causes a report. TCP uses the same bit.
+pub(super) const EXPIRING: u32 = BACKEND_ENDED;
 
 /// The entry has begun in the middle of a connection, so its backend and its source port may be wrong.
 pub(super) const GUESSED: u32 = 1 << 28;
 
 /// Bits of [`Tracked::Events`]. Each report costs about as much as a packet, so a short TCP connection has only two: its completed
-/// handshake, and the mark of its end. A UDP session has its start, the [look](super::expiry) before its end, its end, and one
-/// more if it becomes a stream.
+/// handshake, and the mark of its end. A UDP session has its start, one more if it becomes a stream, and
+/// the [steps of its end](super::expiry).
 const EVENT_NEW: u32 = 1;
 const EVENT_REMOVED: u32 = 1 << 2;
 const EVENT_ASSURED: u32 = 1 << 4;
@@ -232,7 +232,7 @@ pub(super) fn install(
     }
     if frontends.iter().any(|frontend| frontend.transport == Transport::Udp) {
         batch.add_base_chain("path_checks", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
-        batch.add_base_chain("watch", "filter", &batch.hook(ARRIVAL, BEFORE_FIREWALL));
+        batch.add_base_chain("expiring", "filter", &batch.hook(ARRIVAL, BEFORE_FIREWALL));
     }
     batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
     let mut rules = tracking_rules();
@@ -357,7 +357,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
 fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
     let Some(timeout) = frontend.timeout.filter(|_| frontend.transport == Transport::Udp) else { return };
     let (version, to) = packet_to(frontend.transport, frontend.address);
-    let seconds = entry_timeout(timeout).as_millis().div_ceil(1000) as u32;
+    let seconds = timeout.min(MAX_TIMEOUT).as_millis().div_ceil(1000) as u32;
     let timeouts = Attributes::new()
         .bytes(1, &u16::from(version.family).to_be_bytes())
         .bytes(2, &[frontend.transport.number()])
@@ -599,9 +599,9 @@ fn rules(traffic: Traffic, group: Option<u16>) -> Vec<(&'static str, Rule)> {
         // The forwarder sends a client's datagram again.
         let sent_again = version.ttl(traffic.packet()).within(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
         rules.push(("from_vip", from_vip(sent_again, true)));
-        let watched = traffic.packet().load_tracked(Tracked::Mark, 0).has_any(&WATCHED.to_ne_bytes());
-        let reported = translated(traffic, watched).report_only(EVENT_ASSURED | EVENT_REMOVED | EVENT_MARK);
-        rules.push(("watch", reported.unmark(WATCHED)));
+        let expiring = traffic.packet().load_tracked(Tracked::Mark, 0).has_any(&EXPIRING.to_ne_bytes());
+        let reported = translated(traffic, expiring).report_only(EVENT_ASSURED | EVENT_REMOVED | EVENT_MARK);
+        rules.extend(["expiring", "track_from_here"].map(|chain| (chain, reported.clone().unmark(EXPIRING))));
     }
     if let Some(group) = group.filter(|_| traffic.transport == Transport::Udp) {
         rules.extend([
