@@ -4,12 +4,12 @@
 //! that, their outdated copy would send the new client's answers to the former one. So the holder looks at each entry in its last second:
 //!
 //! ```text
-//!   last datagram ── timeout ──> the entry is extended ── 1 s ──> the copies end ── 1 s ──> the port is free
+//!   a second before the timeout: the entry is extended ──> at the timeout: the copies end ──> a second later: the port is free
 //! ```
 //!
 //! The rules report a datagram of an extended entry, and end the extension. If the copies have ended, that begins the session again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use super::protocol::Key;
@@ -28,8 +28,10 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 /// What the holder does with an entry in its last second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Give it [`EXTENDED_TIMEOUT`].
+    /// Look at it once more, and give it [`EXTENDED_TIMEOUT`] in the same request.
     Extend,
+    /// Give it a long timeout. A datagram has come between the two looks, so the extension has shortened its timeout.
+    Renew,
     /// End the session on all nodes, and let the entry expire.
     End,
 }
@@ -39,6 +41,8 @@ pub(super) enum Step {
 pub(super) struct ExpiryTimes {
     due_at: HashMap<Key, Instant>,
     search_at: Option<Instant>,
+    /// The sessions whose next report is the look of a [`Step::Extend`].
+    extending: HashSet<Key>,
 }
 
 impl ExpiryTimes {
@@ -62,11 +66,18 @@ impl ExpiryTimes {
         is_extended: bool,
         now: Instant,
     ) -> Option<Step> {
+        if self.extending.remove(&key) {
+            return (time_left >= SECOND).then_some(Step::Renew);
+        }
         if time_left >= SECOND {
             self.record(key, time_left, now);
             return None;
         }
-        Some(if is_extended { Step::End } else { Step::Extend })
+        if is_extended {
+            return Some(Step::End);
+        }
+        self.extending.insert(key);
+        Some(Step::Extend)
     }
 
     /// Removes and returns up to `count` sessions whose time has come, in no order.
@@ -89,6 +100,7 @@ impl ExpiryTimes {
     pub(super) fn retain(&mut self, is_kept: impl Fn(Key) -> bool) {
         self.due_at.retain(|key, _| is_kept(*key));
         self.due_at.shrink_to_fit();
+        self.extending.retain(|key| is_kept(*key));
     }
 }
 
@@ -98,12 +110,15 @@ mod tests {
 
     use super::*;
 
+    fn key() -> Key {
+        let address = ([192, 0, 2, 1], 53).into();
+        Key { transport: Transport::Udp, client: address, frontend: address }
+    }
+
     /// Follows a silent session with this timeout, which the kernel also reports at these times. Returns the number of looks at its entry,
     /// when its copies end, and when its port is free. All times are in ms.
     fn follow(timeout: u64, reports: &[u64]) -> (usize, u64, u64) {
-        let address = ([192, 0, 2, 1], 53).into();
-        let key = Key { transport: Transport::Udp, client: address, frontend: address };
-        let (mut times, start) = (ExpiryTimes::default(), Instant::now());
+        let (key, mut times, start) = (key(), ExpiryTimes::default(), Instant::now());
         let (mut looks, mut expiry) = (0, timeout);
         for passed in (0..timeout + 3000).step_by(10) {
             let Some(left) = expiry.checked_sub(passed) else { break };
@@ -116,10 +131,11 @@ mod tests {
                 match times.decide(key, left, expiry != timeout, now) {
                     Some(Step::Extend) => {
                         expiry = passed + EXTENDED_TIMEOUT.as_millis() as u64;
+                        assert_eq!(times.decide(key, left, false, now), None);
                         assert_eq!(times.decide(key, EXTENDED_TIMEOUT, true, now), None);
                     }
                     Some(Step::End) => return (looks, passed, expiry),
-                    None => {}
+                    step => assert_eq!(step, None),
                 }
             }
         }
@@ -135,6 +151,13 @@ mod tests {
                 assert!(end >= timeout && end + 600 <= free, "{timeout} ms: end at {end}, free at {free}");
             }
         }
+    }
+
+    #[test]
+    fn an_entry_is_renewed_if_a_datagram_has_come_just_before_its_extension() {
+        let (mut times, now) = (ExpiryTimes::default(), Instant::now());
+        let steps = [0, 29].map(|left| times.decide(key(), Duration::from_secs(left), false, now));
+        assert_eq!(steps, [Some(Step::Extend), Some(Step::Renew)]);
     }
 
     #[test]

@@ -47,8 +47,6 @@ const SHORT_SLEEP: Duration = Duration::from_millis(5);
 const LONG_SLEEP: Duration = Duration::from_millis(100);
 /// The number of changes per request to the kernel.
 const MAX_CHANGES: usize = 200;
-/// The number of looks at idle UDP sessions per request.
-const MAX_LOOKS: usize = 50;
 /// So many changes of the backlog, adopted sessions and idle ones are handled in one round. New connections wait meanwhile.
 const BACKLOG_PER_ROUND: usize = 1000;
 /// Any machine can forge answers, so at most so many dropped datagrams are handled at once.
@@ -626,8 +624,7 @@ impl Forwarder {
     fn end_idle_sessions(&mut self) -> io::Result<()> {
         let mut due = self.expiry_times.take_due(BACKLOG_PER_ROUND, Instant::now());
         due.retain(|key| self.task.held.contains(&key.frontend.ip()) && self.replica.get(*key).is_some());
-        // An extension follows its look at once, because it would shorten the timeout of a datagram between them.
-        for keys in due.chunks(MAX_LOOKS) {
+        for keys in due.chunks(MAX_CHANGES) {
             self.apply(&keys.iter().copied().map(KernelChange::Report).collect::<Vec<_>>())?;
             self.read_reports()?;
             self.change_kernel(0)?;

@@ -668,7 +668,10 @@ impl Replica {
     /// Carries out a step towards the end of an idle UDP session.
     pub(super) fn take_step(&mut self, key: Key, step: Step) {
         match step {
-            Step::Extend => self.kernel_changes.push(KernelChange::Extend(key)),
+            Step::Extend => {
+                self.kernel_changes.extend([KernelChange::Report(key), KernelChange::Extend(key)]);
+            }
+            Step::Renew => self.renew(key),
             Step::End => self.close_everywhere(key),
         }
     }
