@@ -7,6 +7,8 @@
 //!   a second before the timeout: the entry is extended ──> at the timeout: the copies end ──> a second later: the port is free
 //! ```
 //!
+//! A *look* is a request that changes nothing, and that makes the kernel report the entry with the time that it has left.
+//!
 //! The rules report a datagram of an extended entry, and end the extension. If the copies have ended, that begins the session again.
 
 use std::collections::{HashMap, HashSet};
@@ -58,12 +60,12 @@ impl ExpiryTimes {
         }
     }
 
-    /// Handles the result of a look at an entry. `None` if it has more than its last second left.
+    /// Handles the result of a look at an entry. `is_expiring`: it has had no datagram since its extension. `None` if nothing is to do yet.
     pub(super) fn decide(
         &mut self,
         key: Key,
         time_left: Duration,
-        is_extended: bool,
+        is_expiring: bool,
         now: Instant,
     ) -> Option<Step> {
         if self.extending.remove(&key) {
@@ -73,7 +75,7 @@ impl ExpiryTimes {
             self.record(key, time_left, now);
             return None;
         }
-        if is_extended {
+        if is_expiring {
             return Some(Step::End);
         }
         self.extending.insert(key);

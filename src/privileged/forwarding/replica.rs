@@ -283,7 +283,7 @@ impl Replica {
 
     /// Handles the kernel's report of a UDP session that is a stream.
     ///
-    /// An unknown one has continued after its [early end](Self::expire), and needs copies again. But until the VIP is settled, it can be
+    /// An unknown one has continued after this node had ended it, and needs copies again. But until the VIP is settled, it can be
     /// a copy that the former holder has just ended.
     pub(super) fn handle_stream(&mut self, entry: &Entry, now: Instant) {
         let vip = entry.connection.frontend.ip();
@@ -659,7 +659,7 @@ impl Replica {
         self.close_everywhere(key);
     }
 
-    /// Ends an idle session on all nodes.
+    /// Ends an idle session on all nodes before its timeout, because the source ports run out.
     pub(super) fn expire(&mut self, key: Key) {
         self.kernel_changes.push(KernelChange::Expire(key));
         self.close_everywhere(key);
