@@ -89,6 +89,10 @@ impl ExpiryTimes {
         }
         let due: Vec<Key> =
             self.due_at.extract_if(|_, at| *at <= now).map(|(key, _)| key).take(count).collect();
+        // The report of an earlier look can be lost, or a flush has deleted the entry before it.
+        for key in &due {
+            self.extending.remove(key);
+        }
         self.search_at = (due.len() < count).then_some(now + SEARCH_INTERVAL);
         due
     }
@@ -160,6 +164,15 @@ mod tests {
         let (mut times, now) = (ExpiryTimes::default(), Instant::now());
         let steps = [0, 29].map(|left| times.decide(key(), Duration::from_secs(left), false, now));
         assert_eq!(steps, [Some(Step::Extend), Some(Step::Renew)]);
+    }
+
+    #[test]
+    fn an_extension_whose_look_has_had_no_report_is_repeated() {
+        let (mut times, now) = (ExpiryTimes::default(), Instant::now());
+        assert_eq!(times.decide(key(), Duration::ZERO, false, now), Some(Step::Extend));
+        times.record(key(), Duration::ZERO, now);
+        assert_eq!(times.take_due(1, now + SECOND), [key()]);
+        assert_eq!(times.decide(key(), Duration::ZERO, false, now + SECOND), Some(Step::Extend));
     }
 
     #[test]
