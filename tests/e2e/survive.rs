@@ -74,6 +74,12 @@ pub(crate) const TESTS: &[Test] = &[
         same_udp_port(sandbox, "ha2")
     }),
     Test::inside("survive::no_udp_client_gets_the_port_of_a_waiting_one_in_a_flush", reserved_ports),
+    Test::inside("survive::idle_udp_sessions_keep_their_ports_in_a_large_flush", |sandbox| {
+        idle_ports(sandbox, "ha1")
+    }),
+    Test::inside("survive::idle_udp_sessions_keep_their_ports_in_a_flush_before_a_move", |sandbox| {
+        idle_ports(sandbox, "ha2")
+    }),
     Test::inside("survive::a_new_holder_keeps_the_ports_of_waiting_udp_clients_in_a_flush", reserved_copies),
     Test::inside(
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
@@ -827,8 +833,8 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     let bind = |machine, port| bind_udp(lab, machine, port);
     let backend = bind("web1", 82)?;
-    await_settled(lab, ha1)?;
     for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        await_settled(lab, ha1)?;
         let (first, second) = (bind("client", port)?, bind("web2", port)?);
         first.send_to(&[1], (vip, 81))?;
         let (_, first_source) = receive(&backend)?;
@@ -850,10 +856,17 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
         backend.send_to(&[6], second_source)?;
         assert_eq!((text, receive(&first)?.0, receive(&second)?.0), (3, 4, 6));
     }
+    // A session that begins on the holder has the service's timeout, like those whose first datagram the forwarder sends.
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
+    let short = bind("web1", 83)?;
+    bind("ha1", 20_003)?.send_to(&[9], (VIP, 83))?;
+    assert_eq!(receive(&short)?.0, 9);
+    lab.wait_for("the session to end", PATIENCE, || count_entries(ha1, " sport=20003 dport=83 ") == 0)?;
     // A port must be free when its entry has expired, or ordinary traffic would depend on the forwarder.
     ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=2").succeed()?;
     let rules = || nft(ha1.machine(), &["list", "ruleset"]).unwrap_or_default();
     lab.wait_for("shorter reservations", PATIENCE, || rules().contains("proto-src timeout 2s"))?;
+    await_settled(lab, ha1)?;
     // The kernel would report a dropped datagram to a client on the holder.
     let (remote, local) = (bind("client", 20_002)?, bind("ha1", 20_002)?);
     remote.send_to(&[7], (VIP, 81))?;
@@ -863,6 +876,64 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
     local.send_to(&[8], (VIP, 81))?;
     assert_eq!(receive(&backend)?.0, 8);
     Ok(kill_process(ha1.forwarder()?, Signal::CONT)?)
+}
+
+/// The forwarder sends the first datagrams when most entries are still missing. The clients on web2 have the ports of idle sessions.
+/// `holder` has the VIP when the forwarder of ha1 continues.
+fn idle_ports(sandbox: Sandbox, holder: &str) -> Outcome {
+    const IDLE: Range<u16> = 20_000..26_000;
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let lab = &without_client(start_for_hangs(sandbox)?);
+    let (ha1, on_holder) = (lab.node("ha1")?, bind_udp(lab, "ha1", 9)?);
+    let backend = bind_udp(lab, "web1", 82)?;
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
+    let ask = |port| {
+        UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(&[1], (VIP, 81))?;
+        receive(&backend).map(|(_, source)| source)
+    };
+    let sources =
+        lab.machine("client")?.namespace().within(|| IDLE.map(ask).collect::<io::Result<Vec<_>>>())?;
+    await_copies(lab, "ha2", sources.len())?;
+    lab.wait_for("the reservations to end", PATIENCE, || is_empty(ha1, "udp_ports4"))?;
+    let bind = |machine, count| {
+        IDLE.take(count).map(|port| bind_udp(lab, machine, port)).collect::<Result<Vec<_>, _>>()
+    };
+    let (returning, new) = (bind("client", 20)?, bind("web2", 100)?);
+
+    let forwarder = flush_unnoticed(ha1)?;
+    sources[..10].iter().try_for_each(|source| backend.send_to(&[2], source).map(drop))?;
+    for client in returning.iter().chain(&new) {
+        send_sign(&on_holder, &[1]);
+        client.send_to(&[3], (VIP, 81))?;
+    }
+    let holder = lab.node(holder)?;
+    if holder.name() != ha1.name() {
+        ha1.command().args(["move", "vi_1", holder.name()]).succeed()?;
+    }
+    kill_process(forwarder, Signal::CONT)?;
+    let sessions = || count_entries(holder, " dport=81 ");
+    lab.wait_for("all entries", PATIENCE, || sessions() >= sources.len() + new.len())?;
+    for (number, source) in sources[..returning.len()].iter().enumerate() {
+        assert_eq!(receive(&backend)?, (3, *source), "client {number}");
+    }
+    for client in &new {
+        let (_, source) = receive(&backend)?;
+        assert!(!sources.contains(&source), "a new client has got {source}");
+        backend.send_to(&[4], source)?;
+        assert_eq!(receive(client)?.0, 4);
+    }
+    for client in &returning[..10] {
+        assert_eq!(receive(client)?.0, 2);
+    }
+    // The loop of the forwarder adds a single entry at once, so only its other thread sends this sign.
+    lab.wait_for("the end of the flush", PATIENCE, || is_empty(ha1, "entries_missing"))?;
+    Ok(lab.wait_for("the sign of a deletion", PATIENCE, || {
+        let delete =
+            ha1.machine().command("conntrack").args(["-D", "-p", "udp", "--sport", "25000"]).succeed();
+        delete.is_ok() && !is_empty(ha1, "entries_missing")
+    })?)
 }
 
 /// No datagram of the waiting clients has passed the new holder. The clients on web2 have the same ports.
@@ -919,14 +990,14 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
         client.send_to(&[1], (vip, 81))?;
         waiting.push((vip, client, receive(&backend)?.1, bind_udp(lab, "web2", port)?));
     }
-    let on_holder = bind_udp(lab, "ha2", 0)?;
+    let on_holder = bind_udp(lab, "ha2", 9)?;
     let forwarders = [ha2.forwarder()?, flush_unnoticed(ha1)?];
     // Its wait for the copies begins when it continues.
     kill_process(forwarders[0], Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
     for (vip, _, source, other) in &waiting {
         backend.send_to(&[3], source)?;
-        send_sign_of_life(&on_holder);
+        send_sign(&on_holder, &[]);
         other.send_to(&[2], (*vip, 81))?;
     }
     forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
@@ -1002,7 +1073,7 @@ fn short_timeout_in_a_move(sandbox: Sandbox) -> Outcome {
 fn streams_in_a_move(sandbox: Sandbox) -> Outcome {
     let lab = &without_client(start_for_hangs(sandbox)?);
     let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
-    let (backend, on_holder) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "ha2", 0)?);
+    let (backend, on_holder) = (bind_udp(lab, "web1", 82)?, bind_udp(lab, "ha2", 9)?);
     let (client, new_client) = (bind_udp(lab, "client", 20_000)?, bind_udp(lab, "client", 20_001)?);
     client.send_to(&[1], (VIP, 81))?;
     let (_, source) = receive(&backend)?;
@@ -1010,7 +1081,7 @@ fn streams_in_a_move(sandbox: Sandbox) -> Outcome {
     let forwarder = ha2.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
-    send_sign_of_life(&on_holder);
+    send_sign(&on_holder, &[]);
     new_client.send_to(&[2], (VIP, 81))?;
     backend.send_to(&[3], source)?;
     assert_eq!(receive(&client)?.0, 3);
@@ -1018,9 +1089,9 @@ fn streams_in_a_move(sandbox: Sandbox) -> Outcome {
     Ok(kill_process(forwarder, Signal::CONT)?)
 }
 
-/// Sends the sign of life of a stopped forwarder, with its log group. The rules drop it.
-fn send_sign_of_life(on_its_node: &UdpSocket) {
-    let _ = on_its_node.send_to(&7780_u16.to_be_bytes(), (Ipv4Addr::LOCALHOST, 9));
+/// Sends the sign of life of a stopped forwarder from port 9: its log group, and `rest`, which is 1 if entries are missing. The rules drop it.
+fn send_sign(on_its_node: &UdpSocket, rest: &[u8]) {
+    let _ = on_its_node.send_to(&[&7780_u16.to_be_bytes(), rest].concat(), (Ipv4Addr::LOCALHOST, 9));
 }
 
 /// Ends the scene's client. A stopped forwarder would need longer for the reports of its connections than a new holder waits.
@@ -1080,12 +1151,12 @@ fn strict_output_chain(sandbox: Sandbox) -> Outcome {
     let scene = start_with_service(sandbox, SLOW_SERVICE)?;
     let (lab, ha1) = (&scene.lab, scene.node("ha1")?);
     let backend = bind_udp(lab, "web1", 82)?;
-    await_settled(lab, ha1)?;
     let chain = "add table inet strict; add chain inet strict out { type filter hook output priority 0; policy drop; }; \
                  add rule inet strict out ct state established,related accept; add rule inet strict out udp dport != 82 accept; \
                  add rule inet strict out meta l4proto != udp accept";
     nft(ha1.machine(), &[chain])?;
     for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+        await_settled(lab, ha1)?;
         let (first, second) = (bind_udp(lab, "client", port)?, bind_udp(lab, "web2", port)?);
         first.send_to(&[1], (vip, 81))?;
         let (_, first_source) = receive(&backend)?;
@@ -1171,7 +1242,8 @@ fn wrong_checksum(sandbox: Sandbox) -> Outcome {
 
 /// Waits until the holder's new UDP sessions pass at once.
 fn await_settled(lab: &Lab, holder: &Node) -> Outcome {
-    let is_settled = || is_empty(holder, "udp_unsettled4") && is_empty(holder, "udp_waiting4");
+    let is_settled =
+        || ["udp_unsettled4", "udp_waiting4", "entries_missing"].iter().all(|set| is_empty(holder, set));
     Ok(lab.wait_for("the VIP to settle", PATIENCE, is_settled)?)
 }
 

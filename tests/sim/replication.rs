@@ -164,6 +164,7 @@ impl Cluster {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
                 KernelChange::Remove(key) | KernelChange::Expire(key) => kernel.remove(&key),
                 KernelChange::AcceptAnySequence(_)
+                | KernelChange::Begin(_)
                 | KernelChange::AddUntranslated(_)
                 | KernelChange::Renew(_)
                 | KernelChange::Report(_)

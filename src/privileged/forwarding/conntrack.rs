@@ -34,6 +34,9 @@ const CTA_MARK_MASK: u16 = 21;
 /// In a tuple.
 const CTA_TUPLE_ZONE: u16 = 3;
 
+/// The multicast group for removed connections, as a bit mask.
+pub(super) const REMOVAL_REPORTS: u32 = 0b100;
+
 /// No packet is in this zone. So an entry whose first direction has it matches only answers.
 const UNUSED_ZONE: u16 = 7780;
 /// How long such an entry lasts, in seconds.
@@ -235,8 +238,13 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
             marked.number(CTA_TIMEOUT, timeout.as_secs() as u32)
         };
         let (kind, flags, attributes) = match change {
-            KernelChange::Add(connection) => {
-                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, established(renewed(key), connection, 0))
+            KernelChange::Add(connection) => (
+                IPCTNL_MSG_CT_NEW,
+                NLM_F_CREATE | NLM_F_EXCL,
+                translated(renewed(key), connection, IPS_SEEN_REPLY),
+            ),
+            KernelChange::Begin(connection) => {
+                (IPCTNL_MSG_CT_NEW, NLM_F_CREATE | NLM_F_EXCL, translated(renewed(key), connection, 0))
             }
             KernelChange::AddUntranslated(_) => {
                 let entry = renewed(key).append(&tuple(CTA_TUPLE_REPLY, transport, frontend, client));
@@ -253,7 +261,7 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
                 (
                     IPCTNL_MSG_CT_NEW,
                     NLM_F_CREATE | NLM_F_EXCL,
-                    established(entry, connection, IPS_FIXED_TIMEOUT),
+                    translated(entry, connection, IPS_SEEN_REPLY | IPS_FIXED_TIMEOUT),
                 )
             }
             KernelChange::AcceptAnySequence(_) => (IPCTNL_MSG_CT_NEW, 0, any_sequence(key)),
@@ -270,15 +278,15 @@ pub(super) fn encode(changes: &[KernelChange]) -> Vec<u8> {
     bytes
 }
 
-/// Completes the entry of a connection that has begun elsewhere. `status` has further bits of `CTA_STATUS`.
-fn established(entry: Attributes, connection: &Connection, status: u32) -> Attributes {
+/// Completes the entry of a forwarded connection. `status` has further bits of `CTA_STATUS`.
+fn translated(entry: Attributes, connection: &Connection, status: u32) -> Attributes {
     let Connection { transport, client, frontend, backend, source_port } = *connection;
     // For UDP the bit marks a stream, and the kernel sets it.
     let assured = if transport == Transport::Tcp { IPS_ASSURED } else { 0 };
     entry
         // The answer as it is without translation. The kernel applies the two translations to it.
         .append(&tuple(CTA_TUPLE_REPLY, transport, frontend, client))
-        .number(CTA_STATUS, IPS_SEEN_REPLY | IPS_CONFIRMED | assured | status)
+        .number(CTA_STATUS, IPS_CONFIRMED | assured | status)
         .append(&state(transport, Attributes::new().bytes(1, &[TCP_CONNTRACK_ESTABLISHED])))
         .nested(CTA_NAT_DST, &translation(backend))
         .nested(CTA_NAT_SRC, &translation(SocketAddr::new(frontend.ip(), source_port)))

@@ -9,14 +9,15 @@
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
 //! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
 //! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP datagrams that the rules have dropped
-//! meanwhile are sent again (`dropped`). Idle UDP sessions end before their entries expire (`expiry`), and before the source ports run
-//! out (`session_limit`).
+//! meanwhile are sent again (`dropped`), and get no port of a deleted entry (`flush`). Idle UDP sessions end before their
+//! entries expire (`expiry`), and before the source ports run out (`session_limit`).
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
 mod conntrack;
 mod dropped;
 mod expiry;
+mod flush;
 mod process;
 mod protocol;
 mod reconcile;

@@ -24,13 +24,14 @@ use chinthe_wire::udp::Datagram;
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
 use super::expiry::ExpiryTimes;
+use super::flush;
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Order, Queue, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica, SETTLE_TIME};
 use super::rules::Rules;
 use super::session_limit::{Session, SessionLimit};
 use super::settings::{max_entries, own_addresses};
-use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT};
+use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT, Sign};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -61,6 +62,8 @@ const MAX_PORT_CHOICES: usize = 32;
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);
 /// After a failed search for a source port, the forwarder assumes for this time that none is free.
 const FULL_TIME: Duration = Duration::from_millis(500);
+/// New UDP sessions wait at most so long for the entries of a flush.
+const RESTORE_TIME: Duration = Duration::from_secs(1);
 /// The shortest time between two reports that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two signs of life.
@@ -128,6 +131,10 @@ struct Forwarder {
     replica: Replica,
     dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
+    /// The thread that [watches for flushes](flush) has started.
+    is_watching: bool,
+    /// When this process has noticed that entries of UDP sessions are missing. `None` if the kernel has got them again.
+    missing_since: Option<Instant>,
     /// The entries that `task` allows.
     expected: Expected,
     /// When to compare the kernel's entries with those.
@@ -183,6 +190,8 @@ impl Forwarder {
             replica: Replica::default(),
             dropped,
             deleted_sessions: DeletedSessions::default(),
+            is_watching: false,
+            missing_since: None,
             dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
             last_state: None,
             alive_at: Instant::now(),
@@ -356,6 +365,9 @@ impl Forwarder {
             }
         }
         self.findings.has_lost_reports |= has_lost;
+        if self.replica.lacks_udp_entries() {
+            self.missing_since.get_or_insert(now);
+        }
         Ok(())
     }
 
@@ -418,9 +430,10 @@ impl Forwarder {
         self.send_datagrams(MAX_DATAGRAMS)
     }
 
-    fn send_sign_of_life(&mut self) {
+    fn send_sign_of_life(&self) {
         if self.rules.can_hold_back {
-            self.dropped.send_sign_of_life(Instant::now());
+            let sign = if self.missing_since.is_some() { Sign::MissingEntries } else { Sign::Life };
+            self.dropped.send_sign(sign, Instant::now());
         }
     }
 
@@ -442,12 +455,18 @@ impl Forwarder {
                 }
                 let is_answer = self.deleted_sessions.find(&datagram, Instant::now()).is_some();
                 if !is_answer && self.task.udp_frontends().any(|frontend| frontend == target) {
-                    self.send_to_backend(datagram)?;
+                    let key = Key { transport: Transport::Udp, client: datagram.source(), frontend: target };
+                    if !self.prepare_in_flush(key)? {
+                        return Ok(());
+                    }
+                    self.send_to_backend(key, datagram)?;
                 } else {
                     self.send_to_client(datagram)?;
                 }
             }
             self.dropped.remove_first();
+            // If the VIP has left meanwhile, the next holder waits for this session.
+            self.read_reports()?;
         }
         Ok(())
     }
@@ -457,8 +476,15 @@ impl Forwarder {
         answer.hop_limit = FIRST_ATTEMPT;
         for attempt in 0..MAX_ANSWER_ATTEMPTS {
             let session = self.deleted_sessions.find(&answer, Instant::now());
-            // The session's own entry may not be back yet, or its client has begun another session. If it is back, the kernel refuses this one.
-            self.apply(session.map(KernelChange::PassLastAnswers).as_slice())?;
+            // An open session gets its entry back. Only the answers pass if it has ended, or if its client has begun another one.
+            let entry = session.map(|session| {
+                if attempt == 0 && self.replica.has(&session) {
+                    KernelChange::Add(session)
+                } else {
+                    KernelChange::PassLastAnswers(session)
+                }
+            });
+            self.apply(entry.as_slice())?;
             if session.is_none() && attempt > 0 || self.dropped.send(&answer) {
                 break;
             }
@@ -467,11 +493,24 @@ impl Forwarder {
         Ok(())
     }
 
+    /// Gives a client's datagram an entry if others are missing, because the kernel could choose one of their source ports. Returns false if
+    /// the datagram has to wait for these entries instead: only a session that the kernel begins gets the service's timeout and the next backend.
+    fn prepare_in_flush(&mut self, key: Key) -> io::Result<bool> {
+        let Some(since) = self.missing_since else { return Ok(true) };
+        if let Some(connection) = self.replica.get(key) {
+            self.apply(&[KernelChange::Add(connection)])?;
+        } else if self.task.held.contains(&key.frontend.ip()) && since.elapsed() < RESTORE_TIME {
+            return Ok(false);
+        } else if !self.is_full(key.frontend) {
+            self.begin_session(key)?;
+        }
+        Ok(true)
+    }
+
     /// Sends a client's datagram, until the kernel chooses a source port that is not reserved.
-    fn send_to_backend(&mut self, mut datagram: Datagram) -> io::Result<()> {
+    fn send_to_backend(&mut self, key: Key, mut datagram: Datagram) -> io::Result<()> {
         // Without free ports, more attempts would only delay the other datagrams.
-        self.full_until.retain(|_, until| Instant::now() < *until);
-        let is_full = self.full_until.contains_key(&datagram.target());
+        let is_full = self.is_full(key.frontend);
         for hop_limit in (LAST_ATTEMPT..=if is_full { LAST_ATTEMPT } else { FIRST_ATTEMPT }).rev() {
             datagram.hop_limit = hop_limit;
             if self.dropped.send(&datagram) {
@@ -482,33 +521,39 @@ impl Forwarder {
             return Ok(());
         }
         // The host's firewall may have dropped the last attempt. The datagram has passed its `forward` chain, but now counts as outgoing.
-        self.establish(Key {
-            transport: Transport::Udp,
-            client: datagram.source(),
-            frontend: datagram.target(),
-        })?;
+        // A stateful firewall treats a replaced entry as established.
+        let session = self.begin_session(key)?;
+        self.apply(&replacements(session.as_slice(), &[Connection::key]))?;
         self.dropped.send(&datagram);
         Ok(())
     }
 
-    /// Gives a session an entry that a stateful firewall treats as established.
-    fn establish(&mut self, key: Key) -> io::Result<()> {
+    /// Whether a search for a source port has failed lately.
+    fn is_full(&mut self, frontend: SocketAddr) -> bool {
+        self.full_until.retain(|_, until| Instant::now() < *until);
+        self.full_until.contains_key(&frontend)
+    }
+
+    /// Returns the session with this key, and begins it if there is none. `None` without a backend or a free source port.
+    fn begin_session(&mut self, key: Key) -> io::Result<Option<Connection>> {
+        // This request blocks until a running flush has ended. Only then are all ports of deleted sessions known.
+        self.apply(&[KernelChange::Report(key)])?;
         for _ in 0..MAX_PORT_CHOICES {
             // A later datagram of the client may have begun the session.
             self.read_reports()?;
             if let Some(connection) = self.replica.get(key) {
-                return self.apply(&replacements(&[connection], &[Connection::key])).map(drop);
+                return Ok(Some(connection));
             }
-            let Some(connection) = self.task.random_connection(key) else { return Ok(()) };
+            let Some(connection) = self.task.random_connection(key) else { return Ok(None) };
             if !self.deleted_sessions.has_port(&connection)
-                && self.apply(&[KernelChange::Add(connection)])?.is_empty()
+                && self.apply(&[KernelChange::Begin(connection)])?.is_empty()
             {
                 self.replica.handle_entry(&Entry { connection, state: EntryState::Open }, Instant::now());
-                return Ok(());
+                return Ok(Some(connection));
             }
         }
         self.full_until.insert(key.frontend, Instant::now() + FULL_TIME);
-        Ok(())
+        Ok(None)
     }
 
     fn is_comparison_due(&self) -> bool {
@@ -632,15 +677,19 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Lets the rules follow the settled VIPs, and sends the datagrams that have waited for that.
+    /// Lets the rules follow the settled VIPs, and sends the datagrams whose wait has ended.
     fn settle(&mut self) -> io::Result<()> {
-        let settled = self.replica.settle(&self.task.suspects, Instant::now());
-        if !self.rules.settle(&self.task, settled) {
-            return Ok(());
+        if self.missing_since.is_some() {
+            // The flush may have deleted more entries.
+            self.read_reports()?;
         }
-        self.send_datagrams(MAX_WAITING_DATAGRAMS)?;
-        // If the VIP has left meanwhile, the next holder waits for these sessions.
-        self.read_reports()
+        let has_restored = !self.replica.lacks_udp_entries() && self.missing_since.take().is_some();
+        let settled = self.replica.settle(&self.task.suspects, Instant::now());
+        // The answer to a new holder has to include the sessions of all datagrams that have arrived here.
+        if self.rules.settle(&self.task, settled) || has_restored || self.replica.is_asked() {
+            self.send_datagrams(MAX_WAITING_DATAGRAMS)?;
+        }
+        Ok(())
     }
 
     fn install_rules(&mut self) {
@@ -649,6 +698,10 @@ impl Forwarder {
         if group.is_some() {
             // Only the next forwarder needs these reports.
             let _ = self.deleted_sessions.subscribe();
+        }
+        if let Some(send_sign) = self.dropped.flush_sign_sender().filter(|_| !self.is_watching) {
+            self.is_watching = true;
+            flush::watch(self.port, send_sign).unwrap_or_else(|error| flush::warn(&error));
         }
         self.rules.install(&self.task, group);
         self.make_room_for_reports();
@@ -701,8 +754,13 @@ impl Forwarder {
         let is_complete = count == usize::MAX || !self.replica.has_backlog();
         for changes in changes.chunks(MAX_CHANGES) {
             // The kernel has an entry of an earlier connection, or has guessed a backend for a packet that came before the copy.
-            let replacements = replacements(&self.apply(changes)?, &[Connection::key]);
-            let refused = self.apply(&replacements)?;
+            let mut refused = self.apply(changes)?;
+            if !refused.is_empty() {
+                // The client may have begun a newer connection, which must stay.
+                self.read_reports()?;
+                refused.retain(|connection| self.replica.has(connection));
+            }
+            let refused = self.apply(&replacements(&refused, &[Connection::key]))?;
             self.without_port.extend(refused);
             // All entries can take seconds, and clients wait for these datagrams.
             self.send_dropped()?;
@@ -713,7 +771,7 @@ impl Forwarder {
         // Another client has got the source port. Or a backend's packet has begun an entry, before the rules existed.
         self.read_reports()?;
         let mut without_port = std::mem::take(&mut self.without_port);
-        let owners = self.replica.port_owners(&without_port);
+        let owners = self.replica.choose_port_owners(&without_port);
         without_port.retain(|connection| {
             let owner = owners.get(&connection.reply_key());
             self.replica.has(connection)
@@ -745,7 +803,7 @@ impl Forwarder {
         // With any other refusal the connection has ended meanwhile.
         let existing = refused.into_iter().filter(|(_, error)| *error == libc::EEXIST);
         let connections = existing.filter_map(|(index, _)| match changes.get(index as usize..)? {
-            [KernelChange::Add(connection), later @ ..] => {
+            [KernelChange::Add(connection) | KernelChange::Begin(connection), later @ ..] => {
                 (!later.contains(&KernelChange::Remove(connection.key()))).then_some(*connection)
             }
             _ => None,

@@ -37,6 +37,8 @@ const MAX_ADOPTED: usize = 32_768;
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
+    /// Add the entry of a UDP session that has had no answer yet.
+    Begin(Connection),
     /// Add the entry of a UDP client on this host whose datagrams another node translates.
     AddUntranslated(Key),
     /// Accept any sequence number. The entry's timeout stays, because the connection may have ended meanwhile.
@@ -60,7 +62,9 @@ impl KernelChange {
     /// The connection that changes.
     pub(super) fn key(&self) -> Key {
         match self {
-            Self::Add(connection) | Self::PassLastAnswers(connection) => connection.key(),
+            Self::Add(connection) | Self::Begin(connection) | Self::PassLastAnswers(connection) => {
+                connection.key()
+            }
             Self::AddUntranslated(key)
             | Self::AcceptAnySequence(key)
             | Self::Renew(key)
@@ -104,7 +108,7 @@ pub struct Replica {
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
-    /// Entries to add again or to renew, the oldest change first.
+    /// Entries to add again or to renew: deleted ones of UDP sessions, then the others with the oldest change first.
     backlog: VecDeque<KernelChange>,
     /// See [`take_adopted`](Self::take_adopted).
     adopted: Vec<Connection>,
@@ -252,6 +256,16 @@ impl Replica {
         &self.settled
     }
 
+    /// Whether a new holder waits for this node's last connections. The [next messages](Self::due_messages) answer it.
+    pub(super) fn is_asked(&self) -> bool {
+        self.peers.values().any(|peer| peer.has_asked)
+    }
+
+    /// Whether the backlog has deleted entries of UDP sessions. They come first in it.
+    pub(super) fn lacks_udp_entries(&self) -> bool {
+        matches!(self.backlog.front(), Some(KernelChange::Add(next)) if next.transport == Transport::Udp)
+    }
+
     /// Handles the kernel's report of a connection.
     pub fn handle_entry(&mut self, entry: &Entry, now: Instant) {
         let Entry { connection, state } = *entry;
@@ -267,6 +281,9 @@ impl Replica {
             EntryState::Ended => self.close_everywhere(key),
             // A copy sees no packets, so it expires although its connection continues.
             EntryState::Expired if is_held || self.is_just_released(key, now) => self.close_everywhere(key),
+            EntryState::Deleted if key.transport == Transport::Udp => {
+                self.backlog.push_front(KernelChange::Add(connection));
+            }
             EntryState::Expired | EntryState::Deleted => {
                 self.backlog.push_back(KernelChange::Add(connection));
             }
@@ -365,12 +382,27 @@ impl Replica {
     ///
     /// The newest one keeps it. A TCP backend accepts it only if the older connection has ended, and a new UDP client waits for its
     /// answer. But a UDP stream gets its port back, or the new client would receive the rest of it.
-    pub(super) fn port_owners(&self, connections: &[Connection]) -> HashMap<Key, Key> {
+    ///
+    /// A holder ends the other UDP sessions of these ports, because the other nodes would add their copies again.
+    pub(super) fn choose_port_owners(&mut self, connections: &[Connection]) -> HashMap<Key, Key> {
         let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
-        let mut all: Vec<&Known> =
-            self.open.values().filter(|known| ports.contains(&known.connection.reply_key())).collect();
+        let mut all: Vec<Known> = self
+            .open
+            .values()
+            .filter(|known| ports.contains(&known.connection.reply_key()))
+            .copied()
+            .collect();
         all.sort_unstable_by_key(|known| (known.is_stream, known.began, known.stored_at, known.connection));
-        all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
+        let mut owners = HashMap::new();
+        for Known { connection, .. } in all {
+            let loser = owners.insert(connection.reply_key(), connection.key());
+            if let Some(key) =
+                loser.filter(|key| key.transport == Transport::Udp && self.held.contains(&key.frontend.ip()))
+            {
+                self.close_everywhere(key);
+            }
+        }
+        owners
     }
 
     /// Stores a connection of this node's kernel, unless it is known. `is_new`: no node has counted it yet.
@@ -536,8 +568,7 @@ impl Replica {
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
         self.recovery.take_if(|recovery| now >= recovery.until);
-        let is_asked = self.peers.values().any(|peer| peer.has_asked);
-        if let Some(until) = now.checked_sub(if is_asked { Duration::ZERO } else { COPY_AGE }) {
+        if let Some(until) = now.checked_sub(if self.is_asked() { Duration::ZERO } else { COPY_AGE }) {
             self.send_young(until);
         }
         if self.transfer_at.take_if(|at| now >= *at).is_some() && !self.held.is_empty() {
@@ -931,6 +962,40 @@ mod tests {
         assert_eq!(cluster.node(22).take_kernel_changes(2), [remove, add(new), add(all[1])]);
         assert_eq!(cluster.node(22).take_kernel_changes(3), [add(all[2]), add(all[3]), add(all[4])]);
         assert!(!cluster.node(22).has_backlog());
+    }
+
+    #[test]
+    fn deleted_entries_of_udp_sessions_return_before_those_of_tcp() {
+        let mut cluster = Cluster::new(&[21]);
+        let all = [connection(1, 11), Connection { transport: Transport::Udp, ..connection(2, 11) }];
+        for state in [EntryState::Open, EntryState::Deleted] {
+            for connection in all {
+                cluster.report(21, Entry { connection, state });
+            }
+        }
+        let node = cluster.node(21);
+        assert!(node.lacks_udp_entries());
+        assert_eq!(node.take_kernel_changes(1), [KernelChange::Add(all[1])]);
+        assert!(!node.lacks_udp_entries() && node.has_backlog());
+    }
+
+    #[test]
+    fn a_udp_session_that_has_lost_its_source_port_ends_on_all_nodes() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let [idle, new] = [1, 2].map(|port| Connection {
+            transport: Transport::Udp,
+            source_port: 1,
+            ..connection(port, 11)
+        });
+        for session in [idle, new] {
+            cluster.report(21, open(session));
+            cluster.settle();
+        }
+        for (host, is_kept) in [(22, true), (21, false)] {
+            assert_eq!(cluster.node(host).choose_port_owners(&[idle])[&idle.reply_key()], new.key());
+            cluster.settle();
+            assert_eq!([idle, new].map(|session| cluster.node(22).has(&session)), [is_kept, true]);
+        }
     }
 
     #[test]

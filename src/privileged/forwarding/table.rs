@@ -8,6 +8,7 @@
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
 //!   udp_unsettled4, udp_waiting4, …     the VIPs whose new UDP sessions have to wait, before and after the first one
 //!   forwarder_runs                      not empty while the forwarder sends signs of life
+//!   entries_missing                     not empty while it adds deleted entries of UDP sessions again
 //! ```
 //!
 //! Each connection passes these chains. The kernel remembers both translations, and applies them to the later packets itself.
@@ -94,8 +95,11 @@ pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 /// could not separate them.
 const LONGEST_WAITING: u16 = 1480;
 const FORWARDER_RUNS: &str = "forwarder_runs";
-/// New UDP sessions don't wait for a forwarder whose last [sign of life](sign_of_life) is older.
+const ENTRIES_MISSING: &str = "entries_missing";
+/// How long a [`Sign`] counts. New UDP sessions don't wait for a forwarder whose last one is older.
 const LONGEST_SILENCE: Duration = Duration::from_millis(250);
+/// The shortest time between two signs of one thread.
+pub(super) const SIGN_INTERVAL: Duration = Duration::from_millis(25);
 /// The port of the discard service (RFC 863).
 const DISCARD_PORT: u16 = 9;
 const SOURCE_PORTS: &str = "source_ports";
@@ -258,7 +262,7 @@ pub(super) fn install(
     // The sets of the spare table outlast a reload of the firewall.
     if let Some(group) = group.filter(|_| table.is_spare()) {
         set_settled(&mut batch, frontends, settled);
-        record_signs_of_life(&mut batch, group);
+        record_signs(&mut batch, group);
         for version in Version::ALL {
             let traffic = Traffic { version, transport: Transport::Udp };
             if frontends.iter().any(|frontend| traffic.has(frontend)) {
@@ -367,7 +371,10 @@ fn add_session_timeout(batch: &mut Batch, frontend: &Frontend) {
     let object = Attributes::new().name(2, &name).number(3, NFT_OBJECT_CT_TIMEOUT);
     batch.add(Operation::AddObject, &object.nested(4, &timeouts));
     batch.add_base_chain("timeouts", "filter", &batch.hook(ARRIVAL, AFTER_TRACKING));
-    batch.add_rule("timeouts", &to.use_timeouts(&name));
+    batch.add_rule("timeouts", &to.clone().use_timeouts(&name));
+    // For a client on this host, and for the datagrams that the forwarder sends again.
+    batch.add_base_chain("timeouts_from_here", "filter", &batch.hook(OUTPUT, AFTER_TRACKING));
+    batch.add_rule("timeouts_from_here", &to.only_to_this_host().use_timeouts(&name));
 }
 
 /// Keeps the source port of a UDP session from other clients while its entry is missing. They would receive its answers.
@@ -410,6 +417,8 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
 /// Gives the first datagrams of new UDP sessions to the forwarder while their VIP is not [settled](set_settled). The kernel does not
 /// know the former holder's last sessions yet, and would give their source ports to other clients. The first datagram
 /// moves the VIP to a set in which it expires, which limits the wait. No datagram waits for a forwarder that hangs.
+///
+/// The forwarder also gets these datagrams during a [flush](super::flush).
 fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
     let [unsettled, waiting, reserved] = ["unsettled", "waiting", "reserved"].map(|what| traffic.name(what));
     let version = traffic.version;
@@ -421,6 +430,8 @@ fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
     let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
     let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
     let single = first.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
+    let in_flush = translated(traffic, single.clone().load_meta(Meta::IpProtocol, 0).in_set(ENTRIES_MISSING));
+    batch.add_rule(SOURCE_PORTS, &in_flush.verdict(Verdict::Jump(&reserved)));
     let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
     let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
     batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&reserved)));
@@ -435,19 +446,48 @@ pub(super) fn list_waiting(spare: &TableName, vip: IpAddr) -> Vec<u8> {
     )
 }
 
-/// The datagram by which the forwarder of this log group tells the rules that it runs. A request for each sign would disturb other
-/// programs: nft(8) begins its listing again after any change of a table.
-pub(super) fn sign_of_life(group: u16) -> Datagram {
-    Datagram::over_loopback(DISCARD_PORT, &group.to_be_bytes())
+/// What the forwarder tells the rules by a datagram. A request for each sign would disturb other programs: nft(8) begins its listing
+/// again after any change of a table.
+#[derive(Clone, Copy)]
+pub(super) enum Sign {
+    /// The forwarder runs.
+    Life,
+    /// The entries of some UDP sessions are missing. The payload begins like that of `Life`, so it counts as both.
+    MissingEntries,
 }
 
-/// Records each [`sign_of_life`], and drops it before the host's firewall.
-fn record_signs_of_life(batch: &mut Batch, group: u16) {
-    batch.keep_set(FORWARDER_RUNS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PROTOCOL, 1), None);
-    let (_, sign) = packet_to(Transport::Udp, sign_of_life(group).target());
-    let sign = sign.bytes_are(Header::Transport, UDP_HEADER, &group.to_be_bytes());
-    let recorded = sign.load_meta(Meta::IpProtocol, 0).renew_in(FORWARDER_RUNS, LONGEST_SILENCE);
-    batch.add_rule("track_from_here", &recorded.verdict(Verdict::Drop));
+impl Sign {
+    /// The sign of the forwarder with this log group.
+    pub(super) fn datagram(self, group: u16) -> Datagram {
+        Datagram::over_loopback(DISCARD_PORT, &self.payload(group))
+    }
+
+    fn payload(self, group: u16) -> Vec<u8> {
+        let [high, low] = group.to_be_bytes();
+        match self {
+            Self::Life => vec![high, low],
+            Self::MissingEntries => vec![high, low, 1],
+        }
+    }
+}
+
+/// Records each [`Sign`], and drops it before the host's firewall.
+fn record_signs(batch: &mut Batch, group: u16) {
+    let mut record = |sign: Sign, set| {
+        batch.keep_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PROTOCOL, 1), None);
+        let (_, to) = packet_to(Transport::Udp, sign.datagram(group).target());
+        // Only a privileged program can use this source port.
+        let to = to.bytes_are(Header::Transport, 0, &DISCARD_PORT.to_be_bytes());
+        let sign = to.bytes_are(Header::Transport, UDP_HEADER, &sign.payload(group));
+        sign.load_meta(Meta::IpProtocol, 0).renew_in(set, LONGEST_SILENCE)
+    };
+    let rules = [
+        record(Sign::MissingEntries, ENTRIES_MISSING),
+        record(Sign::Life, FORWARDER_RUNS).verdict(Verdict::Drop),
+    ];
+    for rule in &rules {
+        batch.add_rule("track_from_here", rule);
+    }
 }
 
 /// Sets the VIPs whose UDP datagrams pass at once, in a spare table.
