@@ -985,7 +985,7 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     let backend = bind_udp(lab, "web1", 82)?;
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     let mut waiting = Vec::new();
-    for (vip, port) in [(IpAddr::from(VIP), 20_000), (TARGET_IPV6.into(), 20_001)] {
+    for (vip, port) in [IpAddr::from(VIP), TARGET_IPV6.into()].into_iter().cycle().zip(20_000..20_004) {
         let client = bind_udp(lab, "client", port)?;
         client.send_to(&[1], (vip, 81))?;
         waiting.push((vip, client, receive(&backend)?.1, bind_udp(lab, "web2", port)?));
@@ -995,10 +995,11 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
     // Its wait for the copies begins when it continues.
     kill_process(forwarders[0], Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
-    for (vip, _, source, other) in &waiting {
+    // The last two datagrams need fragments.
+    for ((vip, _, source, other), length) in waiting.iter().zip([1, 1, 3000, 3000]) {
         backend.send_to(&[3], source)?;
         send_sign(&on_holder, &[]);
-        other.send_to(&[2], (*vip, 81))?;
+        other.send_to(&vec![2; length], (*vip, 81))?;
     }
     forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::CONT))?;
     for _ in &waiting {

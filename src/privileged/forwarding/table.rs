@@ -7,6 +7,7 @@
 //!   reset_ports                         the ports of clients that have just reset a handshake
 //!   udp_ports4, udp_sessions4, …        the source ports that UDP sessions have used lately, and their clients
 //!   udp_unsettled4, udp_waiting4, …     the VIPs whose new UDP sessions have to wait, before and after the first one
+//!   udp_fragmenting4, udp_fragmenting6  the clients that have just sent fragments
 //!   forwarder_runs                      not empty while the forwarder sends signs of life
 //!   entries_missing                     not empty while it adds deleted entries of UDP sessions again
 //! ```
@@ -92,8 +93,14 @@ const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a UDP session's source port stays reserved after a datagram, also without an entry. Resolvers wait so long for an answer.
 pub(super) const PORT_RESERVATION: Duration = Duration::from_secs(5);
 /// Longer datagrams don't wait on a new holder, in bytes with the UDP header. The kernel may have joined several, and the forwarder
-/// could not separate them.
+/// could not separate them. The exception are those of a client that sends fragments.
 const LONGEST_WAITING: u16 = 1480;
+/// How long the rules remember that a client has sent a fragment.
+const FRAGMENT_MEMORY: Duration = Duration::from_secs(1);
+/// The place of IPv4's flag "more fragments" and of the fragment offset, and their bits: RFC 791, section 3.1.
+const IPV4_FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
+/// The place of IPv6's next header, and the number of the fragment header: RFC 8200, sections 3 and 4.5.
+const IPV6_FRAGMENT: (u32, [u8; 1]) = (6, [44]);
 const FORWARDER_RUNS: &str = "forwarder_runs";
 const ENTRIES_MISSING: &str = "entries_missing";
 /// How long a [`Sign`] counts. New UDP sessions don't wait for a forwarder whose last one is older.
@@ -111,6 +118,8 @@ pub(super) const LAST_ATTEMPT: u8 = 201;
 const FIRST_TRANSLATION: i32 = -199;
 /// Before the host's firewall can read a connection's mark.
 const BEFORE_FIREWALL: i32 = -199;
+/// Before the kernel joins fragments.
+const BEFORE_REASSEMBLY: i32 = -450;
 /// After connection tracking, and before the host's firewall.
 const AFTER_TRACKING: i32 = -150;
 
@@ -420,7 +429,8 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
 ///
 /// The forwarder also gets these datagrams during a [flush](super::flush).
 fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
-    let [unsettled, waiting, reserved] = ["unsettled", "waiting", "reserved"].map(|what| traffic.name(what));
+    let [unsettled, waiting] = ["unsettled", "waiting"].map(|what| traffic.name(what));
+    let hold_back = add_hold_back_chain(batch, traffic);
     let version = traffic.version;
     // Only a holder has the VIP on that interface. So the wait can begin before the forwarder knows of the takeover.
     let taken = version.target(traffic.packet()).in_set(&unsettled).only_to_this_interface();
@@ -429,12 +439,36 @@ fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
 
     let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
     let first = version.ttl(first).outside(&[LAST_ATTEMPT], &[FIRST_ATTEMPT]);
-    let single = first.load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
-    let in_flush = translated(traffic, single.clone().load_meta(Meta::IpProtocol, 0).in_set(ENTRIES_MISSING));
-    batch.add_rule(SOURCE_PORTS, &in_flush.verdict(Verdict::Jump(&reserved)));
-    let waits = translated(traffic, single.load_tracked(version.original_target, 0).in_set(&waiting));
+    let in_flush = translated(traffic, first.clone().load_meta(Meta::IpProtocol, 0).in_set(ENTRIES_MISSING));
+    batch.add_rule(SOURCE_PORTS, &in_flush.verdict(Verdict::Jump(&hold_back)));
+    let waits = translated(traffic, first.load_tracked(version.original_target, 0).in_set(&waiting));
     let is_awaited = waits.load_meta(Meta::IpProtocol, 0).in_set(FORWARDER_RUNS);
-    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&reserved)));
+    batch.add_rule(SOURCE_PORTS, &is_awaited.verdict(Verdict::Jump(&hold_back)));
+}
+
+/// Adds the chain that gives a packet to the forwarder if it is a [single datagram](LONGEST_WAITING). Returns its name.
+fn add_hold_back_chain(batch: &mut Batch, traffic: Traffic) -> String {
+    let [chain, fragmenting, reserved] =
+        ["hold_back", "fragmenting", "reserved"].map(|what| traffic.name(what));
+    let version = traffic.version;
+    batch.keep_set(&fragmenting, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
+    batch.add_base_chain("fragments", "filter", &batch.hook(ARRIVAL, BEFORE_REASSEMBLY));
+    let fragment = if version.is_ipv4() {
+        version.packet().load(Header::Network, IPV4_FRAGMENT.0, 2, 0).has_any(&IPV4_FRAGMENT.1)
+    } else {
+        version.packet().bytes_are(Header::Network, IPV6_FRAGMENT.0, &IPV6_FRAGMENT.1)
+    };
+    let to_vip = version.target(fragment).in_set(&traffic.vips());
+    batch.add_rule("fragments", &version.source(to_vip).renew_in(&fragmenting, FRAGMENT_MEMORY));
+
+    batch.add_chain(&chain);
+    let short =
+        traffic.packet().load(Header::Transport, 4, 2, 0).within(&[0, 0], &LONGEST_WAITING.to_be_bytes());
+    let fragmented = traffic.packet().load_tracked(version.original_source, 0).in_set(&fragmenting);
+    for single in [short, fragmented] {
+        batch.add_rule(&chain, &single.verdict(Verdict::Jump(&reserved)));
+    }
+    chain
 }
 
 /// A request for the VIPs of this one's IP version whose [wait](hold_back_sessions) has begun.
