@@ -617,9 +617,19 @@ fn echo(mut stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Stops the forwarder of a node, and removes the node's entries. Returns the forwarder.
-fn flush_unnoticed(node: &Node) -> Result<Pid, Box<dyn std::error::Error>> {
+fn flush_unnoticed(lab: &Lab, node: &Node) -> Result<Pid, Box<dyn std::error::Error>> {
     let forwarder = node.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
+    // The other threads run until one has handled the signal. They would tell the rules of the flush.
+    let is_stopped = |thread: io::Result<fs::DirEntry>| {
+        thread
+            .and_then(|thread| fs::read_to_string(thread.path().join("stat")))
+            .is_ok_and(|stat| stat.contains(") T "))
+    };
+    lab.wait_for("all threads to stop", PATIENCE, || {
+        fs::read_dir(format!("/proc/{}/task", forwarder.as_raw_nonzero()))
+            .is_ok_and(|mut threads| threads.all(is_stopped))
+    })?;
     node.machine().command("conntrack").arg("--flush").succeed()?;
     Ok(forwarder)
 }
@@ -644,7 +654,7 @@ fn half_close_in_a_flush(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     // The firewall would drop the FIN.
     nft(ha1.machine(), &["delete", "table", "inet", "firewall"])?;
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(&scene.lab, ha1)?;
     stream.shutdown(Shutdown::Write)?;
     // The FIN arrives before this connection's first packet.
     connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
@@ -662,7 +672,7 @@ fn own_resets(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let stream = connect_from(scene.lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 20_000).into())?;
     await_copies(&scene.lab, "ha2", 1)?;
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(&scene.lab, ha1)?;
     let check = ha1.machine().namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
     check.bind(&SocketAddr::from((VIP, 20_000)).into())?;
     let backend = SocketAddr::from(([192, 168, 56, 11], 81));
@@ -681,7 +691,7 @@ fn guesses_and_copies(sandbox: Sandbox) -> Outcome {
     let connect = |name| connect_from(scene.lab.machine(name)?, (Ipv4Addr::UNSPECIFIED, 20_000).into());
     let (first, mut second) = (connect("client")?, connect("web2")?);
     await_copies(&scene.lab, "ha2", 2)?;
-    let forwarder = flush_unnoticed(scene.node("ha1")?)?;
+    let forwarder = flush_unnoticed(&scene.lab, scene.node("ha1")?)?;
     // The backend's answer to the first segment completes the wrong entry.
     second.write_all(b"a")?;
     let list = || {
@@ -752,7 +762,7 @@ fn same_ports(sandbox: Sandbox) -> Outcome {
     // The connections of the second client get other source ports.
     let (first, second) = (open(151, 20_000..20_030, waits)?, open(152, 20_000..20_010, waits)?);
     await_copies(lab, "ha2", first.len() + second.len())?;
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(lab, ha1)?;
     second.iter().try_for_each(|mut stream| stream.write_all(b"a"))?;
     let third = open(153, 20_010..20_020, waits)?;
     open(154, 20_020..20_030, gives_up)?;
@@ -808,7 +818,7 @@ fn same_udp_port(sandbox: Sandbox, holder: &str) -> Outcome {
     await_settled(lab, holder)?;
     let is_reserved = || nft(holder.machine(), &["list", "ruleset"]).map(|rules| rules.contains(" . 2000"));
     lab.wait_for("the reservations to end", PATIENCE, || is_reserved().is_ok_and(|is| !is))?;
-    let forwarder = flush_unnoticed(holder)?;
+    let forwarder = flush_unnoticed(lab, holder)?;
     let ((second, second_source), (third, third_source)) = (open(152, 20_000)?, open(152, 20_001)?);
     assert_eq!((second_source, third_source), (stream_source, idle_source));
     kill_process(forwarder, Signal::CONT)?;
@@ -845,7 +855,7 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
         nft(ha1.machine(), &["flush", "ruleset"])?;
         await_table(&scene, ha1, "inet chinthe\n")?;
 
-        let forwarder = flush_unnoticed(ha1)?;
+        let forwarder = flush_unnoticed(lab, ha1)?;
         second.send_to(&[3; 3000], (vip, 81))?;
         backend.send_to(&[4], first_source)?;
         // The session's own client needs no forwarder to keep its port.
@@ -902,7 +912,7 @@ fn idle_ports(sandbox: Sandbox, holder: &str) -> Outcome {
     };
     let (returning, new) = (bind("client", 20)?, bind("web2", 100)?);
 
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(lab, ha1)?;
     sources[..10].iter().try_for_each(|source| backend.send_to(&[2], source).map(drop))?;
     for client in returning.iter().chain(&new) {
         send_sign(&on_holder, &[1]);
@@ -956,7 +966,7 @@ fn reserved_copies(sandbox: Sandbox) -> Outcome {
     await_settled(lab, ha2)?;
     let rules = || nft(ha2.machine(), &["list", "ruleset"]).unwrap_or_default();
     lab.wait_for("the reservations", PATIENCE, || rules().contains(" . 20001"))?;
-    let forwarders = [flush_unnoticed(ha1)?, flush_unnoticed(ha2)?];
+    let forwarders = [flush_unnoticed(lab, ha1)?, flush_unnoticed(lab, ha2)?];
     let mut others = Vec::new();
     for (vip, port, _, source) in &waiting {
         // The answer goes round the ring, where no node has an entry.
@@ -991,7 +1001,7 @@ fn late_copies(sandbox: Sandbox) -> Outcome {
         waiting.push((vip, client, receive(&backend)?.1, bind_udp(lab, "web2", port)?));
     }
     let on_holder = bind_udp(lab, "ha2", 9)?;
-    let forwarders = [ha2.forwarder()?, flush_unnoticed(ha1)?];
+    let forwarders = [ha2.forwarder()?, flush_unnoticed(lab, ha1)?];
     // Its wait for the copies begins when it continues.
     kill_process(forwarders[0], Signal::STOP)?;
     ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
@@ -1161,7 +1171,7 @@ fn strict_output_chain(sandbox: Sandbox) -> Outcome {
         let (first, second) = (bind_udp(lab, "client", port)?, bind_udp(lab, "web2", port)?);
         first.send_to(&[1], (vip, 81))?;
         let (_, first_source) = receive(&backend)?;
-        let forwarder = flush_unnoticed(ha1)?;
+        let forwarder = flush_unnoticed(lab, ha1)?;
         second.send_to(&[2; 3000], (vip, 81))?;
         second.send_to(&[3], (vip, 81))?;
         kill_process(forwarder, Signal::CONT)?;
@@ -1206,7 +1216,7 @@ fn next_forwarder(sandbox: Sandbox, replace: fn(&Node, Pid) -> Outcome) -> Outco
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     first.send_to(&[1], (VIP, 81))?;
     let (_, source) = receive(&backend)?;
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(lab, ha1)?;
     backend.send_to(&[2], source)?;
     second.send_to(&[3], (VIP, 81))?;
     replace(ha1, forwarder)?;
@@ -1231,7 +1241,7 @@ fn wrong_checksum(sandbox: Sandbox) -> Outcome {
     await_settled(lab, ha1)?;
     client.send_to(&[1], (VIP, 81))?;
     let (_, source) = receive(&backend)?;
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(lab, ha1)?;
     // Ports, length, checksum and content.
     let corrupted = [82, source.port(), 10, 1, 0x0202].map(u16::to_be_bytes).concat();
     raw.send_to(&corrupted, &SocketAddr::from((VIP, 0)).into())?;
@@ -1324,7 +1334,7 @@ fn answers_in_a_flush(sandbox: Sandbox) -> Outcome {
         })?)
     };
     (0..CLIENTS).try_for_each(&mut ask)?;
-    let forwarder = flush_unnoticed(ha1)?;
+    let forwarder = flush_unnoticed(lab, ha1)?;
     (CLIENTS..CLIENTS * 2).step_by(2).try_for_each(&mut ask)?;
     for (number, backend, source) in &questions {
         // One answer of each IP version needs several fragments.
