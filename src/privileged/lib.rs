@@ -6,3 +6,4 @@ pub mod forwarding;
 pub mod guard;
 pub mod launcher;
 mod netlink;
+mod socket_filter;

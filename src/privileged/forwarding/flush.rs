@@ -19,6 +19,7 @@ use socket2::{SockFilter, SockRef};
 
 use crate::launcher::log;
 use crate::netlink::{messages, open_socket, read_reports};
+use crate::socket_filter::{accept, load_word, skip_unless};
 use chinthe_config::Transport;
 
 use super::conntrack::{KernelEntry, REMOVAL_REPORTS};
@@ -68,14 +69,25 @@ fn send_signs(reports: &OwnedFd, send_sign: impl Fn()) -> io::Result<Infallible>
 }
 
 /// A filter that drops the reports of expired entries, whose port is 0, and those of this process's own requests.
-fn only_foreign(own_port: u32) -> [SockFilter; 5] {
-    let step = |code: u32, skipped_if_equal, value| SockFilter::new(code as u16, skipped_if_equal, 0, value);
-    // The filter reads numbers in the network's byte order.
+fn only_foreign(own_port: u32) -> [SockFilter; 6] {
     [
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, PORT_OFFSET),
-        step(libc::BPF_JMP | libc::BPF_JEQ, 2, 0),
-        step(libc::BPF_JMP | libc::BPF_JEQ, 1, u32::from_be(own_port)),
-        step(libc::BPF_RET, 0, u32::MAX),
-        step(libc::BPF_RET, 0, 0),
+        load_word(PORT_OFFSET),
+        skip_unless(0, 1),
+        accept(0),
+        skip_unless(u32::from_be(own_port), 1),
+        accept(0),
+        accept(u32::MAX),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::socket_filter::accepted;
+
+    #[test]
+    fn only_the_deletions_of_other_programs_wake_the_thread() {
+        let report = |port: u32| [&[0; PORT_OFFSET as usize][..], &port.to_ne_bytes()].concat();
+        assert_eq!(accepted(&only_foreign(4711), &[0, 4711, 4712].map(report)), [2]);
+    }
 }
