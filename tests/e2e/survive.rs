@@ -1100,7 +1100,7 @@ fn streams_in_a_move(sandbox: Sandbox) -> Outcome {
     Ok(kill_process(forwarder, Signal::CONT)?)
 }
 
-/// Sends the sign of life of a stopped forwarder from port 9: its log group, and `rest`, which is 1 if entries are missing. The rules drop it.
+/// Sends the sign of life of a stopped forwarder: its log group, and `rest`, which is 1 if entries are missing. It counts only from port 9.
 fn send_sign(on_its_node: &UdpSocket, rest: &[u8]) {
     let _ = on_its_node.send_to(&[&7780_u16.to_be_bytes(), rest].concat(), (Ipv4Addr::LOCALHOST, 9));
 }
@@ -1195,6 +1195,8 @@ fn takeover_without_forwarder(sandbox: Sandbox, give_up: fn(&Node) -> Outcome) -
     lab.wait_for("the last sign of life to expire", PATIENCE, || is_empty(ha2, "forwarder_runs"))?;
     give_up(ha1)?;
     scene.await_holder("ha2", PATIENCE)?;
+    // Any local user can send from this port.
+    send_sign(&bind_udp(lab, "ha2", 1024)?, &[1]);
     client.send_to(&[1], (VIP, 81))?;
     let (_, source) = receive(&backend)?;
     backend.send_to(&[2], source)?;

@@ -5,7 +5,7 @@
 //!
 //! - A backend's answer whose entry was deleted lately ([`DeletedSessions`]). The forwarder first makes sure that one exists.
 //! - A client's first datagram, for which the kernel has chosen the source port of another session.
-//! - A client's first datagram during a [flush](super::flush). That of a new session stays in the socket until the entries are back.
+//! - A client's first datagram during a [flush](super::signs). That of a new session stays in the socket until the entries are back.
 //! - On a new holder, any datagram without an entry. All datagrams stay in the socket until the VIP is
 //!   [settled](super::Replica::settle).
 //!
@@ -17,7 +17,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -33,7 +33,6 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{Entry, EntryState, KernelEntry, REMOVAL_REPORTS};
 use super::protocol::{Connection, Key};
-use super::table::{SIGN_INTERVAL, Sign};
 
 /// The names and values of the kernel's `linux/netfilter/nfnetlink_log.h`.
 const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
@@ -53,8 +52,6 @@ const MEMORY: Duration = Duration::from_secs(10);
 const MAX_SESSIONS: usize = 262_144;
 /// How long a report may stay in the queue. Reports have no time, so the next forwarder treats each one as new.
 const QUEUE_TIME: Duration = Duration::from_secs(5);
-/// A flush can block the forwarder's loop. After so long without a sign of life, the loop counts as hanging.
-const LONGEST_FLUSH: Duration = Duration::from_secs(1);
 /// The MTUs that the forwarder tries, in bytes. Many paths drop fragments, so that of Ethernet comes before the minimum of IPv6.
 const MTUS: [usize; 2] = [1500, 1280];
 /// The room for sent datagrams that have not left the host, in bytes. All waiting ones are sent at once, and those for a neighbour that
@@ -69,8 +66,6 @@ pub(super) struct DroppedDatagrams {
     buffer: Vec<u8>,
     /// The group that `logged` receives.
     group: Option<u16>,
-    /// When the next sign of life is due. The other thread reads it to see whether this one hangs.
-    sign_at: Arc<Mutex<Instant>>,
     sender: Arc<Sender>,
 }
 
@@ -89,7 +84,6 @@ impl DroppedDatagrams {
             logged,
             buffer: vec![0; MAX_LOGGED],
             group: None,
-            sign_at: Arc::new(Mutex::new(Instant::now())),
             sender: Arc::new(Sender { ipv4: open(Domain::IPV4), ipv6: open(Domain::IPV6) }),
         }
     }
@@ -121,29 +115,8 @@ impl DroppedDatagrams {
         Ok(())
     }
 
-    /// Tells the rules that datagrams may wait for this process.
-    pub(super) fn send_sign(&self, sign: Sign, now: Instant) {
-        let is_due = self.sign_at.lock().is_ok_and(|mut at| {
-            let is_due = now >= *at;
-            if is_due {
-                *at = now + SIGN_INTERVAL;
-            }
-            is_due
-        });
-        if let Some(group) = self.group.filter(|_| is_due) {
-            self.send(&sign.datagram(group));
-        }
-    }
-
-    /// A function by which another thread sends the sign of missing entries, unless this thread hangs. `None` without a group.
-    pub(super) fn flush_sign_sender(&self) -> Option<impl Fn() + use<>> {
-        let (sender, sign_at) = (Arc::clone(&self.sender), Arc::clone(&self.sign_at));
-        let sign = Sign::MissingEntries.datagram(self.group?);
-        Some(move || {
-            if sign_at.lock().is_ok_and(|at| at.elapsed() < LONGEST_FLUSH) {
-                sender.send(&sign);
-            }
-        })
+    pub(super) fn sender(&self) -> Arc<Sender> {
+        Arc::clone(&self.sender)
     }
 
     /// The datagrams in the queue's first message, which stays there. `None` if the queue is empty.
@@ -179,13 +152,14 @@ impl AsFd for DroppedDatagrams {
 }
 
 /// The sockets that send whole packets; `None` if the kernel lacks that IP version.
-struct Sender {
+pub(super) struct Sender {
     ipv4: Option<Socket>,
     ipv6: Option<Socket>,
 }
 
 impl Sender {
-    fn send(&self, datagram: &Datagram) -> bool {
+    /// See [`DroppedDatagrams::send`].
+    pub(super) fn send(&self, datagram: &Datagram) -> bool {
         let to = SocketAddr::new(datagram.target().ip(), 0);
         let Some(socket) = (if to.is_ipv4() { &self.ipv4 } else { &self.ipv6 }) else { return true };
         for mtu in MTUS {

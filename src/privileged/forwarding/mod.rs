@@ -9,7 +9,7 @@
 //! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
 //! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
 //! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP datagrams that the rules have dropped
-//! meanwhile are sent again (`dropped`), and get no port of a deleted entry (`flush`). Idle UDP sessions end before their
+//! meanwhile are sent again (`dropped`), and get no port of a deleted entry (`signs`). Idle UDP sessions end before their
 //! entries expire (`expiry`), and before the source ports run out (`session_limit`).
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
@@ -17,7 +17,6 @@
 mod conntrack;
 mod dropped;
 mod expiry;
-mod flush;
 mod process;
 mod protocol;
 mod reconcile;
@@ -25,6 +24,7 @@ mod replica;
 mod rules;
 mod session_limit;
 mod settings;
+mod signs;
 mod stream;
 mod table;
 

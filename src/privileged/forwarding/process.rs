@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -24,13 +25,13 @@ use chinthe_wire::udp::Datagram;
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
 use super::expiry::ExpiryTimes;
-use super::flush;
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Order, Queue, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica, SETTLE_TIME};
 use super::rules::Rules;
 use super::session_limit::{Session, SessionLimit};
 use super::settings::{max_entries, own_addresses};
+use super::signs::Signs;
 use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT, Sign};
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
@@ -131,8 +132,8 @@ struct Forwarder {
     replica: Replica,
     dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
-    /// The thread that [watches for flushes](flush) has started.
-    is_watching: bool,
+    /// `None` until the rules have a log group.
+    signs: Option<Arc<Signs>>,
     /// When this process has noticed that entries of UDP sessions are missing. `None` if the kernel has got them again.
     missing_since: Option<Instant>,
     /// The entries that `task` allows.
@@ -190,7 +191,7 @@ impl Forwarder {
             replica: Replica::default(),
             dropped,
             deleted_sessions: DeletedSessions::default(),
-            is_watching: false,
+            signs: None,
             missing_since: None,
             dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
             last_state: None,
@@ -431,9 +432,8 @@ impl Forwarder {
     }
 
     fn send_sign_of_life(&self) {
-        if self.rules.can_hold_back {
-            let sign = if self.missing_since.is_some() { Sign::MissingEntries } else { Sign::Life };
-            self.dropped.send_sign(sign, Instant::now());
+        if let Some(signs) = self.signs.as_ref().filter(|_| self.rules.can_hold_back) {
+            signs.send(if self.missing_since.is_some() { Sign::MissingEntries } else { Sign::Life });
         }
     }
 
@@ -695,13 +695,10 @@ impl Forwarder {
     fn install_rules(&mut self) {
         let has_udp = self.task.udp_frontends().next().is_some();
         let group = has_udp.then(|| self.dropped.group()).flatten();
-        if group.is_some() {
+        if let Some(group) = group {
             // Only the next forwarder needs these reports.
             let _ = self.deleted_sessions.subscribe();
-        }
-        if let Some(send_sign) = self.dropped.flush_sign_sender().filter(|_| !self.is_watching) {
-            self.is_watching = true;
-            flush::watch(self.port, send_sign).unwrap_or_else(|error| flush::warn(&error));
+            self.signs.get_or_insert_with(|| Signs::start(self.dropped.sender(), group, self.port));
         }
         self.rules.install(&self.task, group);
         self.make_room_for_reports();

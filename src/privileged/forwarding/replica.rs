@@ -22,6 +22,8 @@ use chinthe_core::Transfers;
 /// The last changes of a failed holder may have reached only some nodes. So its successor transfers all connections again, after this
 /// time, when none of these changes is on its way any more.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// A taken VIP [settles](Replica::settle) after this time at the latest. Resolvers wait for 5 s.
+pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(2);
 /// A holder sends a connection to the other nodes at this age.
 const COPY_AGE: Duration = Duration::from_millis(30);
 /// A peer's transfer can lack the connections of this time before its arrival: they were on their way, or the peer's forwarder was
@@ -93,8 +95,8 @@ pub struct Replica {
     released: Option<(Instant, BTreeSet<IpAddr>)>,
     /// See [`settle`](Self::settle).
     settled: BTreeSet<IpAddr>,
-    /// When `settled` follows `held` at the latest.
-    settle_at: Option<Instant>,
+    /// When `settled` follows `held` without an answer, and the limit to which a late peer can postpone that.
+    settle_at: Option<(Instant, Instant)>,
     /// The peers that have not answered the [request for their last connections](Self::ask_for_connections). `None` before it.
     asked: Option<BTreeSet<IpAddr>>,
     /// When this node transfers its connections again, because it has taken a VIP.
@@ -213,7 +215,7 @@ impl Replica {
         }
         self.settled.extend(self.held.difference(held));
         self.held.clone_from(held);
-        (self.settle_at, self.asked) = (Some(now + SETTLE_TIME), None);
+        (self.settle_at, self.asked) = (Some((now + SETTLE_TIME, now + LONGEST_WAIT)), None);
         // An earlier forwarder has taken the VIPs of the first task.
         self.settled = if self.has_listed { &self.settled - &taken } else { held.clone() };
         self.send_to_peers(&Change::Held(held.clone()));
@@ -240,8 +242,10 @@ impl Replica {
 
     /// Returns the *settled* VIPs: those for which this node knows all source ports in use.
     ///
-    /// A taken VIP settles when all peers except the `suspects` have [answered](Self::ask_for_connections), or after [`SETTLE_TIME`]. A
-    /// released one is settled for that time, or until a peer holds it: its address can still be on this node's interface.
+    /// A taken VIP settles when all peers except the `suspects` have [answered](Self::ask_for_connections), or after [`SETTLE_TIME`]. That
+    /// time begins when the former holder's forwarder has noticed the move: a flush can block it, and only it knows its young connections.
+    ///
+    /// A released VIP is settled for that time, or until a peer holds it: its address can still be on this node's interface.
     pub(super) fn settle(&mut self, suspects: &BTreeSet<IpAddr>, now: Instant) -> &BTreeSet<IpAddr> {
         let is_awaited = |peer| self.peers.contains_key(peer) && !suspects.contains(peer);
         if self.asked.as_ref().is_some_and(|asked| !asked.iter().any(is_awaited)) {
@@ -250,7 +254,17 @@ impl Replica {
         self.settled.retain(|vip| {
             self.held.contains(vip) || !self.peers.values().any(|peer| peer.held.contains(vip))
         });
-        if self.settle_at.take_if(|at| now >= *at).is_some() {
+        if let Some((at, latest)) = &mut self.settle_at {
+            let unsettled = &self.held - &self.settled;
+            if self
+                .peers
+                .iter()
+                .any(|(address, peer)| is_awaited(address) && !peer.held.is_disjoint(&unsettled))
+            {
+                *at = (now + SETTLE_TIME).min(*latest);
+            }
+        }
+        if self.settle_at.take_if(|(at, _)| now >= *at).is_some() {
             self.settled.clone_from(&self.held);
         }
         &self.settled
@@ -940,6 +954,28 @@ mod tests {
             cluster.exchange(2);
             assert_eq!(cluster.node(22).settle(&none, now).len(), 0);
             assert!(cluster.node(22).settle(suspects, now + wait).contains(&VIP));
+        }
+    }
+
+    #[test]
+    fn a_new_holder_waits_longer_for_a_former_holder_whose_forwarder_has_not_noticed_the_move() {
+        let (none, former) = (BTreeSet::new(), BTreeSet::from([address(21, 0).ip()]));
+        let tenth = Duration::from_millis(100);
+        for (suspects, release, expected) in
+            [(&none, 0, 5), (&none, 8, 12), (&none, 18, 20), (&none, 30, 20), (&former, 30, 5)]
+        {
+            let mut cluster = Cluster::new(&[21, 22]);
+            cluster.node(22).handle_list(&[], Instant::now());
+            cluster.hold(22, &[VIP]);
+            let start = cluster.now;
+            let settled_after = (0..30).find(|tenths| {
+                if *tenths == release {
+                    cluster.hold(21, &[]);
+                    cluster.exchange(2);
+                }
+                cluster.node(22).settle(suspects, start + tenth * *tenths).contains(&VIP)
+            });
+            assert_eq!(settled_after, Some(expected), "released after {release} tenths of a second");
         }
     }
 

@@ -43,7 +43,7 @@ use chinthe_wire::udp::Datagram;
 
 use super::protocol::{Connection, Frontend};
 use super::reconcile::MAX_TIMEOUT;
-use super::replica::SETTLE_TIME;
+use super::replica::LONGEST_WAIT;
 
 /// The table sees IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
@@ -105,8 +105,6 @@ const FORWARDER_RUNS: &str = "forwarder_runs";
 const ENTRIES_MISSING: &str = "entries_missing";
 /// How long a [`Sign`] counts. New UDP sessions don't wait for a forwarder whose last one is older.
 const LONGEST_SILENCE: Duration = Duration::from_millis(250);
-/// The shortest time between two signs of one thread.
-pub(super) const SIGN_INTERVAL: Duration = Duration::from_millis(25);
 /// The port of the discard service (RFC 863).
 const DISCARD_PORT: u16 = 9;
 const SOURCE_PORTS: &str = "source_ports";
@@ -427,14 +425,14 @@ fn avoid_reserved_ports(batch: &mut Batch, traffic: Traffic, group: u16) {
 /// know the former holder's last sessions yet, and would give their source ports to other clients. The first datagram
 /// moves the VIP to a set in which it expires, which limits the wait. No datagram waits for a forwarder that hangs.
 ///
-/// The forwarder also gets these datagrams during a [flush](super::flush).
+/// The forwarder also gets these datagrams during a [flush](super::signs).
 fn hold_back_sessions(batch: &mut Batch, traffic: Traffic) {
     let [unsettled, waiting] = ["unsettled", "waiting"].map(|what| traffic.name(what));
     let hold_back = add_hold_back_chain(batch, traffic);
     let version = traffic.version;
     // Only a holder has the VIP on that interface. So the wait can begin before the forwarder knows of the takeover.
     let taken = version.target(traffic.packet()).in_set(&unsettled).only_to_this_interface();
-    let begin = version.target(taken).renew_in(&waiting, SETTLE_TIME);
+    let begin = version.target(taken).renew_in(&waiting, LONGEST_WAIT);
     batch.add_rule("unmatched", &version.target(begin).remove_from(&unsettled));
 
     let first = traffic.packet().load_tracked(Tracked::Status, 0).has_none(&CONFIRMED.to_ne_bytes());
@@ -482,7 +480,7 @@ pub(super) fn list_waiting(spare: &TableName, vip: IpAddr) -> Vec<u8> {
 
 /// What the forwarder tells the rules by a datagram. A request for each sign would disturb other programs: nft(8) begins its listing
 /// again after any change of a table.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sign {
     /// The forwarder runs.
     Life,
