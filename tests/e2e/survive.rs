@@ -1147,10 +1147,18 @@ fn many_sessions(sandbox: Sandbox) -> Outcome {
     })?;
     open(10_000..13_000)?;
     let sessions = |node| count_entries(node, " dport=81 ");
+    // Some of these clients ask again after the search for idle sessions, and before their turn to end.
+    let mut returned = 29_000..29_000;
     lab.wait_for("sessions to end", PATIENCE, || {
-        [ha1, ha2].into_iter().all(|node| (18_000..20_000).contains(&sessions(node)))
+        [ha1, ha2].into_iter().all(|node| {
+            returned.start -= 10;
+            open(returned.start..returned.start + 10).is_ok() && (18_000..20_000).contains(&sessions(node))
+        })
     })?;
-    assert_eq!(count_entries(ha2, " sport=10000 dport=81 "), 1);
+    let list = ha2.machine().command("conntrack").args(["-L", "-p", "udp", "--dport", "81"]).succeed()?;
+    for port in returned.chain([10_000]) {
+        assert!(list.contains(&format!(" sport={port} dport=81 ")), "the session of port {port} has ended");
+    }
     Ok(())
 }
 

@@ -24,7 +24,7 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{self, Entry, EntryState, KernelEntry};
 use super::dropped::{DeletedSessions, DroppedDatagrams};
-use super::expiry::ExpiryTimes;
+use super::expiry::{ExpiryTimes, Step};
 use super::protocol::{Connection, ForwarderReport, ForwarderState, Key, Message, Order, Queue, Task};
 use super::reconcile::{Expected, Repair};
 use super::replica::{KernelChange, Replica, SETTLE_TIME};
@@ -212,7 +212,7 @@ impl Forwarder {
                 return self.clean_up_after_lease();
             }
             self.read_reports()?;
-            self.end_surplus_sessions();
+            self.end_surplus_sessions()?;
             self.end_idle_sessions()?;
             if self.rules.maintain(&self.task) {
                 self.make_room_for_reports();
@@ -395,7 +395,10 @@ impl Forwarder {
     /// Handles the report of a change that this process has requested, such as a look at an idle session.
     fn handle_own_report(&mut self, entry: &KernelEntry, now: Instant) {
         let Some(left) = self.time_left(entry) else { return };
-        if let Some(step) = self.expiry_times.decide(entry.key, left, entry.is_expiring, now) {
+        if self.session_limit.ending.remove(&entry.key) {
+            let may_end = self.session(entry, now).is_some_and(|session| session.may_end());
+            self.replica.take_step(entry.key, if may_end { Step::End } else { Step::Renew });
+        } else if let Some(step) = self.expiry_times.decide(entry.key, left, entry.is_expiring, now) {
             self.replica.take_step(entry.key, step);
         }
     }
@@ -612,7 +615,9 @@ impl Forwarder {
         }
         self.expiry_times.retain(|key| self.replica.get(key).is_some());
         self.untranslate_local_clients(&forwarded)?;
-        self.find_surplus_sessions(&entries);
+        let now = Instant::now();
+        let sessions = entries.iter().filter_map(|entry| self.session(entry, now)).collect();
+        self.session_limit.find_surplus(sessions, self.replica.open_count());
         self.change_kernel(0)?;
         self.read_reports()?;
         // The reports of the other missing entries are lost.
@@ -646,23 +651,28 @@ impl Forwarder {
         changes.chunks(MAX_CHANGES).try_for_each(|changes| self.apply(changes).map(drop))
     }
 
-    fn find_surplus_sessions(&mut self, entries: &[KernelEntry]) {
-        let now = Instant::now();
-        let session = |entry: &KernelEntry| {
-            let (stored_at, is_stream) = self.replica.history(entry.key)?;
-            let idle = self.expected.idle_time(entry, now - stored_at, self.rules.udp_timeout)?;
-            Some(Session { connection: entry.forwarded()?.connection, idle, is_stream })
-        };
-        let sessions = entries.iter().filter_map(session).collect();
-        self.session_limit.find_surplus(sessions, self.replica.open_count());
+    /// The UDP session of an entry, if this node holds its VIP.
+    fn session(&self, entry: &KernelEntry, now: Instant) -> Option<Session> {
+        let (stored_at, is_stream) = self.replica.history(entry.key)?;
+        let idle = self.expected.idle_time(entry, now - stored_at, self.rules.udp_timeout)?;
+        Some(Session { connection: entry.forwarded()?.connection, idle, is_stream })
     }
 
-    fn end_surplus_sessions(&mut self) {
-        for session in self.session_limit.take_surplus(self.replica.open_count()) {
-            if self.replica.has(&session) && !self.is_held_elsewhere(&session) {
-                self.replica.expire(session.key());
-            }
+    /// Lets some entries expire early. A look in the same request shows whether their sessions are still idle.
+    fn end_surplus_sessions(&mut self) -> io::Result<()> {
+        let mut surplus = self.session_limit.take_surplus(self.replica.open_count());
+        surplus.retain(|session| self.replica.has(session) && !self.is_held_elsewhere(session));
+        for sessions in surplus.chunks(MAX_CHANGES / 2) {
+            // Earlier reports must not pass for these looks.
+            self.read_reports()?;
+            let keys = sessions.iter().map(Connection::key);
+            self.session_limit.ending = keys.clone().collect();
+            let changes = keys.flat_map(|key| [KernelChange::Report(key), KernelChange::Expire(key)]);
+            self.apply(&changes.collect::<Vec<_>>())?;
+            self.read_reports()?;
+            self.session_limit.ending.clear();
         }
+        Ok(())
     }
 
     /// Looks at the entries that may be about to expire.

@@ -704,12 +704,6 @@ impl Replica {
         self.close_everywhere(key);
     }
 
-    /// Ends an idle session on all nodes before its timeout, because the source ports run out.
-    pub(super) fn expire(&mut self, key: Key) {
-        self.kernel_changes.push(KernelChange::Expire(key));
-        self.close_everywhere(key);
-    }
-
     /// Carries out a step towards the end of an idle UDP session.
     pub(super) fn take_step(&mut self, key: Key, step: Step) {
         match step {
@@ -1079,7 +1073,7 @@ mod tests {
         cluster.settle();
         let now = cluster.now;
         cluster.node(22).handle_list(&[open(session)], now);
-        cluster.node(21).expire(session.key());
+        cluster.node(21).take_step(session.key(), Step::End);
         assert_eq!(is_known_after_report(&mut cluster, 21), [true; 2]);
 
         cluster.report(21, Entry { state: EntryState::Expired, ..open(session) });

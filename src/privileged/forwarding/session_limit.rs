@@ -4,10 +4,10 @@
 //! clients per second would use all ports.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use super::protocol::Connection;
+use super::protocol::{Connection, Key};
 use super::table::PORT_RESERVATION;
 
 /// A VIP and a backend have 64,512 ports. From about this number of connections on, the kernel's search for a free one can fail, and the
@@ -31,12 +31,21 @@ pub(super) struct Session {
     pub(super) is_stream: bool,
 }
 
+impl Session {
+    /// Streams stay, and so do sessions that may wait for an answer.
+    pub(super) fn may_end(&self) -> bool {
+        !self.is_stream && self.idle > PORT_RESERVATION
+    }
+}
+
 /// Decides which sessions end, and when.
 pub(super) struct SessionLimit {
     /// At this number of all open connections, some VIP and backend may have reached the limit.
     due_at: usize,
     /// The sessions that have to end. The last one was idle longest.
     surplus: Vec<Connection>,
+    /// The sessions whose next report is the last look at their entry. They end unless they have had a datagram since the search.
+    pub(super) ending: HashSet<Key>,
     /// The number of open connections after the last round.
     last_open: usize,
     /// A VIP and a backend had [`CROWDED`] sessions at the last search.
@@ -45,7 +54,13 @@ pub(super) struct SessionLimit {
 
 impl Default for SessionLimit {
     fn default() -> Self {
-        Self { due_at: MAX_SESSIONS, surplus: Vec::new(), last_open: 0, is_crowded: false }
+        Self {
+            due_at: MAX_SESSIONS,
+            surplus: Vec::new(),
+            ending: HashSet::new(),
+            last_open: 0,
+            is_crowded: false,
+        }
     }
 }
 
@@ -55,7 +70,7 @@ impl SessionLimit {
         open >= self.due_at + self.surplus.len()
     }
 
-    /// Finds the sessions that were idle longest. Streams stay, and so do sessions that may wait for an answer.
+    /// Finds the sessions that were idle longest, of those that [may end](Session::may_end).
     ///
     /// A node that has just started can't tell an idle stream from a single question. So sessions end only if their number grows, or if
     /// it is so high that new clients may get no port.
@@ -71,7 +86,7 @@ impl SessionLimit {
         let (mut surplus, mut most_left) = (Vec::new(), 0);
         for mut sessions in by_ports.into_values() {
             let count = sessions.len();
-            sessions.retain(|session| !session.is_stream && session.idle > PORT_RESERVATION);
+            sessions.retain(Session::may_end);
             sessions.sort_unstable_by_key(|session| Reverse(session.idle));
             sessions.truncate(if count >= limit { count - KEPT_SESSIONS } else { 0 });
             most_left = most_left.max(count - sessions.len());
