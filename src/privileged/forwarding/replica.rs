@@ -251,18 +251,14 @@ impl Replica {
         if self.asked.as_ref().is_some_and(|asked| !asked.iter().any(is_awaited)) {
             self.settled.extend(&self.held);
         }
-        self.settled.retain(|vip| {
-            self.held.contains(vip) || !self.peers.values().any(|peer| peer.held.contains(vip))
-        });
-        if let Some((at, latest)) = &mut self.settle_at {
-            let unsettled = &self.held - &self.settled;
-            if self
-                .peers
-                .iter()
-                .any(|(address, peer)| is_awaited(address) && !peer.held.is_disjoint(&unsettled))
-            {
-                *at = (now + SETTLE_TIME).min(*latest);
-            }
+        // A suspect may have crashed while it held the VIP.
+        let peers = self.peers.iter().filter(|(address, _)| is_awaited(address));
+        let claimed: BTreeSet<IpAddr> = peers.flat_map(|(_, peer)| &peer.held).copied().collect();
+        self.settled.retain(|vip| self.held.contains(vip) || !claimed.contains(vip));
+        if let Some((at, latest)) = &mut self.settle_at
+            && !claimed.is_disjoint(&(&self.held - &self.settled))
+        {
+            *at = (now + SETTLE_TIME).min(*latest);
         }
         if self.settle_at.take_if(|(at, _)| now >= *at).is_some() {
             self.settled.clone_from(&self.held);
@@ -971,6 +967,18 @@ mod tests {
             });
             assert_eq!(settled_after, Some(expected), "released after {release} tenths of a second");
         }
+    }
+
+    #[test]
+    fn a_released_vip_stays_settled_although_a_crashed_peer_has_held_it() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let crashed = BTreeSet::from([address(21, 0).ip()]);
+        cluster.node(22).handle_list(&[], Instant::now());
+        cluster.hold(22, &[VIP]);
+        cluster.hold(22, &[]);
+        let now = cluster.now;
+        assert!(cluster.node(22).settle(&crashed, now).contains(&VIP));
+        assert!(cluster.node(22).settle(&BTreeSet::new(), now).is_empty());
     }
 
     #[test]
