@@ -504,8 +504,9 @@ impl Forwarder {
             self.apply(&[KernelChange::Add(connection)])?;
         } else if self.task.held.contains(&key.frontend.ip()) && since.elapsed() < RESTORE_TIME {
             return Ok(false);
-        } else if !self.is_full(key.frontend) {
-            self.begin_session(key)?;
+        } else if self.is_full(key.frontend) || self.begin_session(key)?.is_none() {
+            // If the search has failed, the kernel would most likely choose the port of a missing entry.
+            return Ok(!self.is_full(key.frontend));
         }
         Ok(true)
     }
