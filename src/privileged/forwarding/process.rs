@@ -452,7 +452,7 @@ impl Forwarder {
                 let target = datagram.target();
                 if self.rules.has_to_wait(&self.task, target.ip()) {
                     if self.task.held.contains(&target.ip()) {
-                        self.replica.ask_for_connections();
+                        self.replica.ask_for_connections(Instant::now());
                     }
                     return Ok(());
                 }

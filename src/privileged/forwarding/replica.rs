@@ -104,8 +104,8 @@ pub struct Replica {
     /// A holder has begun its first transfer to this node, and no transfer has ended since. If this node has to take a VIP now,
     /// the other nodes have more connections.
     lacks_connections: bool,
-    /// The kernel's first list has arrived. An earlier forwarder has counted the connections in that one.
-    has_listed: bool,
+    /// When the kernel's first list has arrived. An earlier forwarder has counted the connections in that one.
+    listed_at: Option<Instant>,
     recovery: Option<Recovery>,
     /// Counts the steps of transfers.
     progress: u64,
@@ -217,7 +217,7 @@ impl Replica {
         self.held.clone_from(held);
         (self.settle_at, self.asked) = (Some((now + SETTLE_TIME, now + LONGEST_WAIT)), None);
         // An earlier forwarder has taken the VIPs of the first task.
-        self.settled = if self.has_listed { &self.settled - &taken } else { held.clone() };
+        self.settled = if self.listed_at.is_some() { &self.settled - &taken } else { held.clone() };
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
         let taken = self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip()));
@@ -232,9 +232,12 @@ impl Replica {
 
     /// Asks the peers for their last connections, once after a takeover. The caller has seen a packet for a taken VIP, so the former
     /// holder begins no further connections.
-    pub(super) fn ask_for_connections(&mut self) {
+    ///
+    /// A peer without a stream probably forwards nothing, unless this forwarder has just started.
+    pub(super) fn ask_for_connections(&mut self, now: Instant) {
         if self.asked.is_none() {
-            let peers = self.peers.iter().filter(|(_, peer)| peer.outgoing.is_some());
+            let has_just_started = self.listed_at.is_some_and(|at| now < at + LONGEST_WAIT);
+            let peers = self.peers.iter().filter(|(_, peer)| has_just_started || peer.outgoing.is_some());
             self.asked = Some(peers.map(|(address, _)| *address).collect());
             self.send_to_peers(&Change::Held(self.held.clone()));
         }
@@ -323,7 +326,7 @@ impl Replica {
 
     /// Whether the next list has to include the connections that have ended.
     pub(super) fn needs_ended(&self) -> bool {
-        !self.has_listed && !self.held.is_empty()
+        self.listed_at.is_none() && !self.held.is_empty()
     }
 
     /// Handles the kernel's list of all connections that have not ended. Returns the connections that it lacks.
@@ -337,7 +340,8 @@ impl Replica {
             let ended = ended.map(|entry| entry.connection.key()).collect();
             self.recovery = Some(Recovery { until: now + RECOVERY_TIME, ended });
         }
-        let has_listed = std::mem::replace(&mut self.has_listed, true);
+        let has_listed = self.listed_at.is_some();
+        self.listed_at.get_or_insert(now);
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
@@ -484,7 +488,10 @@ impl Replica {
     fn start_stream(&mut self, to: IpAddr, stream: u64) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream() != stream) {
-            peer.outgoing = Some(Outgoing::new(stream, transfer(&self.held, &self.open)));
+            let outgoing = peer.outgoing.insert(Outgoing::new(stream, transfer(&self.held, &self.open)));
+            if self.asked.as_ref().is_some_and(|asked| asked.contains(&to)) {
+                outgoing.add(Change::Held(self.held.clone()));
+            }
             // The peer has probably started again. It sends no connection until this node has asked for a new stream.
             peer.incoming.confirm_now();
         }
@@ -923,7 +930,7 @@ mod tests {
         };
         cluster.hold(21, &[]);
         let now = take(&mut cluster);
-        cluster.node(22).ask_for_connections();
+        cluster.node(22).ask_for_connections(now);
         cluster.exchange(1);
         cluster.report(21, open(late));
         assert_eq!(cluster.node(22).settle(&none, now).len(), 0);
@@ -940,7 +947,7 @@ mod tests {
         cluster.nodes.remove(&address(21, 0).ip());
         for (suspects, wait) in [(&former, Duration::ZERO), (&none, SETTLE_TIME)] {
             let now = take(&mut cluster);
-            cluster.node(22).ask_for_connections();
+            cluster.node(22).ask_for_connections(now);
             cluster.exchange(2);
             assert_eq!(cluster.node(22).settle(&none, now).len(), 0);
             assert!(cluster.node(22).settle(suspects, now + wait).contains(&VIP));
@@ -979,6 +986,23 @@ mod tests {
         let now = cluster.now;
         assert!(cluster.node(22).settle(&crashed, now).contains(&VIP));
         assert!(cluster.node(22).settle(&BTreeSet::new(), now).is_empty());
+    }
+
+    #[test]
+    fn a_forwarder_that_has_just_started_waits_for_the_connections_that_it_has_missed() {
+        let (mut cluster, missed, none) = (Cluster::new(&[21, 22]), connection(1, 11), BTreeSet::new());
+        cluster.start(22);
+        cluster.report(21, open(missed));
+        cluster.hold(21, &[]);
+        let now = cluster.now;
+        cluster.node(22).handle_list(&[], now);
+        cluster.hold(22, &[VIP]);
+        cluster.node(22).ask_for_connections(now);
+        let has_settled = (0..10).any(|_| {
+            cluster.exchange(1);
+            cluster.node(22).settle(&none, now).contains(&VIP)
+        });
+        assert!(has_settled && cluster.node(22).has(&missed));
     }
 
     #[test]
