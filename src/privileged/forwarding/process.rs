@@ -63,7 +63,7 @@ const MAX_PORT_CHOICES: usize = 32;
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);
 /// After a failed search for a source port, the forwarder assumes for this time that none is free.
 const FULL_TIME: Duration = Duration::from_millis(500);
-/// New UDP sessions wait at most so long for the entries of a flush.
+/// New UDP sessions wait so long for the entries of a flush. Then they wait only if the forwarder finds no free source port.
 const RESTORE_TIME: Duration = Duration::from_secs(1);
 /// The shortest time between two reports that differ only in their numbers.
 const COUNT_INTERVAL: Duration = Duration::from_millis(500);

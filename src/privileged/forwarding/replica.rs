@@ -22,7 +22,7 @@ use chinthe_core::Transfers;
 /// The last changes of a failed holder may have reached only some nodes. So its successor transfers all connections again, after this
 /// time, when none of these changes is on its way any more.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// A taken VIP [settles](Replica::settle) after this time at the latest. Resolvers wait for 5 s.
+/// The longest wait for a late forwarder: a taken VIP [settles](Replica::settle) after this time at the latest. Resolvers wait for 5 s.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(2);
 /// A holder sends a connection to the other nodes at this age.
 const COPY_AGE: Duration = Duration::from_millis(30);
