@@ -482,13 +482,14 @@ impl VipInstance {
         self.candidate.barred_at(now).is_some()
     }
 
-    /// The holder, if this node knows one that may be alive.
+    /// The holder, if this node knows one that may be alive. One that was silent while another node took the VIP doesn't count.
     pub(super) fn holder(&self, context: &ElectionContext<'_>) -> Option<MemberId> {
         if self.state() == VipState::Active {
-            Some(context.me)
-        } else {
-            context.members.present_holder(self.id(), context.now)
+            return Some(context.me);
         }
+        let id = context.members.present_holder(self.id(), context.now)?;
+        let holder = context.members.get(id)?;
+        (holder.is_alive(context.now) || holder.has_advertised_since(self.latest_hold_began_at)).then_some(id)
     }
 
     /// This node's part of an advertisement.

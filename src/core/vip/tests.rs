@@ -4,8 +4,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crate::{
-    Advertisement, Cause, Core, Incarnation, Input, LastSeen, LinkState, Mac, MemberId, Message, Output,
-    PreemptPolicy, ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings, VipState,
+    Advertisement, Cause, Core, Incarnation, Input, LastSeen, LinkState, Mac, MemberId, MemberState, Message,
+    Output, PreemptPolicy, ProbeMethod, Resignation, Settings, Time, VipAdvertisement, VipId, VipSettings,
+    VipState,
 };
 
 const VIP: VipId = VipId(1);
@@ -269,4 +270,17 @@ fn a_late_copy_of_a_guard_s_resignation_does_not_hide_a_daemon_that_works_again(
     node.advertise();
     node.receive_guard_resignation();
     assert!(node.core.members().get(OTHER).expect("a member").is_alive(node.now));
+}
+
+#[test]
+fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
+    let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+    let state = |node: &Node| node.core.members().get(OTHER).expect("a member").state(node.now);
+    node.run_for(INTERVAL * 5);
+    node.other = None;
+    node.run_for(INTERVAL / 2 + STEP * 2);
+    assert_eq!((state(&node), node.core.holder(VIP, node.now)), (MemberState::Suspect, Some(OTHER)));
+    node.time_until_active();
+    node.handle(Input::Link { vip: VIP, state: LinkState::Down, mac: MAC });
+    assert_eq!((state(&node), node.core.holder(VIP, node.now)), (MemberState::Suspect, None));
 }
