@@ -1,5 +1,6 @@
 //! Open connections continue when a node dies: services with `forward = "kernel"`.
 
+use std::collections::BTreeSet;
 use std::env;
 use std::fs;
 use std::io::{self, Read, Write};
@@ -80,6 +81,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::idle_udp_sessions_keep_their_ports_in_a_flush_before_a_move", |sandbox| {
         idle_ports(sandbox, "ha2")
     }),
+    Test::inside("survive::idle_udp_sessions_keep_their_ports_in_a_flush_if_no_other_is_free", no_free_port),
     Test::inside("survive::a_new_holder_keeps_the_ports_of_waiting_udp_clients_in_a_flush", reserved_copies),
     Test::inside(
         "survive::udp_answers_that_are_on_their_way_in_a_flush_reach_their_clients",
@@ -888,25 +890,37 @@ fn reserved_ports(sandbox: Sandbox) -> Outcome {
     Ok(kill_process(ha1.forwarder()?, Signal::CONT)?)
 }
 
+/// The clients' ports in [`begin_idle_sessions`].
+const IDLE: Range<u16> = 20_000..26_000;
+
+/// Begins UDP sessions through ha1, and waits until only their entries keep their ports. Returns the sources that `backend` has seen.
+fn begin_idle_sessions(
+    lab: &Lab,
+    backend: &UdpSocket,
+) -> Result<Vec<SocketAddr>, Box<dyn std::error::Error>> {
+    let ha1 = lab.node("ha1")?;
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
+    let ask = |port| {
+        UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(&[1], (VIP, 81))?;
+        receive(backend).map(|(_, source)| source)
+    };
+    let sources =
+        lab.machine("client")?.namespace().within(|| IDLE.map(ask).collect::<io::Result<Vec<_>>>())?;
+    await_copies(lab, "ha2", sources.len())?;
+    lab.wait_for("the reservations to end", PATIENCE, || is_empty(ha1, "udp_ports4"))?;
+    Ok(sources)
+}
+
 /// The forwarder sends the first datagrams when most entries are still missing. The clients on web2 have the ports of idle sessions.
 /// `holder` has the VIP when the forwarder of ha1 continues.
 fn idle_ports(sandbox: Sandbox, holder: &str) -> Outcome {
-    const IDLE: Range<u16> = 20_000..26_000;
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
     let lab = &without_client(start_for_hangs(sandbox)?);
     let (ha1, on_holder) = (lab.node("ha1")?, bind_udp(lab, "ha1", 9)?);
     let backend = bind_udp(lab, "web1", 82)?;
-    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
-    let ask = |port| {
-        UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(&[1], (VIP, 81))?;
-        receive(&backend).map(|(_, source)| source)
-    };
-    let sources =
-        lab.machine("client")?.namespace().within(|| IDLE.map(ask).collect::<io::Result<Vec<_>>>())?;
-    await_copies(lab, "ha2", sources.len())?;
-    lab.wait_for("the reservations to end", PATIENCE, || is_empty(ha1, "udp_ports4"))?;
+    let sources = begin_idle_sessions(lab, &backend)?;
     let bind = |machine, count| {
         IDLE.take(count).map(|port| bind_udp(lab, machine, port)).collect::<Result<Vec<_>, _>>()
     };
@@ -944,6 +958,41 @@ fn idle_ports(sandbox: Sandbox, holder: &str) -> Outcome {
             ha1.machine().command("conntrack").args(["-D", "-p", "udp", "--sport", "25000"]).succeed();
         delete.is_ok() && !is_empty(ha1, "entries_missing")
     })?)
+}
+
+/// Datagrams of ha1 itself take all other ports. After the move, its forwarder tries to begin the new sessions at once.
+fn no_free_port(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let lab = &without_client(start_for_hangs(sandbox)?);
+    let (ha1, on_holder) = (lab.node("ha1")?, bind_udp(lab, "ha1", 9)?);
+    let sources = begin_idle_sessions(lab, &bind_udp(lab, "web1", 82)?)?;
+    let new = IDLE.take(100).map(|port| bind_udp(lab, "web2", port)).collect::<Result<Vec<_>, _>>()?;
+    let used: BTreeSet<u16> = sources.iter().map(SocketAddr::port).collect();
+
+    let forwarder = flush_unnoticed(lab, ha1)?;
+    ha1.machine().namespace().within(|| {
+        // The daemon has some of the ports.
+        let sockets = (1024..=u16::MAX)
+            .filter(|port| !used.contains(port))
+            .flat_map(|port| UdpSocket::bind((VIP, port)));
+        sockets.into_iter().try_for_each(|socket| socket.send_to(&[2], "192.168.56.11:82").map(drop))
+    })?;
+    for client in &new {
+        send_sign(&on_holder, &[1]);
+        client.send_to(&[3], (VIP, 81))?;
+    }
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    kill_process(forwarder, Signal::CONT)?;
+    lab.wait_for("the end of the flush", PATIENCE, || {
+        count_entries(ha1, " dport=81 ") >= sources.len() && is_empty(ha1, "entries_missing")
+    })?;
+    let idle = format!("src={} dst={VIP} sport=2", lab.machine("client")?.address());
+    for node in lab.nodes() {
+        assert_eq!(count_entries(node, &idle), sources.len(), "the idle sessions on {}", node.name());
+    }
+    Ok(())
 }
 
 /// No datagram of the waiting clients has passed the new holder. The clients on web2 have the same ports.
