@@ -14,6 +14,7 @@
 //!
 //! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
 
+mod backlog;
 mod conntrack;
 mod dropped;
 mod expiry;

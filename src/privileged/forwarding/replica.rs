@@ -3,14 +3,12 @@
 //! Each node has the kernel's entries of all connections, also of those that another node forwards. So a takeover costs no time,
 //! however many there are: the kernel has an entry for each packet that arrives. The exception are *young* connections. Many end
 //! within milliseconds, so a holder sends a connection only after [`COPY_AGE`], or when it releases the VIP.
-//!
-//! A flush and a takeover need a change of each entry, which can take seconds. Such changes wait in the *backlog*, and the kernel gets
-//! some at a time. So the nodes continue to exchange new connections.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use super::backlog::Backlog;
 use super::conntrack::{Entry, EntryState};
 use super::expiry::Step;
 use super::protocol::{Change, Connection, Count, Key, Message};
@@ -110,8 +108,7 @@ pub struct Replica {
     /// Counts the steps of transfers.
     progress: u64,
     kernel_changes: Vec<KernelChange>,
-    /// Entries to add again or to renew: deleted ones of UDP sessions, then the others with the oldest change first.
-    backlog: VecDeque<KernelChange>,
+    backlog: Backlog,
     /// See [`take_adopted`](Self::take_adopted).
     adopted: Vec<Connection>,
     replies: Vec<(IpAddr, Message)>,
@@ -221,7 +218,7 @@ impl Replica {
         self.send_to_peers(&Change::Held(held.clone()));
         // Entries of silent connections have aged while another node forwarded them.
         let taken = self.open.values().filter(|known| taken.contains(&known.connection.frontend.ip()));
-        self.backlog.extend(taken.clone().map(|known| KernelChange::Renew(known.connection.key())));
+        self.backlog.aged.extend(taken.clone().map(|known| known.connection.key()));
         let is_recent = |known: &&Known| now < known.stored_at + PORT_RESERVATION;
         let mut sessions: Vec<&Known> =
             taken.filter(|known| known.connection.transport == Transport::Udp).filter(is_recent).collect();
@@ -274,9 +271,9 @@ impl Replica {
         self.peers.values().any(|peer| peer.has_asked)
     }
 
-    /// Whether the backlog has deleted entries of UDP sessions. They come first in it.
+    /// Whether the backlog has deleted entries of UDP sessions.
     pub(super) fn lacks_udp_entries(&self) -> bool {
-        matches!(self.backlog.front(), Some(KernelChange::Add(next)) if next.transport == Transport::Udp)
+        !self.backlog.deleted_sessions.is_empty()
     }
 
     /// Handles the kernel's report of a connection.
@@ -295,11 +292,9 @@ impl Replica {
             // A copy sees no packets, so it expires although its connection continues.
             EntryState::Expired if is_held || self.is_just_released(key, now) => self.close_everywhere(key),
             EntryState::Deleted if key.transport == Transport::Udp => {
-                self.backlog.push_front(KernelChange::Add(connection));
+                self.backlog.deleted_sessions.push(connection);
             }
-            EntryState::Expired | EntryState::Deleted => {
-                self.backlog.push_back(KernelChange::Add(connection));
-            }
+            EntryState::Expired | EntryState::Deleted => self.backlog.missing.push_back(connection),
         }
     }
 
@@ -615,7 +610,7 @@ impl Replica {
     /// What the kernel has to change since the last call, and up to `count` changes of the backlog.
     pub fn take_kernel_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = std::mem::take(&mut self.kernel_changes);
-        let waiting = self.backlog.drain(..count.min(self.backlog.len())).collect::<Vec<_>>();
+        let waiting = self.backlog.take(count);
         // The connection may have ended meanwhile.
         changes.extend(waiting.into_iter().filter(|change| match change {
             KernelChange::Add(connection) => self.has(connection),
@@ -1027,17 +1022,21 @@ mod tests {
     }
 
     #[test]
-    fn deleted_entries_of_udp_sessions_return_before_those_of_tcp() {
-        let mut cluster = Cluster::new(&[21]);
-        let all = [connection(1, 11), Connection { transport: Transport::Udp, ..connection(2, 11) }];
-        for state in [EntryState::Open, EntryState::Deleted] {
-            for connection in all {
-                cluster.report(21, Entry { connection, state });
-            }
+    fn deleted_entries_of_udp_and_tcp_return_in_turn_and_before_a_takeover_renews_any() {
+        let mut cluster = Cluster::new(&[21, 22]);
+        let tcp = [1, 2].map(|port| connection(port, 11));
+        let udp = [3, 4, 5].map(|port| Connection { transport: Transport::Udp, ..connection(port, 11) });
+        let all = [&tcp[..], &udp].concat();
+        all.iter().for_each(|connection| cluster.report(21, open(*connection)));
+        cluster.kernel_changes(22);
+        cluster.hold(22, &[VIP]);
+        for connection in all {
+            cluster.report(22, Entry { connection, state: EntryState::Deleted });
         }
-        let node = cluster.node(21);
+        let node = cluster.node(22);
+        assert_eq!(node.take_kernel_changes(4), [udp[2], tcp[0], udp[1], tcp[1]].map(KernelChange::Add));
         assert!(node.lacks_udp_entries());
-        assert_eq!(node.take_kernel_changes(1), [KernelChange::Add(all[1])]);
+        assert_eq!(node.take_kernel_changes(1), [KernelChange::Add(udp[0])]);
         assert!(!node.lacks_udp_entries() && node.has_backlog());
     }
 
