@@ -157,6 +157,11 @@ impl Forwarding {
         self.is_needed() && self.is_working().is_none()
     }
 
+    /// Whether the forwarder knows connections that the next one would not find in the kernel.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.forwarder.is_some() && self.state.is_catching_up
+    }
+
     /// Removes the rules that the configuration no longer has. Until then they have no backends for new connections.
     pub(crate) fn remove_retired(&mut self) {
         self.task.frontends.truncate(self.configured);

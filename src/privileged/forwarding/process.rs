@@ -560,6 +560,11 @@ impl Forwarder {
         Ok(None)
     }
 
+    /// Whether no UDP session has to wait because of a takeover.
+    fn is_settled(&self) -> bool {
+        !self.rules.can_hold_back || self.task.held.is_subset(&self.rules.settled)
+    }
+
     fn is_comparison_due(&self) -> bool {
         let now = Instant::now();
         if self.replica.has_backlog() {
@@ -567,7 +572,7 @@ impl Forwarder {
             return now >= self.compare_at + COMPARE_INTERVAL.0;
         }
         // A long comparison would delay the sessions that wait on a new holder.
-        let is_settled = !self.rules.can_hold_back || self.task.held.is_subset(&self.rules.settled);
+        let is_settled = self.is_settled();
         let has_grown =
             is_settled && !self.expected.is_standby() && self.session_limit.is_due(self.replica.open_count());
         let is_urgent = self.findings.has_lost_reports || self.findings.has_deletions || has_grown;
@@ -831,6 +836,9 @@ impl Forwarder {
             missing: self.rules.missing.clone(),
             dropping_chains: self.dropping_chains.clone(),
             overridden: self.findings.overridden.or(self.overridden),
+            is_catching_up: self.replica.has_backlog()
+                || self.findings.has_lost_reports
+                || !self.is_settled(),
             transfers: self.replica.transfers(now),
             delay: self.replica.delay(now),
             copies: self.replica.copies(),
@@ -839,6 +847,7 @@ impl Forwarder {
         };
         let is_due = self.last_state.as_ref().is_none_or(|(last, sent_at)| {
             let is_urgent = last.missing != state.missing
+                || last.is_catching_up != state.is_catching_up
                 || last.transfers.received != state.transfers.received
                 || last.transfers.confirmed != state.transfers.confirmed;
             is_urgent || (*last != state && now.duration_since(*sent_at) >= COUNT_INTERVAL)

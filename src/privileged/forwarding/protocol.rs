@@ -125,6 +125,8 @@ pub struct ForwarderState {
     pub dropping_chains: Vec<String>,
     /// A frontend with connections that a rule of another program has translated.
     pub overridden: Option<SocketAddr>,
+    /// The kernel has not got all changes that a flush or a takeover needs. They would be lost with the forwarder.
+    pub is_catching_up: bool,
     /// The state of the copies of connections between this node and its peers.
     pub transfers: Transfers,
     /// The time until the slowest peer confirms a change.
