@@ -55,6 +55,8 @@ const BACKLOG_PER_ROUND: usize = 1000;
 const MAX_DATAGRAMS: usize = 200;
 /// So many dropped datagrams are handled at once when their wait on a new holder ends.
 const MAX_WAITING_DATAGRAMS: usize = 10_000;
+/// So many datagrams can wait for a source port in a flush. Further ones are lost.
+const MAX_POSTPONED: usize = 10_000;
 /// So often an answer is sent again.
 const MAX_ANSWER_ATTEMPTS: usize = 8;
 /// So many source ports are tried for a session that the forwarder begins itself.
@@ -106,6 +108,15 @@ fn replacements(connections: &[Connection], keys: &[fn(&Connection) -> Key]) -> 
     changes
 }
 
+/// When a client's dropped datagram is sent.
+enum Turn {
+    Now,
+    /// It stays in the queue, and so do those behind it.
+    Soon,
+    /// When all deleted entries are back.
+    AfterFlush,
+}
+
 /// What the kernel has shown since the last comparison.
 #[derive(Default)]
 struct Findings {
@@ -147,6 +158,8 @@ struct Forwarder {
     expiry_times: ExpiryTimes,
     /// The frontends for which the forwarder has lately found no free source port on any backend, each with the end of [`FULL_TIME`].
     full_until: BTreeMap<SocketAddr, Instant>,
+    /// The first datagrams for those frontends in a flush. They wait for the deleted entries, and the others don't wait for them.
+    postponed: Vec<(Key, Datagram)>,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
@@ -182,6 +195,7 @@ impl Forwarder {
             session_limit: SessionLimit::default(),
             expiry_times: ExpiryTimes::default(),
             full_until: BTreeMap::new(),
+            postponed: Vec::new(),
             overridden: None,
             has_closed_connections: false,
             removals: Vec::new(),
@@ -459,10 +473,14 @@ impl Forwarder {
                 let is_answer = self.deleted_sessions.find(&datagram, Instant::now()).is_some();
                 if !is_answer && self.task.udp_frontends().any(|frontend| frontend == target) {
                     let key = Key { transport: Transport::Udp, client: datagram.source(), frontend: target };
-                    if !self.prepare_in_flush(key)? {
-                        return Ok(());
+                    match self.prepare_in_flush(key)? {
+                        Turn::Now => self.send_to_backend(key, datagram)?,
+                        Turn::Soon => return Ok(()),
+                        Turn::AfterFlush if self.postponed.len() < MAX_POSTPONED => {
+                            self.postponed.push((key, datagram))
+                        }
+                        Turn::AfterFlush => {}
                     }
-                    self.send_to_backend(key, datagram)?;
                 } else {
                     self.send_to_client(datagram)?;
                 }
@@ -496,19 +514,21 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Gives a client's datagram an entry if others are missing, because the kernel could choose one of their source ports. Returns false if
-    /// the datagram has to wait for these entries instead: only a session that the kernel begins gets the service's timeout and the next backend.
-    fn prepare_in_flush(&mut self, key: Key) -> io::Result<bool> {
-        let Some(since) = self.missing_since else { return Ok(true) };
+    /// Gives a client's datagram an entry if others are missing, because the kernel could choose one of their source ports. At first it
+    /// waits for these entries instead: only a session that the kernel begins gets the service's timeout and the next backend.
+    fn prepare_in_flush(&mut self, key: Key) -> io::Result<Turn> {
+        let Some(since) = self.missing_since else { return Ok(Turn::Now) };
         if let Some(connection) = self.replica.get(key) {
             self.apply(&[KernelChange::Add(connection)])?;
         } else if self.task.held.contains(&key.frontend.ip()) && since.elapsed() < RESTORE_TIME {
-            return Ok(false);
-        } else if self.is_full(key.frontend) || self.begin_session(key)?.is_none() {
-            // If the search has failed, the kernel would most likely choose the port of a missing entry.
-            return Ok(!self.is_full(key.frontend));
+            return Ok(Turn::Soon);
+        } else if self.is_full(key.frontend)
+            || self.begin_session(key)?.is_none() && self.is_full(key.frontend)
+        {
+            // The kernel would most likely choose the port of a missing entry.
+            return Ok(Turn::AfterFlush);
         }
-        Ok(true)
+        Ok(Turn::Now)
     }
 
     /// Sends a client's datagram, until the kernel chooses a source port that is not reserved.
@@ -700,6 +720,14 @@ impl Forwarder {
             self.read_reports()?;
         }
         let has_restored = !self.replica.lacks_udp_entries() && self.missing_since.take().is_some();
+        if has_restored {
+            for (key, datagram) in std::mem::take(&mut self.postponed) {
+                // If the VIP has left, the next holder chooses the source ports by now.
+                if self.task.held.contains(&key.frontend.ip()) {
+                    self.send_to_backend(key, datagram)?;
+                }
+            }
+        }
         let settled = self.replica.settle(&self.task.suspects, Instant::now());
         // The answer to a new holder has to include the sessions of all datagrams that have arrived here.
         if self.rules.settle(&self.task, settled) || has_restored || self.replica.is_asked() {
