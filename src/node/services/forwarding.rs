@@ -200,7 +200,7 @@ impl Forwarding {
         let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
         self.task.held = held.map(|address| address.ip).collect();
-        let connections = self.state.copies + self.state.counts.iter().map(|count| count.open).sum::<u64>();
+        let connections = open(self.state.counts.iter());
         if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, connections, now) {
             // Fails if the launcher is dead. Then this process dies, too.
             let _ = launcher.kill(Role::Forwarder);
@@ -306,11 +306,16 @@ impl Forwarding {
         })
     }
 
+    /// The counts of the VIPs that this node holds now. A busy forwarder notices a move seconds later.
+    fn own_counts(&self) -> impl Iterator<Item = &Count> {
+        self.state.counts.iter().filter(|count| self.task.held.contains(&count.frontend.ip()))
+    }
+
     /// The numbers of connections.
     pub(crate) fn counts(&self) -> Forwarded {
         let mut counts: BTreeMap<_, _> =
             self.begun.iter().map(|(owner, begun)| (*owner, (*begun, 0))).collect();
-        for count in &self.state.counts {
+        for count in self.own_counts() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 counts.entry(*owner).or_default().1 += count.open;
             }
@@ -322,7 +327,7 @@ impl Forwarding {
     pub(crate) fn status(&self) -> Option<status::Forwarding> {
         self.is_needed().then(|| status::Forwarding {
             missing: self.state.missing.as_ref().map(|missing| missing.reason.clone()),
-            copies: self.state.copies,
+            copies: open(self.state.counts.iter()) - open(self.own_counts()),
             unconfirmed: self.state.unconfirmed,
             delay_microseconds: self.state.delay.as_micros() as u64,
         })
@@ -348,16 +353,14 @@ impl Forwarding {
         for count in &self.state.counts {
             *used.entry(ports(count)).or_insert(0) += count.open as usize;
         }
-        let crowded =
-            self.state.counts.iter().filter(|count| used[&ports(count)] >= CROWDED).filter_map(|count| {
-                let (service, backend) =
-                    core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
-                Some(Problem::FewSourcePorts {
-                    service: service.name(),
-                    backend: backend.name(),
-                    vip: count.frontend.ip(),
-                })
-            });
+        let crowded = self.own_counts().filter(|count| used[&ports(count)] >= CROWDED).filter_map(|count| {
+            let (service, backend) = core.backend(self.owners.get(&(count.frontend, count.backend))?.1)?;
+            Some(Problem::FewSourcePorts {
+                service: service.name(),
+                backend: backend.name(),
+                vip: count.frontend.ip(),
+            })
+        });
         missing.chain(overridden).chain(on_nodes).chain(crowded).collect()
     }
 
@@ -399,6 +402,11 @@ fn keep_until_first_check(frontend: &mut Frontend, before: &Frontend) {
         frontend.all_backends.extend(&frontend.backends);
         frontend.alive.extend(&frontend.backends);
     }
+}
+
+/// The sum of the open connections.
+fn open<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
+    counts.map(|count| count.open).sum()
 }
 
 /// The addresses of all backends.
@@ -471,12 +479,15 @@ mod tests {
              [[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nforward = 'kernel'\n\
              [[service.backend]]\nname = 'a'\naddress = '198.51.100.1:53'\n",
         );
-        let (frontend, backend) = ("192.0.2.69:53".parse().unwrap(), "198.51.100.1:53".parse().unwrap());
+        let frontend: SocketAddr = "192.0.2.69:53".parse().unwrap();
+        let backend = "198.51.100.1:53".parse().unwrap();
         let id = core.services()[0].backends()[0].id();
         core.handle(Input::HealthChecked { backend: id, address: Some(backend), success: true }, Time::ZERO);
         let mut forwarding = Forwarding::new(1);
         forwarding.set_services(&core, &config, &identity.name);
-        for (open, expected) in [(19_999, false), (20_000, true)] {
+        for (open, is_held, expected) in [(19_999, true, false), (20_000, true, true), (20_000, false, false)]
+        {
+            forwarding.task.held = is_held.then_some(frontend.ip()).into_iter().collect();
             let own = Count { frontend, backend, open, begun: 0 };
             let counts = vec![own, Count { frontend: "192.0.2.69:54".parse().unwrap(), open: 20_000, ..own }];
             forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
@@ -484,6 +495,7 @@ mod tests {
             let is_named =
                 matches!(problems[..], [Problem::FewSourcePorts { service: "dns", backend: "a", .. }]);
             assert_eq!(is_named, expected, "{open}");
+            assert_eq!(forwarding.status().unwrap().copies, if is_held { 0 } else { open + 20_000 });
         }
     }
 
@@ -493,6 +505,7 @@ mod tests {
         let owner = (ServiceId(1), BackendId(1));
         let mut forwarding = Forwarding::new(1);
         forwarding.owners.insert((frontend, backend), owner);
+        forwarding.task.held.insert(SocketAddr::ip(&frontend));
         let mut report = |counts: &[(u64, u64)]| {
             let counts =
                 counts.iter().map(|&(begun, open)| Count { frontend, backend, open, begun }).collect();

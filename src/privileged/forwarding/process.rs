@@ -869,7 +869,6 @@ impl Forwarder {
                 || !self.is_settled(),
             transfers: self.replica.transfers(now),
             delay: self.replica.delay(now),
-            copies: self.replica.copies(),
             unconfirmed: self.replica.unconfirmed() as u64,
             counts: self.replica.counts(),
         };

@@ -131,8 +131,6 @@ pub struct ForwarderState {
     pub transfers: Transfers,
     /// The time until the slowest peer confirms a change.
     pub delay: Duration,
-    /// Open connections through VIPs that this node does not hold.
-    pub copies: u64,
     /// How many changes of connections a peer has not confirmed yet. If this node died now, these connections would end.
     pub unconfirmed: u64,
     /// The connections of each frontend to each backend.
@@ -162,7 +160,7 @@ pub struct Count {
     pub frontend: SocketAddr,
     /// Where the kernel sends them.
     pub backend: SocketAddr,
-    /// Connections that are open and that this node forwards.
+    /// Connections that are open. They are copies if another node holds the frontend's VIP.
     pub open: u64,
     /// Connections that began on this node since the previous report.
     pub begun: u64,

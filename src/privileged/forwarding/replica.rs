@@ -655,12 +655,6 @@ impl Replica {
         self.counts.clear();
     }
 
-    /// The number of open connections through VIPs that this node does not hold.
-    pub(super) fn copies(&self) -> u64 {
-        let counts = self.counts.values().filter(|count| !self.held.contains(&count.frontend.ip()));
-        counts.map(|count| count.open).sum()
-    }
-
     /// The number of changes that the slowest peer has not confirmed.
     pub(super) fn unconfirmed(&self) -> usize {
         let peers = self.peers.values().filter_map(|peer| peer.outgoing.as_ref());
@@ -673,10 +667,7 @@ impl Replica {
     }
 
     pub(super) fn counts(&self) -> Vec<Count> {
-        let without_copies = |count: &Count| {
-            if self.held.contains(&count.frontend.ip()) { *count } else { Count { open: 0, ..*count } }
-        };
-        self.counts.values().map(without_copies).collect()
+        self.counts.values().copied().collect()
     }
 
     /// The daemon has got the [`counts`](Self::counts). Only those with open connections stay, because a backend's name can have
@@ -1276,14 +1267,14 @@ mod tests {
         cluster.settle();
         cluster.start(22);
         cluster.exchange(2);
-        assert!((1..5000).contains(&cluster.node(22).copies()));
+        assert!((1..5000).contains(&cluster.node(22).open_count()));
         let now = cluster.now;
         cluster.node(22).set_peers(&BTreeSet::new(), || 0);
         cluster.node(22).set_held(&[VIP].into(), now);
         cluster.node(21).set_held(&BTreeSet::new(), now);
         cluster.node(22).set_peers(&[address(21, 0).ip()].into(), || rand_id(22));
         cluster.settle();
-        assert_eq!((cluster.node(22).counts()[0].open, cluster.node(21).copies()), (5000, 5000));
+        assert_eq!((cluster.node(22).counts()[0].open, cluster.node(21).open_count()), (5000, 5000));
     }
 
     #[test]
@@ -1299,7 +1290,7 @@ mod tests {
             node.counts().iter().map(|count| (count.open, count.begun)).collect()
         };
         assert_eq!(counts(cluster.node(21)), [(2, 2), (1, 2)]);
-        assert_eq!((counts(cluster.node(22)), cluster.node(22).copies()), (vec![(0, 0), (0, 0)], 3));
+        assert_eq!(counts(cluster.node(22)), [(2, 0), (1, 0)]);
         assert_eq!(cluster.node(21).unconfirmed(), 0);
     }
 
