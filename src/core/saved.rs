@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Core;
 use super::event::{Input, Output};
-use super::ids::VipId;
+use super::ids::{MemberId, VipId};
+use super::members::Losses;
 use super::quorum::{Quorum, SavedVotes};
 use super::readiness::Readiness;
 use super::services::Services;
@@ -27,6 +28,7 @@ pub struct SavedState {
     broadcast_sequence: u64,
     last_resignation: u32,
     fence_opened_at: Time,
+    losses: BTreeMap<MemberId, Losses>,
     readiness: Readiness,
     votes: Option<SavedVotes>,
     services: Services,
@@ -49,6 +51,7 @@ impl Core {
             broadcast_sequence: self.advertiser.broadcast_sequence,
             last_resignation: self.outbox.last_id,
             fence_opened_at: self.node.fence_closes_at - self.node.timing.fence(),
+            losses: self.node.members.save_losses(),
             readiness: self.node.readiness.clone(),
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
@@ -71,6 +74,7 @@ impl Core {
         self.outbox.last_id = state.last_resignation;
         let node = &mut self.node;
         (node.sequence, node.fence_closes_at) = (state.sequence, state.fence_opened_at + node.timing.fence());
+        node.members.restore_losses(&state.losses);
         node.readiness = state.readiness;
         node.readiness.reload(node.settings.expected_peers, node.timing);
         if let Some((quorum, votes)) = node.quorum.as_mut().zip(state.votes) {

@@ -3,6 +3,8 @@
 //! Members number the advertisements that they broadcast. A number that never arrives is a loss. Silence is not: the
 //! member may be dead, and the higher the assumed loss, the later its death would be detected.
 
+use serde::{Deserialize, Serialize};
+
 /// The number of broadcasts over which loss is measured.
 const LONG_WINDOW: u32 = 128;
 /// The latest broadcasts are also measured separately, because losses can begin suddenly.
@@ -18,8 +20,9 @@ pub(crate) const MAX_LOSS: u32 = 500;
 const FALSE_SILENCE: f64 = 1e-16;
 
 /// Which of a member's latest broadcasts have arrived.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Losses {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Losses {
     latest: u64,
     /// Bit n: the broadcast with number `latest - n` has arrived.
     arrived: u128,

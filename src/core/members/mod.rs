@@ -28,9 +28,9 @@ use std::time::Duration;
 pub use self::state::MemberState;
 pub use self::views::Views;
 
-pub(super) use self::loss::{MAX_LOSS, probes_needed};
+pub(super) use self::loss::{Losses, MAX_LOSS, probes_needed};
 
-use self::loss::{Losses, loss_of_run};
+use self::loss::loss_of_run;
 use super::ids::{MemberId, VipId};
 use super::message::{Advertisement, Holder, Incarnation, LastSeen, Mac, VipAdvertisement};
 use super::time::Time;
@@ -156,6 +156,17 @@ impl Members {
             self.summarize();
         }
         true
+    }
+
+    /// The measurements of packet loss, for a new daemon. Without them its vacancy checks would be longer than those of other nodes.
+    pub(super) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
+        self.iter().map(|(id, member)| (id, member.losses)).collect()
+    }
+
+    pub(super) fn restore_losses(&mut self, saved: &BTreeMap<MemberId, Losses>) {
+        for (id, member) in &mut self.list {
+            member.losses = saved.get(id).copied().unwrap_or(member.losses);
+        }
     }
 
     /// Follows a change of the members or of their advertisements.

@@ -94,9 +94,15 @@ impl Node {
         }
     }
 
-    /// The other node advertises its state, and what it has received from this node.
     fn advertise(&mut self) {
-        let Some(vip) = self.other else { return };
+        if let Some(advertisement) = self.next_advertisement() {
+            self.handle(advertisement);
+        }
+    }
+
+    /// The other node advertises its state, and what it has received from this node.
+    fn next_advertisement(&mut self) -> Option<Input> {
+        let vip = self.other?;
         self.sequence += 1;
         let last_seen = LastSeen {
             member: ME,
@@ -124,13 +130,13 @@ impl Node {
         };
         let message = Message::Advertisement(advertisement);
         let incarnation = Incarnation::default();
-        self.handle(Input::Received {
+        Some(Input::Received {
             from: OTHER,
             address: address(OTHER),
             incarnation,
             message,
             age: Duration::ZERO,
-        });
+        })
     }
 
     fn run_for(&mut self, time: Duration) {
@@ -283,4 +289,23 @@ fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
     node.time_until_active();
     node.handle(Input::Link { vip: VIP, state: LinkState::Down, mac: MAC });
     assert_eq!((state(&node), node.core.holder(VIP, node.now)), (MemberState::Suspect, None));
+}
+
+/// Without the measured packet loss it would need many more probes, and a worse candidate would be faster.
+#[test]
+fn a_new_daemon_replaces_a_silent_holder_as_fast_as_the_old_one() {
+    let time = |is_replaced: bool| {
+        let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+        node.run_for(INTERVAL * 30);
+        if is_replaced {
+            let (state, last) = (node.core.save(node.now), node.next_advertisement().expect("it advertises"));
+            let state = serde_json::to_string(&state).and_then(|json| serde_json::from_str(&json));
+            node.core = Node::new(None).core;
+            node.core.restore(&state.expect("a saved state"), vec![(last, node.now)], node.now);
+        }
+        node.run_for(INTERVAL * 3);
+        node.other = None;
+        node.time_until_active()
+    };
+    assert_eq!(time(true), time(false));
 }
