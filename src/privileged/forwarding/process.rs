@@ -59,8 +59,8 @@ const MAX_WAITING_DATAGRAMS: usize = 10_000;
 const MAX_POSTPONED: usize = 10_000;
 /// So often an answer is sent again.
 const MAX_ANSWER_ATTEMPTS: usize = 8;
-/// So many source ports are tried for a session that the forwarder begins itself.
-const MAX_PORT_CHOICES: usize = 32;
+/// So many source ports are tried for a session that the forwarder begins itself. The kernel tries about as many.
+const MAX_PORT_CHOICES: usize = 256;
 /// The time between two searches for the owners of source ports while there is a backlog. Each one reads all connections.
 const OWNER_INTERVAL: Duration = Duration::from_millis(50);
 /// After a failed search for a source port, the forwarder assumes for this time that none is free.
