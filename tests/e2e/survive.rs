@@ -117,6 +117,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::an_upgrade_loses_no_udp_datagram_of_a_flush", |sandbox| {
         next_forwarder(sandbox, |node, _| Ok(node.command().arg("upgrade").succeed().map(drop)?))
     }),
+    Test::inside("survive::an_upgrade_waits_until_the_entries_of_a_flush_are_back", upgrade_in_a_flush),
     Test::inside("survive::a_connection_that_no_node_knows_finds_its_only_backend", unknown_connection),
     Test::inside("survive::a_client_on_a_backup_node_keeps_its_connections", client_on_a_backup),
     Test::inside("survive::a_udp_client_on_the_former_holder_gets_answers_again", client_on_the_holder),
@@ -1171,6 +1172,37 @@ fn start_for_hangs(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>
     Ok(scene)
 }
 
+/// Sends one datagram from each of these ports of the client.
+fn begin_sessions(lab: &Lab, mut ports: Range<u16>) -> Outcome {
+    let ask = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(&[1], (VIP, 81)).map(drop);
+    Ok(lab.machine("client")?.namespace().within(|| ports.try_for_each(ask))?)
+}
+
+/// The forwarder is stopped when it has restored some of the entries.
+fn upgrade_in_a_flush(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let lab = &without_client(start_for_hangs(sandbox)?);
+    let (ha1, _backend) = (lab.node("ha1")?, bind_udp(lab, "web1", 82)?);
+    ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
+    begin_sessions(lab, 20_000..46_000)?;
+    await_copies(lab, "ha2", 26_000)?;
+    let forwarder = flush_unnoticed(lab, ha1)?;
+    kill_process(forwarder, Signal::CONT)?;
+    lab.wait_for("the first entries", PATIENCE, || {
+        let count = ha1.machine().command("conntrack").arg("--count").succeed();
+        count.is_ok_and(|count| count.trim().parse().is_ok_and(|count: usize| count > 2000))
+    })?;
+    kill_process(forwarder, Signal::STOP)?;
+    let refusal = ha1.command().arg("upgrade").succeed().expect_err("entries are missing").to_string();
+    assert!(refusal.contains("the forwarder is still restoring"), "{refusal}");
+    kill_process(forwarder, Signal::CONT)?;
+    ha1.command().arg("upgrade").succeed()?;
+    assert!(count_entries(ha1, " dport=81 ") >= 26_000);
+    Ok(())
+}
+
 /// The idle sessions are copies on a new holder, which the kernel would keep for 2 minutes.
 fn many_sessions(sandbox: Sandbox) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
@@ -1178,11 +1210,7 @@ fn many_sessions(sandbox: Sandbox) -> Outcome {
     }
     let scene = start_with_service(sandbox, SLOW_SERVICE)?;
     let (lab, ha1, ha2) = (&scene.lab, scene.node("ha1")?, scene.node("ha2")?);
-    let (_backend, client) = (bind_udp(lab, "web1", 82)?, lab.machine("client")?);
-    let open = |mut ports: Range<u16>| {
-        let ask = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?.send_to(&[1], (VIP, 81)).map(drop);
-        client.namespace().within(|| ports.try_for_each(ask))
-    };
+    let (_backend, open) = (bind_udp(lab, "web1", 82)?, |ports| begin_sessions(lab, ports));
     ha1.machine().command("sysctl").arg("net.netfilter.nf_conntrack_udp_timeout=100").succeed()?;
     await_settled(lab, ha1)?;
     open(20_000..46_000)?;
