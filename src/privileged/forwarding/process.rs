@@ -477,7 +477,7 @@ impl Forwarder {
                         Turn::Now => self.send_to_backend(key, datagram)?,
                         Turn::Soon => return Ok(()),
                         Turn::AfterFlush if self.postponed.len() < MAX_POSTPONED => {
-                            self.postponed.push((key, datagram))
+                            self.postponed.push((key, datagram));
                         }
                         Turn::AfterFlush => {}
                     }

@@ -1018,7 +1018,9 @@ mod tests {
         let tcp = [1, 2].map(|port| connection(port, 11));
         let udp = [3, 4, 5].map(|port| Connection { transport: Transport::Udp, ..connection(port, 11) });
         let all = [&tcp[..], &udp].concat();
-        all.iter().for_each(|connection| cluster.report(21, open(*connection)));
+        for connection in &all {
+            cluster.report(21, open(*connection));
+        }
         cluster.kernel_changes(22);
         cluster.hold(22, &[VIP]);
         for connection in all {
