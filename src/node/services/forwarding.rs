@@ -167,6 +167,17 @@ impl Forwarding {
         self.task.frontends.truncate(self.configured);
     }
 
+    /// Records which VIPs this node holds. Returns whether that has changed, and with it the [counts](Self::counts).
+    pub(crate) fn follow_vips(&mut self, core: &Core, config: &Config) -> bool {
+        if !self.has_rules() {
+            return false;
+        }
+        let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
+        let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
+        let before = std::mem::replace(&mut self.task.held, held.map(|address| address.ip).collect());
+        before != self.task.held
+    }
+
     /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
     pub(crate) fn update(
         &mut self,
@@ -197,9 +208,6 @@ impl Forwarding {
             self.nodes.extend(&self.task.peers);
             self.set_services(core, config, node);
         }
-        let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
-        let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
-        self.task.held = held.map(|address| address.ip).collect();
         let connections = open(self.state.counts.iter());
         if self.forwarder.is_some() && self.watch.take_hung(core.timing().hang_timeout, connections, now) {
             // Fails if the launcher is dead. Then this process dies, too.

@@ -139,7 +139,8 @@ impl Services {
         {
             self.replan(opened, core, node);
         }
-        if self.old_daemons.update(now) {
+        let has_moved = self.forwarding.follow_vips(core, &node.config);
+        if self.old_daemons.update(now) || has_moved {
             self.count_other_connections();
         }
         self.forwarding.update(core, &node.config, &node.identity.name, launcher, now);
