@@ -67,6 +67,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("survive::a_client_can_end_its_direction_while_its_entry_is_missing", half_close_in_a_flush),
     Test::inside("survive::the_holders_own_resets_do_not_reach_a_connection_without_an_entry", own_resets),
     Test::inside("survive::a_new_forwarder_prefers_the_copies_to_the_kernels_guesses", guesses_and_copies),
+    Test::inside("survive::connections_continue_if_all_forwarders_die_in_a_flush", all_forwarders_in_a_flush),
     Test::inside("survive::connections_continue_after_a_flush_of_both_rules_and_entries", both_flushes),
     Test::inside("survive::a_udp_stream_gets_its_port_back_after_a_flush_but_no_idle_session", |sandbox| {
         same_udp_port(sandbox, "ha1")
@@ -711,6 +712,27 @@ fn guesses_and_copies(sandbox: Sandbox) -> Outcome {
     kill_process(forwarder, Signal::KILL)?;
     echo(&second)?;
     Ok(echo(&first)?)
+}
+
+/// Both clients have the same port, so the kernel can't guess the entries. The third connection has ended before.
+fn all_forwarders_in_a_flush(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let lab = &without_client(start_with_echo(sandbox)?);
+    let connect = |name, port| connect_from(lab.machine(name)?, (Ipv4Addr::UNSPECIFIED, port).into());
+    let open = [connect("client", 20_000)?, connect("web2", 20_000)?];
+    let (ended, ha2) = (connect("client", 20_001)?, lab.node("ha2")?);
+    lab.wait_for("the copies", PATIENCE, || count_entries(ha2, " sport=20001 ") == 1)?;
+    drop(ended);
+    lab.wait_for("the end of a copy", PATIENCE, || count_entries(ha2, " sport=20001 ") == 0)?;
+    let forwarders = [flush_unnoticed(lab, lab.node("ha1")?)?, flush_unnoticed(lab, ha2)?];
+    forwarders.into_iter().try_for_each(|forwarder| kill_process(forwarder, Signal::KILL))?;
+    for node in lab.nodes() {
+        lab.wait_for("the entries", PATIENCE, || count_entries(node, " sport=20000 ") == open.len())?;
+        assert_eq!(count_entries(node, " sport=20001 "), 0);
+    }
+    Ok(open.iter().try_for_each(echo)?)
 }
 
 /// Until the entries are back, the kernel does not know which source ports the backends' connections have.

@@ -115,10 +115,15 @@ pub(super) struct KernelEntry {
     pub(super) time_left: Option<Duration>,
 }
 
+/// Whether the kernel reports that an entry has expired or was deleted.
+pub(super) fn is_removal(report: &Message<'_>) -> bool {
+    report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE
+}
+
 impl KernelEntry {
     /// Reads a report. `None` if it is about something else, or repeats an earlier report.
     pub(super) fn of_report(report: &Message<'_>) -> Option<Self> {
-        let is_removal = report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_DELETE;
+        let is_removal = is_removal(report);
         let is_entry = is_removal || report.kind == NFNL_SUBSYS_CTNETLINK | IPCTNL_MSG_CT_NEW;
         let mut entry = Self::read(report.body).filter(|_| is_entry)?;
         if is_removal {

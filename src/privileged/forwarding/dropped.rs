@@ -33,6 +33,7 @@ use chinthe_wire::udp::Datagram;
 
 use super::conntrack::{Entry, EntryState, KernelEntry, REMOVAL_REPORTS};
 use super::protocol::{Connection, Key};
+use super::unrestored::Unrestored;
 
 /// The names and values of the kernel's `linux/netfilter/nfnetlink_log.h`.
 const NFNL_SUBSYS_ULOG: u16 = 4 << 8;
@@ -184,11 +185,21 @@ pub(super) struct DeletedSessions {
 }
 
 impl DeletedSessions {
-    /// Records the deletions that an earlier forwarder has left in the queue, and keeps the queue.
-    pub(super) fn inherit(&mut self, queue: OwnedFd, now: Instant) -> io::Result<()> {
+    /// Records the deletions that an earlier forwarder has left in the queue, and keeps the queue. `unrestored` gets those of TCP.
+    pub(super) fn inherit(
+        &mut self,
+        queue: OwnedFd,
+        unrestored: &mut Option<Unrestored>,
+        now: Instant,
+    ) -> io::Result<()> {
         let has_lost = read_reports(&queue, |packet| {
-            for entry in messages(packet).filter_map(|report| KernelEntry::of_report(&report)?.forwarded()) {
-                self.record(entry, now);
+            for report in messages(packet) {
+                if let Some(unrestored) = unrestored {
+                    unrestored.record(&report);
+                }
+                if let Some(entry) = KernelEntry::of_report(&report).and_then(|entry| entry.forwarded()) {
+                    self.record(entry, now);
+                }
             }
         })?;
         if has_lost {

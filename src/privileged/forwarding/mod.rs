@@ -12,7 +12,8 @@
 //! meanwhile are sent again (`dropped`), and get no port of a deleted entry (`signs`). Idle UDP sessions end before their
 //! entries expire (`expiry`), and before the source ports run out (`session_limit`).
 //!
-//! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel.
+//! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel, also
+//! those that a flush has just deleted (`unrestored`).
 
 mod backlog;
 mod conntrack;
@@ -28,6 +29,7 @@ mod settings;
 mod signs;
 mod stream;
 mod table;
+mod unrestored;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry::Vacant;

@@ -33,6 +33,7 @@ use super::session_limit::{Session, SessionLimit};
 use super::settings::{max_entries, own_addresses};
 use super::signs::Signs;
 use super::table::{FIRST_ATTEMPT, LAST_ATTEMPT, Sign};
+use super::unrestored::Unrestored;
 
 /// The multicast groups for new, changed and removed connections, as a bit mask.
 const CONNECTION_REPORTS: u32 = 0b111;
@@ -143,6 +144,8 @@ struct Forwarder {
     replica: Replica,
     dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
+    /// `None` after the first task.
+    unrestored: Option<Unrestored>,
     /// `None` until the rules have a log group.
     signs: Option<Arc<Signs>>,
     /// When this process has noticed that entries of UDP sessions are missing. `None` if the kernel has got them again.
@@ -205,6 +208,7 @@ impl Forwarder {
             replica: Replica::default(),
             dropped,
             deleted_sessions: DeletedSessions::default(),
+            unrestored: None,
             signs: None,
             missing_since: None,
             dropping_chains: drops::dropping_forwarded().unwrap_or_default(),
@@ -226,6 +230,10 @@ impl Forwarder {
                 return self.clean_up_after_lease();
             }
             self.read_reports()?;
+            if !self.replica.has_backlog() && !self.findings.has_lost_reports {
+                // Now, because a flush can begin during the round.
+                self.deleted_sessions.empty_queue(Instant::now())?;
+            }
             self.end_surplus_sessions()?;
             self.end_idle_sessions()?;
             if self.rules.maintain(&self.task) {
@@ -241,7 +249,6 @@ impl Forwarder {
             }
             self.remove_closed_connections()?;
             if !self.replica.has_backlog() {
-                self.deleted_sessions.empty_queue(Instant::now())?;
                 self.wait()?;
             }
         }
@@ -308,7 +315,10 @@ impl Forwarder {
                 make_room(&socket, REPORT_COUNT.0)?;
                 match queue {
                     Queue::Datagrams => self.dropped.use_queue(socket),
-                    Queue::Removals => self.deleted_sessions.inherit(socket, Instant::now())?,
+                    Queue::Removals => {
+                        self.unrestored = Unrestored::begin(&socket, self.port);
+                        self.deleted_sessions.inherit(socket, &mut self.unrestored, Instant::now())?;
+                    }
                 }
             }
             Order::Deliver { from, message } => {
@@ -347,6 +357,10 @@ impl Forwarder {
             self.compare_at = Instant::now();
         }
         if is_first {
+            for connection in self.unrestored.take().into_iter().flat_map(|unrestored| unrestored.connections)
+            {
+                self.replica.restore(connection, Instant::now());
+            }
             // The peers have no copies of the latest ones.
             self.deleted_sessions.all().for_each(|session| self.replica.recover(session, Instant::now()));
         }
@@ -358,6 +372,9 @@ impl Forwarder {
         let has_lost = read_reports(&socket, |packet| {
             for report in messages(packet) {
                 let is_foreign = report.port != own_port;
+                if let Some(unrestored) = self.unrestored.as_mut().filter(|_| is_foreign) {
+                    unrestored.record(&report);
+                }
                 // A holder's own changes count for the answers: it deletes an entry that is in the way of an older one.
                 let is_needed = is_foreign || !self.expected.is_standby();
                 let Some(entry) = is_needed.then(|| KernelEntry::of_report(&report)).flatten() else {
@@ -739,9 +756,9 @@ impl Forwarder {
     fn install_rules(&mut self) {
         let has_udp = self.task.udp_frontends().next().is_some();
         let group = has_udp.then(|| self.dropped.group()).flatten();
+        // Only the next forwarder needs these reports.
+        let _ = self.deleted_sessions.subscribe();
         if let Some(group) = group {
-            // Only the next forwarder needs these reports.
-            let _ = self.deleted_sessions.subscribe();
             self.signs.get_or_insert_with(|| Signs::start(self.dropped.sender(), group, self.port));
         }
         self.rules.install(&self.task, group);

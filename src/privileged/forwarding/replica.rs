@@ -577,6 +577,19 @@ impl Replica {
         }
     }
 
+    /// Adds a connection whose entry was deleted before the first list, as if that list had it. No peer has got a transfer yet.
+    pub(super) fn restore(&mut self, connection: Connection, now: Instant) {
+        let key = connection.key();
+        let has_ended = self.recovery.as_ref().is_some_and(|recovery| recovery.ended.contains(&key));
+        if !has_ended
+            && !self.open.contains_key(&key)
+            && self.frontends.contains(&(key.transport, key.frontend))
+        {
+            self.insert(Known::new(connection, self.held.contains(&key.frontend.ip()).then_some(now), now));
+            self.backlog.missing.push_back(connection);
+        }
+    }
+
     /// The messages to send now.
     pub fn due_messages(&mut self, now: Instant) -> Vec<(IpAddr, Message)> {
         self.recovery.take_if(|recovery| now >= recovery.until);
