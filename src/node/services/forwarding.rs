@@ -262,6 +262,8 @@ impl Forwarding {
     fn lose(&mut self, error: &str) {
         Event::ForwarderLost { error }.emit();
         (self.forwarder, self.sent) = (None, None);
+        // The next one empties the queues before its first report.
+        self.state.is_catching_up = true;
     }
 
     /// Stores a new state.
@@ -296,7 +298,11 @@ impl Forwarding {
     }
 
     fn initial_state() -> ForwarderState {
-        ForwarderState { missing: Some(Missing::starting()), ..ForwarderState::default() }
+        ForwarderState {
+            missing: Some(Missing::starting()),
+            is_catching_up: true,
+            ..ForwarderState::default()
+        }
     }
 
     /// Whether the kernel forwards, according to the last report. It continues without a forwarder. `None` before the first

@@ -882,6 +882,7 @@ impl Forwarder {
             dropping_chains: self.dropping_chains.clone(),
             overridden: self.findings.overridden.or(self.overridden),
             is_catching_up: self.replica.has_backlog()
+                || self.unrestored.is_some()
                 || self.findings.has_lost_reports
                 || !self.is_settled(),
             transfers: self.replica.transfers(now),
