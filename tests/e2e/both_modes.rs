@@ -16,7 +16,7 @@ use crate::scene::{self, FAILOVER, PATIENCE, VIP, has_vip, sum};
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("both_modes::the_proxy_passes_all_scenarios", |sandbox| run(sandbox, "proxy")),
     Test::inside("both_modes::the_kernel_passes_all_scenarios", |sandbox| run(sandbox, "kernel"))
-        .within(Duration::from_secs(120)),
+        .within(Duration::from_secs(160)),
 ];
 
 type Scenario = fn(&Service<'_>) -> Outcome;
@@ -125,9 +125,13 @@ impl Service<'_> {
     }
 
     fn await_metric(&self, family: &str, value: u16) -> Outcome {
+        self.await_metric_within(PATIENCE, family, value)
+    }
+
+    fn await_metric_within(&self, limit: Duration, family: &str, value: u16) -> Outcome {
         let label = format!("service=\"port{}\"", self.port);
         let is_reached = || sum(self.node, family, &[&label]).is_ok_and(|sum| sum as u16 == value);
-        Ok(self.lab.wait_for(&format!("{family} to be {value}"), PATIENCE, is_reached)?)
+        Ok(self.lab.wait_for(&format!("{family} to be {value}"), limit, is_reached)?)
     }
 
     /// A new connection that has got an answer to `byte`, and the number of its backend.
@@ -224,7 +228,8 @@ fn half_closed(service: &Service<'_>) -> Outcome {
     let (silent, _) = service.connect(b'!')?;
     silent.shutdown(Shutdown::Write)?;
     service.await_metric("chinthe_service_connections_active", 1)?;
-    service.await_metric("chinthe_service_connections_active", 0)
+    // The end takes two comparisons of the kernel's entries. Beside tests with many entries, they are 20 s apart.
+    service.await_metric_within(Duration::from_secs(40) + PATIENCE, "chinthe_service_connections_active", 0)
 }
 
 fn counted_sessions(service: &Service<'_>) -> Outcome {
