@@ -228,7 +228,7 @@ fn half_closed(service: &Service<'_>) -> Outcome {
     let (silent, _) = service.connect(b'!')?;
     silent.shutdown(Shutdown::Write)?;
     service.await_metric("chinthe_service_connections_active", 1)?;
-    // The end takes two comparisons of the kernel's entries. Beside tests with many entries, they are 20 s apart.
+    // The end takes two comparisons of the kernel's entries. They are up to 20 s apart if the machine has many entries.
     service.await_metric_within(Duration::from_secs(40) + PATIENCE, "chinthe_service_connections_active", 0)
 }
 

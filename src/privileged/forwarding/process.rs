@@ -144,7 +144,7 @@ struct Forwarder {
     replica: Replica,
     dropped: DroppedDatagrams,
     deleted_sessions: DeletedSessions,
-    /// `None` after the first task.
+    /// The TCP connections of a flush that the earlier forwarder has not restored. `None` after the first task.
     unrestored: Option<Unrestored>,
     /// `None` until the rules have a log group.
     signs: Option<Arc<Signs>>,
@@ -161,7 +161,7 @@ struct Forwarder {
     expiry_times: ExpiryTimes,
     /// The frontends for which the forwarder has lately found no free source port on any backend, each with the end of [`FULL_TIME`].
     full_until: BTreeMap<SocketAddr, Instant>,
-    /// The first datagrams for those frontends in a flush. They wait for the deleted entries, and the others don't wait for them.
+    /// The datagrams that have found no free source port in a flush. They wait here, so that they don't block the queue of all services.
     postponed: Vec<(Key, Datagram)>,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
@@ -231,7 +231,7 @@ impl Forwarder {
             }
             self.read_reports()?;
             if !self.replica.has_backlog() && !self.findings.has_lost_reports {
-                // Now, because a flush can begin during the round.
+                // Right after the reports: later in the round, the queue could have deletions that are not restored yet.
                 self.deleted_sessions.empty_queue(Instant::now())?;
             }
             self.end_surplus_sessions()?;
@@ -542,7 +542,7 @@ impl Forwarder {
         } else if self.is_full(key.frontend)
             || self.begin_session(key)?.is_none() && self.is_full(key.frontend)
         {
-            // The kernel would most likely choose the port of a missing entry.
+            // No port is free, so the kernel would most likely choose that of a missing entry.
             return Ok(Turn::AfterFlush);
         }
         Ok(Turn::Now)
