@@ -80,6 +80,16 @@ fn a_valid_file_has_no_errors_and_no_warnings() {
 }
 
 #[test]
+fn the_proxy_serves_a_udp_service_with_forward_kernel_after_one_warning() {
+    let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'udp' }\n\
+                   backend = [{ name = 'a', address = '192.0.2.11:53' }]\n";
+    let (proxied, forwarded) = (format!("{GOOD}{service}"), format!("{GOOD}{service}forward = 'kernel'\n"));
+    assert_eq!(valid(&forwarded).services, valid(&proxied).services);
+    let warnings = lints(&forwarded);
+    assert!(warnings.matches("warning").count() == 1 && warnings.contains("is for TCP"), "{warnings}");
+}
+
+#[test]
 fn a_disabled_service_is_validated_but_takes_no_port_and_no_part_in_an_election() {
     let other = "[[service]]\nname = \"old\"\nenabled = false\nlisten = [\"0.0.0.0:80\"]\n";
     let tracked = with("weight = 2 }", "weight = 2 }, { service = \"old\" }");

@@ -33,6 +33,15 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 format!("service {} has no backends: it closes every connection", shown(&service.name));
             findings.lint(&section.span, message, "add a `[[service.backend]]`");
         }
+        if service.forward != section.get(key::SERVICE_FORWARD) {
+            let message = format!(
+                "the proxy serves UDP service {}: `forward = \"kernel\"` is for TCP",
+                shown(&service.name)
+            );
+            let hint =
+                "remove `forward`; `balance = \"source\"` keeps a client on its backend through a failover";
+            findings.lint(&section.span_of(key::SERVICE_FORWARD), message, hint);
+        }
         if service.transport == super::Transport::Udp
             && !section.mentions(key::SERVICE_CHECK)
             && !section

@@ -441,7 +441,7 @@ settings! {
     SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
         "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`.";
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
-        "Who forwards the connections. proxy: this program. kernel: the kernel. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
+        "Who forwards the connections. proxy: this program. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS, &["hash"]), Default("\"roundrobin\""), Reload,
         "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight; each address of a name counts on its own. source: those of one client address to the same backend, on every node. first: to the first backend in the file that has not reached its `max_connections`. random: to the better one of two random backends.";
     SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
@@ -469,7 +469,7 @@ settings! {
     SERVICE_LOG: ConnectionLog = "service.log", Kind::Word(ConnectionLog::WORDS, &[]), Default("\"none\""), Reload,
         "Log each finished connection. connections: client, backend, times, bytes, retries and how it ended, as named fields. tcplog: the same in HAProxy's format, for tools that read it.";
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
-        "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for UDP sessions and half-closed connections.";
+        "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for half-closed connections.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
         "For one attempt to connect to a backend. If all backends refuse, the attempts are repeated for this time in total.";
     SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,

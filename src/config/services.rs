@@ -99,7 +99,7 @@ impl Transport {
 pub enum Forward {
     /// The proxy in this program.
     Proxy,
-    /// The kernel. Other nodes continue the connections.
+    /// The kernel, only for TCP. Other nodes continue the connections.
     Kernel,
 }
 
@@ -171,7 +171,7 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         keep_port: section.get(key::SERVICE_KEEP_PORT),
         path_check: section.get(key::SERVICE_PATH_CHECK),
         transport: section.get(key::SERVICE_PROTOCOL),
-        forward: section.get(key::SERVICE_FORWARD),
+        forward: forward(section),
         balance: section.get(key::SERVICE_BALANCE),
         max_connections: section.get(key::SERVICE_MAX_CONNECTIONS),
         max_connections_per_source: section.get(key::SERVICE_MAX_CONNECTIONS_PER_SOURCE),
@@ -193,6 +193,14 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         has_idle_timeout: !timeout.is_default(key::SERVICE_TIMEOUT_CLIENT)
             || !timeout.is_default(key::SERVICE_TIMEOUT_SERVER),
         backends: backends(section, findings),
+    }
+}
+
+/// The kernel forwards only TCP. A UDP service with `forward = "kernel"` is valid, and gets a warning.
+fn forward(service: &Section) -> Forward {
+    match service.get(key::SERVICE_PROTOCOL) {
+        Transport::Tcp => service.get(key::SERVICE_FORWARD),
+        Transport::Udp => Forward::Proxy,
     }
 }
 
@@ -254,9 +262,9 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
         .map(|address| address.value.ip)
         .collect();
     let has_vip = |listen: SocketAddr| vips.iter().any(|vip| includes(listen.ip(), *vip));
-    let is_kernel = |service: &&Section| service.get(key::SERVICE_FORWARD) == Forward::Kernel;
+    let is_kernel = |service: &&Section| forward(service) == Forward::Kernel;
     for service in enabled_services(file) {
-        if service.get(key::SERVICE_PROTOCOL) != Transport::Udp || is_kernel(&service) {
+        if service.get(key::SERVICE_PROTOCOL) != Transport::Udp {
             continue;
         }
         let own = [(service, key::SERVICE_ACCEPT_PROXY.setting), (service, key::SERVICE_SEND_PROXY.setting)];

@@ -4,7 +4,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
@@ -69,17 +68,11 @@ pub(super) async fn probe(address: SocketAddr, time: Duration) -> Result<bool, H
     timeout(time, receive(&socket)).await.map_or(Ok(false), |answer| Ok(answer.map(|_| true)?))
 }
 
-/// Sends the datagram of a path check, and waits for the answer of the proxy or of the kernel's rules.
+/// Sends the datagram of a path check, and waits for the reply of the proxy.
 pub(super) async fn check_path(socket: UdpSocket, address: SocketAddr) -> Result<(), HealthCheckFailure> {
     socket.connect(address).await?;
     socket.send(path_check::QUESTION).await?;
-    match receive(&socket).await {
-        // See `path_check::PASSED_CODE`.
-        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOPROTOOPT | Errno::PROTO)) => {
-            Ok(())
-        }
-        answer => Ok(answer.map(drop)?),
-    }
+    Ok(receive(&socket).await.map(drop)?)
 }
 
 /// The source address with which the kernel chooses one for packets to `address`.

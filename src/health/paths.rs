@@ -1,7 +1,7 @@
 //! Path checks: a task for each address finds out whether a client would reach it.
 //!
-//! No program behind the address notices a check. A TCP handshake is reset before it is complete, and the proxy or the kernel's
-//! rules answer a datagram. A UDP backend would receive one, so its host gets a TCP handshake, and may refuse it.
+//! No program behind the address notices a check. A TCP handshake is reset before it is complete, and the proxy
+//! itself answers a datagram.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -89,7 +89,7 @@ pub enum PathOutcome {
     Fails(HealthCheckFailure),
     /// Neither the address nor one of the backends behind it has answered, so the path may be in order.
     NoBackend,
-    /// This node can't check: it has the address itself, no route or no file descriptor, or a UDP backend's host ignores TCP.
+    /// This node can't check: it has the address itself, no route or no file descriptor.
     Impossible,
 }
 
@@ -131,11 +131,7 @@ impl PathCheck {
                 Some(PathOutcome::Fails(_) | PathOutcome::NoBackend) => {
                     self.run(ATTEMPTS_WHILE_FAILING, false).await
                 }
-                None | Some(PathOutcome::Impossible)
-                    if !self.has_route() || self.finds_host_silent().await =>
-                {
-                    PathOutcome::Impossible
-                }
+                None | Some(PathOutcome::Impossible) if !self.has_route() => PathOutcome::Impossible,
                 // A single success doesn't end a loss.
                 Some(PathOutcome::Lossy) => self.run(ATTEMPTS, true).await,
                 _ => self.run(ATTEMPTS, false).await,
@@ -171,11 +167,7 @@ impl PathCheck {
                 sleep_until(end).await;
             }
         }
-        if self.finds_host_silent().await {
-            return PathOutcome::Impossible;
-        }
-        // The answer to a datagram needs no backend.
-        if self.backends.is_empty() || self.transport == Transport::Udp {
+        if self.backends.is_empty() {
             return PathOutcome::Fails(failure);
         }
         for backend in self.backends.iter().cycle().take(BACKEND_ATTEMPTS) {
@@ -188,8 +180,7 @@ impl PathCheck {
 
     /// Whether a considerable part of the attempts fails, as when the holder's firewall drops the packets to one of the backends.
     async fn is_lossy(&self) -> bool {
-        // Linux limits the rate of the answers to datagrams of IPv6.
-        if self.backends.len() < 2 || self.transport == Transport::Udp && self.address.is_ipv6() {
+        if self.backends.len() < 2 {
             return false;
         }
         let mut failures = 0;
@@ -207,28 +198,13 @@ impl PathCheck {
     }
 
     async fn attempt(&self) -> Result<(), HealthCheckFailure> {
-        match (self.transport, self.source) {
-            (Transport::Tcp, _) => self.handshake(self.address, self.source).await,
-            (Transport::Udp, PathSource::Vip(_)) => self.ask_host(self.source).await,
-            (Transport::Udp, _) => {
+        match self.transport {
+            Transport::Tcp => self.handshake(self.address, self.source).await,
+            Transport::Udp => {
                 let socket = self.open(self.address, self.source, Type::DGRAM)?;
                 datagrams::check_path(UdpSocket::from_std(socket.into())?, self.address).await
             }
         }
-    }
-
-    async fn ask_host(&self, source: PathSource) -> Result<(), HealthCheckFailure> {
-        match self.handshake(self.address, source).await {
-            Err(HealthCheckFailure::Refused) => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Whether the host of a UDP backend doesn't answer TCP from the node's own address either. Then its silence says nothing.
-    async fn finds_host_silent(&self) -> bool {
-        self.transport == Transport::Udp
-            && matches!(self.source, PathSource::Vip(_))
-            && timeout(LAST_ATTEMPT_TIME, self.ask_host(PathSource::Any)).await != Ok(Ok(()))
     }
 
     async fn handshake(&self, address: SocketAddr, source: PathSource) -> Result<(), HealthCheckFailure> {
@@ -243,7 +219,7 @@ impl PathCheck {
             SocketAddr::V4(_) => socket.set_ttl_v4(hop_limit.into())?,
             SocketAddr::V6(_) => socket.set_unicast_hops_v6(hop_limit.into())?,
         }
-        if source != PathSource::Any || kind == Type::STREAM && !self.backends.is_empty() {
+        if source != PathSource::Any || !self.backends.is_empty() {
             let ip = source.address().unwrap_or(datagrams::any_address(address));
             let bind = |port| socket.bind(&SocketAddr::new(ip, port).into());
             let first = if let PathSource::Own(own, _) = source { own.port() } else { next_port() };

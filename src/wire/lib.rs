@@ -11,7 +11,6 @@ pub mod ndp;
 pub mod proxy_header;
 pub mod seal;
 pub mod spread_check;
-pub mod udp;
 pub mod vrrp;
 
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -63,14 +62,6 @@ pub mod path_check {
 
     /// The proxy's answer. It is no longer than the question, so a forged sender gains nothing.
     pub const ANSWER: &[u8] = b"chinthe path check!";
-
-    /// The kernel's answer if it would have forwarded the datagram: ICMP's "protocol unreachable" (RFC 792), which a socket reports as
-    /// `ENOPROTOOPT`.
-    pub const PASSED_CODE: u8 = 2;
-
-    /// The kernel's answer with IPv6: a code of "destination unreachable" that only low-power networks use (RFC 6554 section 6). A socket
-    /// reports it as `EPROTO`. Linux may send only one such message per second to each machine.
-    pub const PASSED_CODE_IPV6: u8 = 7;
 }
 
 /// Random bytes from the kernel, for incarnations and cookies.

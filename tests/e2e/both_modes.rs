@@ -26,6 +26,10 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("a client gets no connection and no long wait without a backend", no_backend),
     ("a drained backend keeps its connections and gets no new ones", drained_connections),
     ("a half-closed connection gets its answer, or ends after the timeout", half_closed),
+];
+
+/// The proxy serves UDP in both modes, so one of these is enough for `forward = "kernel"`.
+const UDP_SCENARIOS: &[(&str, Scenario)] = &[
     ("a session is counted from its first datagram, and ends after the timeout", counted_sessions),
     ("a sender that began before its backend reaches it", sender_first),
     (
@@ -37,7 +41,6 @@ const SCENARIOS: &[(&str, Scenario)] = &[
         "no datagram is lost while the backend that replaces another one waits for its first check",
         replaced_backend,
     ),
-    ("a sender keeps its socket when the service changes its mode", changed_mode),
     ("600 senders with low ports get their answers", low_ports),
 ];
 
@@ -51,7 +54,8 @@ fn run(sandbox: Sandbox, mode: &'static str) -> Outcome {
     std::fs::write(node.config(), cluster())?;
     node.start()?;
     lab.wait_for("the VIP", PATIENCE, || has_vip(node.machine()))?;
-    for (port, (name, scenario)) in (7000..).zip(SCENARIOS) {
+    let udp = if mode == "proxy" { UDP_SCENARIOS } else { &UDP_SCENARIOS[..1] };
+    for (port, (name, scenario)) in (7000..).zip(SCENARIOS.iter().chain(udp)) {
         eprintln!("{mode}: {name}");
         scenario(&Service { lab: &lab, node, mode, port }).map_err(|error| format!("{name}: {error}"))?;
     }
@@ -328,15 +332,6 @@ fn replaced_backend(service: &Service<'_>) -> Outcome {
         !matches!(backend, Ok(1))
     })?;
     backend.map(drop)
-}
-
-fn changed_mode(service: &Service<'_>) -> Outcome {
-    let other = Service { mode: if service.mode == "proxy" { "kernel" } else { "proxy" }, ..*service };
-    service.start_backend(1).and(service.start_backend(2))?;
-    other.configure(UDP, &[1])?;
-    let session = other.session(1)?;
-    service.configure(UDP, &[2])?;
-    service.await_answer(&session, 2)
 }
 
 fn low_ports(service: &Service<'_>) -> Outcome {

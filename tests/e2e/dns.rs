@@ -13,20 +13,11 @@ use crate::harness::{Outcome, Test, is_installed};
 use crate::problems::await_none;
 use crate::scene::{self, PATIENCE, POST, VIP, backend, holder};
 
-pub(crate) const TESTS: &[Test] = &[
-    Test::inside("dns::the_proxy_loses_queries_only_until_a_dead_backend_is_noticed", |sandbox| {
-        queries(sandbox, "proxy")
-    })
-    .long()
-    .alone()
-    .within(Duration::from_secs(3600)),
-    Test::inside("dns::the_kernel_loses_queries_only_until_a_dead_backend_is_noticed", |sandbox| {
-        queries(sandbox, "kernel")
-    })
-    .long()
-    .alone()
-    .within(Duration::from_secs(3600)),
-];
+pub(crate) const TESTS: &[Test] =
+    &[Test::inside("dns::the_proxy_loses_queries_only_until_a_dead_backend_is_noticed", queries)
+        .long()
+        .alone()
+        .within(Duration::from_secs(3600))];
 
 /// Queries per second, and the seconds with an upgrade and a move. `CHINTHE_DNS_RATE` and `CHINTHE_DNS_SECONDS` can set others.
 const RATE: u64 = 5000;
@@ -96,14 +87,14 @@ fn send_queries(
     Ok(output)
 }
 
-fn queries(sandbox: Sandbox, forward: &str) -> Outcome {
+fn queries(sandbox: Sandbox) -> Outcome {
     if !is_installed("dnsmasq", "dnsmasq-base") || !is_installed("dnsperf", "dnsperf") {
         return Ok(());
     }
     let (rate, seconds) = (setting("CHINTHE_DNS_RATE", RATE)?, setting("CHINTHE_DNS_SECONDS", SECONDS)?);
     let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
     let config = format!(
-        "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\nforward = '{forward}'\n\
+        "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
          backend = [{{ name = 'web1', address = '192.168.56.11:53' }}, {{ name = 'web2', address = '192.168.56.12:53' }}]"
     );
     let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;

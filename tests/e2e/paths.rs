@@ -2,16 +2,13 @@
 
 use std::error::Error;
 use std::fs;
-use std::net::{Ipv6Addr, TcpStream, UdpSocket};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, Machine, Sandbox, TARGET_IPV6, holds_within};
-use chinthe_wire::path_check;
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, Machine, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
-use crate::firewall;
 use crate::harness::{Outcome, Test};
-use crate::host;
 use crate::problems::{await_listed, await_none, await_problem};
 use crate::program::Program;
 use crate::scene::{self, PATIENCE, POST, Scene, VIP, sum};
@@ -26,10 +23,6 @@ pub(crate) const TESTS: &[Test] = &[
         all_nodes,
     ),
     Test::inside("paths::a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named", others),
-    Test::inside(
-        "paths::a_forwarded_udp_service_is_checked_without_a_datagram_to_its_backend",
-        forwarded_datagrams,
-    ),
     Test::inside("paths::a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays", one_backend),
     Test::inside(
         "paths::a_service_whose_backends_fail_a_check_is_named_before_they_are_down",
@@ -183,61 +176,6 @@ fn silent_backends(sandbox: Sandbox) -> Outcome {
     )?;
     accept_packets(lab.machine("web1")?)?;
     await_none(&lab, &["ha1", "ha2"])
-}
-
-fn forwarded_datagrams(sandbox: Sandbox) -> Outcome {
-    let service = "[[service]]\nname = 'logs'\nlisten = ['0.0.0.0:514', '[::]:514']\nprotocol = 'udp'\nforward = 'kernel'\n\
-                   check = { type = 'none' }\nbackend = [{ name = 'a', address = '192.168.56.11:514' }, \
-                   { name = 'b', address = '[fd56::11]:514' }, { name = 'c', address = '192.168.56.12:514' }]\n";
-    let lab = scene::post(sandbox).config(ConfigSource::Kernel).without_daemons().start()?;
-    let backend =
-        lab.machine("web1")?.namespace().within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 514)))?;
-    // A backend that ignores TCP can't be checked, which is no failure.
-    drop_packets(lab.machine("web2")?, "input", "tcp dport 514")?;
-    for node in lab.nodes() {
-        // One limited ICMP message per minute.
-        host::set(node.machine(), "ipv4/icmp_ratelimit", "60000")?;
-        fs::write(node.config(), fs::read_to_string(node.config())? + service)?;
-        node.start()?;
-    }
-    let scene = Scene::watch(lab)?;
-    let (lab, ha2) = (&scene.lab, scene.node("ha2")?);
-    lab.wait_for("the path check", PATIENCE, || {
-        sum(ha2, "chinthe_vip_path_up", &["service=\"logs\""]).is_ok_and(|up| up > 0.5)
-    })?;
-    await_none(lab, &["ha1", "ha2"])?;
-    firewall::save_rules(lab, scene.node("ha1")?)?;
-    let route = ha2.machine().command("ip").args(["route", "get", &VIP.to_string()]).succeed()?;
-    assert!(!route.contains("mtu"), "{route}");
-
-    drop_packets(lab.machine("web1")?, "input", &format!("ip saddr {VIP} th dport 514"))?;
-    await_problem(lab, "ha2", "path_fails", &["backend 192.168.56.11:514 of `logs` from 192.168.56.69"])?;
-    accept_packets(lab.machine("web1")?)?;
-    await_none(lab, &["ha1", "ha2"])?;
-    assert_eq!(scene::holder(ha2).as_deref(), Some("ha1"));
-
-    for (holder, next, version, address) in
-        [("ha1", "ha2", "ipv4", "192.168.56.69:514"), ("ha2", "ha1", "ipv6", "[fd56::69]:514")]
-    {
-        drop_packets(lab.machine(holder)?, "forward", &format!("meta nfproto {version} udp dport 514"))?;
-        scene.await_holder(next, PATIENCE)?;
-        let log = scene.node(next)?.log_text();
-        assert!(log.contains(&format!("can't reach `logs` through `vi_1` ({address}) on `{holder}`")));
-        assert!(!log.contains("192.168.56.12:514"));
-        accept_packets(lab.machine(holder)?)?;
-        await_none(lab, &["ha1", "ha2"])?;
-    }
-    // A backup can acquire the VIP between two attempts of a check. The backend gets the client's datagram first.
-    let holder = lab.machine("ha1")?.namespace();
-    let socket = holder.within(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)))?;
-    for _ in 0..2 {
-        let _ = socket.send_to(path_check::QUESTION, (VIP, 514));
-        let _ = socket.send_to(path_check::QUESTION, (TARGET_IPV6, 514));
-    }
-    socket.send_to(b"a", (TARGET_IPV6, 514))?;
-    backend.set_read_timeout(Some(PATIENCE))?;
-    assert_eq!(backend.recv(&mut [0; 32])?, 1);
-    Ok(())
 }
 
 fn while_draining(sandbox: Sandbox) -> Outcome {

@@ -14,7 +14,7 @@ use crate::handover::tell;
 use crate::harness::{Outcome, Test};
 use crate::program::Program;
 use crate::reload::{file, with};
-use crate::scene::{self, CHINTHE, PATIENCE, POST, VIP, is_ready, sum};
+use crate::scene::{self, CHINTHE, PATIENCE, POST, Scene, VIP, is_ready, sum};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside(
@@ -29,6 +29,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("udp::an_upgrade_and_a_planned_move_lose_no_answer", late_answers),
     Test::inside("udp::a_refused_reload_of_the_cluster_costs_no_datagram", refused_reload),
     Test::inside("udp::a_reload_changes_the_protocol_of_a_port", reload),
+    Test::inside("udp::balance_source_keeps_each_client_on_its_backend_through_a_failover", failover),
 ];
 
 fn lab(sandbox: Sandbox, options: &str) -> Result<Lab, Box<dyn Error>> {
@@ -275,4 +276,41 @@ fn reload(sandbox: Sandbox) -> Outcome {
     node.reload()?;
     clients[0].set_read_timeout(Some(Duration::from_millis(100)))?;
     Ok(lab.wait_for("an answer", PATIENCE, || exchange(&clients, "x").is_ok())?)
+}
+
+/// The clients are outside of the nodes here. They ask the next holder in the opposite order, so round robin would
+/// give each one the other backend.
+fn failover(sandbox: Sandbox) -> Outcome {
+    let service = "[[service]]\nname = 'game'\nlisten = ['0.0.0.0:5300']\nprotocol = 'udp'\nbalance = 'source'\n\
+                   check = { type = 'none' }\nbackend = [{ name = 'web1', address = '192.168.56.11:5300' }, \
+                   { name = 'web2', address = '192.168.56.12:5300' }]\n";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(format!("{POST}{service}"))))?;
+    for number in [1, 2] {
+        let backend = scene.lab.machine(&format!("web{number}"))?.namespace();
+        let socket = backend.within(|| UdpSocket::bind("0.0.0.0:5300"))?;
+        thread::spawn(move || {
+            while let Ok((_, from)) = socket.recv_from(&mut [0]) {
+                let _ = socket.send_to(&[number], from);
+            }
+        });
+    }
+    let (machine, mut clients) = (scene.lab.machine("client")?, Vec::new());
+    for host in 151..171 {
+        let address = IpAddr::from([192, 168, 56, host]);
+        machine.add_address(address, 24)?;
+        clients.push(machine.namespace().within(|| UdpSocket::bind((address, 0)))?);
+    }
+    let backend_of = |client: &UdpSocket| {
+        let mut reply = [0];
+        client.set_read_timeout(Some(PATIENCE))?;
+        client.send_to(b"?", (VIP, 5300))?;
+        client.recv(&mut reply).map(|_| reply[0])
+    };
+    let before = clients.iter().map(backend_of).collect::<io::Result<Vec<u8>>>()?;
+    assert!(before.contains(&1) && before.contains(&2), "{before:?}");
+    scene.moves_to("ha2", PATIENCE, |lab| lab.node("ha1")?.power_off())?;
+    let mut after = clients.iter().rev().map(backend_of).collect::<io::Result<Vec<u8>>>()?;
+    after.reverse();
+    assert_eq!(after, before);
+    Ok(())
 }

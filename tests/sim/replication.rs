@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use chinthe_config::Transport;
 use chinthe_core::{Input, Time, Transfers};
 use chinthe_privileged::forwarding::{Connection, Entry, EntryState, KernelChange, Key, Message, Replica};
 
@@ -93,7 +92,6 @@ impl Cluster {
     fn connect(&mut self) {
         self.opened += 1;
         let connection = Connection {
-            transport: Transport::Tcp,
             client: (Ipv4Addr::from_bits(self.opened), 40_000).into(),
             frontend: FRONTEND,
             backend: ([192, 0, 2, 11 + self.world.random.below(2) as u8], 80).into(),
@@ -147,10 +145,10 @@ impl Cluster {
         self.forwarders[node].take_if(|forwarder| forwarder.incarnation != incarnation);
         let Forwarder { replica, reported, .. } = self.forwarders[node].get_or_insert_with(|| {
             let mut replica = Replica::default();
-            replica.set_frontends([(Transport::Tcp, FRONTEND)].into());
+            replica.set_frontends([FRONTEND].into());
             let left =
                 kernel.values().map(|connection| Entry { connection: *connection, state: EntryState::Open });
-            replica.handle_list(&left.collect::<Vec<_>>(), now);
+            replica.handle_dump(&left.collect::<Vec<_>>(), now);
             Forwarder { incarnation, replica, reported: None }
         });
         replica.set_peers(&daemon.core.replication_peers(local), || stream);
@@ -162,14 +160,8 @@ impl Cluster {
         for change in replica.take_kernel_changes(usize::MAX) {
             match change {
                 KernelChange::Add(connection) => kernel.insert(connection.key(), connection),
-                KernelChange::Remove(key) | KernelChange::Expire(key) => kernel.remove(&key),
-                KernelChange::AcceptAnySequence(_)
-                | KernelChange::Begin(_)
-                | KernelChange::AddUntranslated(_)
-                | KernelChange::Renew(_)
-                | KernelChange::Report(_)
-                | KernelChange::Extend(_)
-                | KernelChange::PassLastAnswers(_) => None,
+                KernelChange::Remove(key) => kernel.remove(&key),
+                KernelChange::AcceptAnySequence(_) | KernelChange::Renew(_) => None,
             };
         }
         for (to, message) in replica.due_messages(now) {
@@ -178,7 +170,7 @@ impl Cluster {
                 self.messages.push((node, to, message));
             }
         }
-        let transfers = Some(replica.transfers(now));
+        let transfers = Some(replica.bulk_syncs(now));
         if *reported != transfers {
             reported.clone_from(&transfers);
             self.world.send_input(node, incarnation, Input::Transfers(transfers));

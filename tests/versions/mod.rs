@@ -11,7 +11,7 @@ use serde_json::Value;
 use strum::VariantArray;
 
 use chinthe_config::options::SETTINGS;
-use chinthe_config::{self as config, Transport, hex};
+use chinthe_config::{self as config, hex};
 use chinthe_core::{Cause, Incarnation, Time};
 use chinthe_privileged::forwarding::{Change, Connection, Message};
 use chinthe_report::status::{ProblemKind, Status};
@@ -155,18 +155,17 @@ fn envelopes() -> Vec<String> {
 fn copies_of_connections() -> Vec<String> {
     let address = |text: &str| text.parse::<SocketAddr>().expect("an address");
     let tcp = Connection {
-        transport: Transport::Tcp,
         client: address("192.0.2.7:50123"),
         frontend: address("192.0.2.69:80"),
         backend: address("192.0.2.11:8080"),
         source_port: 40000,
     };
-    let udp = Connection { transport: Transport::Udp, client: address("[2001:db8::7]:50123"), ..tcp };
+    let ipv6 = Connection { client: address("[2001:db8::7]:50123"), ..tcp };
     let changes = vec![
         Change::Held([tcp.frontend.ip()].into()),
         Change::Begin,
         Change::Open(tcp),
-        Change::Closed(udp.key()),
+        Change::Closed(ipv6.key()),
         Change::Complete,
     ];
     let messages = [

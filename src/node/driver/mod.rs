@@ -314,7 +314,7 @@ impl Driver {
     fn update_services(&mut self) {
         for report in self.services.forwarding.receive(clock::now()) {
             match report {
-                ForwarderReport::Alive => {}
+                ForwarderReport::Heartbeat => {}
                 ForwarderReport::Send { to, message } => {
                     self.network.peers.send_connections(to, &message);
                     self.report.count_messages(Channel::Connections, "out", 1);
@@ -815,9 +815,6 @@ impl Driver {
             Failure::new("a command of `notify` still runs", "try again when it has ended")
         } else if !self.core.can_save(now) || !self.guard.supervisor.is_at_rest() {
             failure(&io::Error::other("a VIP is moving, or the guard does not work"))
-        } else if self.services.forwarding.is_catching_up() {
-            let hint = "try again when no program removes them, as `conntrack -F` does";
-            Failure::new("the forwarder is still restoring the kernel's entries of connections", hint)
         } else if is_trial {
             return Ok(true);
         } else {

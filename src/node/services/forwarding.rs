@@ -5,18 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use crate::services::pools::pools;
 use crate::setup::vip_addresses;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_config::{Config, Forward, Service, Transport};
+use chinthe_config::{Config, Forward, Service};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    CROWDED, Count, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task,
+    Count, DesiredState, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing,
 };
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -28,6 +28,8 @@ use chinthe_report::telemetry::Event;
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// With so many connections from one VIP to one backend, the kernel's search for a free source port can fail.
+const CROWDED: usize = 40_000;
 
 /// The forwarder process, and the state that it has reported.
 #[derive(Default)]
@@ -35,19 +37,17 @@ pub(crate) struct Forwarding {
     forwarder: Option<Forwarder>,
     /// `None` while no service needs the rules, or if the kernel has no firewall.
     spare_owner: Option<SpareOwner>,
-    /// Empty while no service needs the rules.
-    queues: BTreeMap<Queue, OwnedFd>,
     /// A forwarder that has the order to end, and when it is killed. The next one starts after its end.
     stopping: Option<(Forwarder, Time)>,
     pub(crate) watch: Watch,
     /// When the next forwarder can be started.
     start_at: Time,
     /// What the forwarder has to do.
-    task: Task,
-    /// The number of the task's frontends that the configuration has. Those after them are retired.
+    desired: DesiredState,
+    /// The number of the desired frontends that the configuration has. Those after them are retired.
     configured: usize,
-    /// The last task that it has received.
-    sent: Option<Task>,
+    /// The last desired state that it has received.
+    sent: Option<DesiredState>,
     state: ForwarderState,
     /// The last state that the core has received.
     reported: Option<Transfers>,
@@ -66,25 +66,23 @@ pub(crate) struct Forwarding {
 impl Forwarding {
     /// `instance` is the number of the daemon in its network namespace.
     pub(crate) fn new(instance: u8) -> Self {
-        Self { task: Task { instance, ..Task::default() }, state: Self::initial_state(), ..Self::default() }
+        Self {
+            desired: DesiredState { instance, ..DesiredState::default() },
+            state: Self::initial_state(),
+            ..Self::default()
+        }
     }
 
     /// Sets what the kernel forwards, after a change of the configuration or of the backends.
     pub(crate) fn set_services(&mut self, core: &Core, config: &Config, node: &str) {
-        let mut retired = std::mem::take(&mut self.task.frontends);
+        let mut retired = std::mem::take(&mut self.desired.frontends);
         self.add_frontends(core, config, node);
-        self.configured = self.task.frontends.len();
-        let key = |frontend: &Frontend| (frontend.transport, frontend.address);
-        for frontend in &mut self.task.frontends {
-            if let Some(before) = retired.iter().find(|before| key(before) == key(frontend)) {
-                keep_until_first_check(frontend, before);
-            }
-        }
-        let configured: BTreeSet<_> = self.task.frontends.iter().map(key).collect();
-        retired.retain(|frontend| !configured.contains(&key(frontend)));
-        self.task.frontends.extend(retired.into_iter().map(|frontend| Frontend {
+        self.configured = self.desired.frontends.len();
+        let configured: BTreeSet<_> =
+            self.desired.frontends.iter().map(|frontend| frontend.address).collect();
+        retired.retain(|frontend| !configured.contains(&frontend.address));
+        self.desired.frontends.extend(retired.into_iter().map(|frontend| Frontend {
             backends: Vec::new(),
-            alive: BTreeSet::new(),
             has_unchecked: false,
             ..frontend
         }));
@@ -102,7 +100,8 @@ impl Forwarding {
         let was_local = std::mem::take(&mut self.is_local);
         let mut of_nodes = self.nodes.clone();
         of_nodes.extend(config.cluster.nodes.values().copied().chain(vip_addresses(config)));
-        self.task.interfaces = config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
+        self.desired.interfaces =
+            config.vips.iter().filter_map(|vip| vip.interface.on(node)).cloned().collect();
         for service in services {
             let id = service.id;
             let pool = pools.get(&id).unwrap_or(&nowhere);
@@ -124,12 +123,10 @@ impl Forwarding {
                 let owners =
                     pool.targets.iter().map(|target| ((address, target.address), (id, target.backend)));
                 self.owners.extend(owners);
-                self.task.frontends.push(Frontend {
-                    transport: service.transport,
+                self.desired.frontends.push(Frontend {
                     address,
                     backends: backends.clone(),
                     all_backends: all_backends.clone(),
-                    alive: pool.alive.iter().copied().collect(),
                     has_unchecked: pool.has_unchecked,
                     timeout: timeout(service),
                 });
@@ -149,7 +146,7 @@ impl Forwarding {
 
     /// Whether the kernel needs rules, also if only for retired frontends.
     pub(crate) fn has_rules(&self) -> bool {
-        !self.task.frontends.is_empty()
+        !self.desired.frontends.is_empty()
     }
 
     /// Whether a needed forwarder has not reported yet.
@@ -157,14 +154,9 @@ impl Forwarding {
         self.is_needed() && self.is_working().is_none()
     }
 
-    /// Whether the forwarder knows connections that the next one would not find in the kernel.
-    pub(crate) fn is_catching_up(&self) -> bool {
-        self.forwarder.is_some() && self.state.is_catching_up
-    }
-
     /// Removes the rules that the configuration no longer has. Until then they have no backends for new connections.
     pub(crate) fn remove_retired(&mut self) {
-        self.task.frontends.truncate(self.configured);
+        self.desired.frontends.truncate(self.configured);
     }
 
     /// Records which VIPs this node holds. Returns whether that has changed, and with it the [counts](Self::counts).
@@ -174,8 +166,8 @@ impl Forwarding {
         }
         let is_held = |id| core.vip(id).is_some_and(|vip| vip.hold_until().is_some());
         let held = config.vips.iter().filter(|vip| is_held(vip.id)).flat_map(|vip| &vip.addresses);
-        let before = std::mem::replace(&mut self.task.held, held.map(|address| address.ip).collect());
-        before != self.task.held
+        let before = std::mem::replace(&mut self.desired.held, held.map(|address| address.ip).collect());
+        before != self.desired.held
     }
 
     /// Starts a forwarder if one is needed, and tells it what has changed. Ends one that is not needed, without waiting for it.
@@ -191,7 +183,6 @@ impl Forwarding {
         if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;
-            self.queues.clear();
             if let Some(forwarder) = self.forwarder.take() {
                 forwarder.begin_stop();
                 self.stopping = Some((forwarder, now + STOP_TIMEOUT));
@@ -199,13 +190,10 @@ impl Forwarding {
             }
             return;
         }
-        self.task.longest_lease = core.timing().longest_lease();
-        self.task.peers = core.replication_peers(now);
-        let members = core.members().iter().map(|(_, member)| member);
-        let suspects = members.filter(|member| member.state(now) == core::MemberState::Suspect);
-        self.task.suspects = suspects.map(core::Member::address).collect();
-        if !self.task.peers.is_subset(&self.nodes) {
-            self.nodes.extend(&self.task.peers);
+        self.desired.longest_lease = core.timing().longest_lease();
+        self.desired.peers = core.replication_peers(now);
+        if !self.desired.peers.is_subset(&self.nodes) {
+            self.nodes.extend(&self.desired.peers);
             self.set_services(core, config, node);
         }
         let connections = open(self.state.counts.iter());
@@ -218,15 +206,16 @@ impl Forwarding {
             self.watch.reset(now);
             self.start_at = now + RESTART_INTERVAL;
             self.spare_owner = self.spare_owner.take().or_else(SpareOwner::open);
-            match Forwarder::start(launcher, self.spare_owner.as_ref(), &mut self.queues) {
+            match Forwarder::start(launcher, self.spare_owner.as_ref()) {
                 Ok(forwarder) => self.forwarder = Some(forwarder),
                 Err(error) => Event::ForwarderLost { error: &error.to_string() }.emit(),
             }
         }
-        if let Some(forwarder) = self.forwarder.as_ref().filter(|_| self.sent.as_ref() != Some(&self.task)) {
-            // If it is too slow now, it gets the next task.
-            if forwarder.set_task(&self.task).is_ok() {
-                self.sent = Some(self.task.clone());
+        if let Some(forwarder) = self.forwarder.as_ref().filter(|_| self.sent.as_ref() != Some(&self.desired))
+        {
+            // If it is too slow now, it gets the next state.
+            if forwarder.set_desired_state(&self.desired).is_ok() {
+                self.sent = Some(self.desired.clone());
             }
         }
     }
@@ -262,8 +251,6 @@ impl Forwarding {
     fn lose(&mut self, error: &str) {
         Event::ForwarderLost { error }.emit();
         (self.forwarder, self.sent) = (None, None);
-        // The next one empties the queues before its first report.
-        self.state.is_catching_up = true;
     }
 
     /// Stores a new state.
@@ -283,7 +270,7 @@ impl Forwarding {
                 *self.begun.entry(*owner).or_default() += count.begun;
             }
         }
-        let configured = self.task.frontends.iter().flat_map(|frontend| &frontend.all_backends);
+        let configured = self.desired.frontends.iter().flat_map(|frontend| &frontend.all_backends);
         let in_use: BTreeSet<_> = configured.chain(state.counts.iter().map(|count| &count.backend)).collect();
         self.owners.retain(|(_, backend), _| in_use.contains(backend));
         self.state = state;
@@ -298,11 +285,7 @@ impl Forwarding {
     }
 
     fn initial_state() -> ForwarderState {
-        ForwarderState {
-            missing: Some(Missing::starting()),
-            is_catching_up: true,
-            ..ForwarderState::default()
-        }
+        ForwarderState { missing: Some(Missing::starting()), ..ForwarderState::default() }
     }
 
     /// Whether the kernel forwards, according to the last report. It continues without a forwarder. `None` before the first
@@ -322,7 +305,7 @@ impl Forwarding {
 
     /// The counts of the VIPs that this node holds now. A busy forwarder notices a move seconds later.
     fn own_counts(&self) -> impl Iterator<Item = &Count> {
-        self.state.counts.iter().filter(|count| self.task.held.contains(&count.frontend.ip()))
+        self.state.counts.iter().filter(|count| self.desired.held.contains(&count.frontend.ip()))
     }
 
     /// The numbers of connections.
@@ -383,19 +366,17 @@ impl Forwarding {
         self.forwarder.as_ref().map(AsFd::as_fd)
     }
 
-    /// Adds the sockets that outlast a forwarder, for a new daemon.
+    /// Adds the socket that outlasts a forwarder, for a new daemon.
     pub(crate) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
         if let Some(SpareOwner(socket)) = &self.spare_owner {
             sockets.add_copy(Purpose::SpareOwner(Role::Forwarder), socket)?;
         }
-        self.queues.iter().try_for_each(|(queue, socket)| sockets.add_copy(Purpose::Queue(*queue), socket))
+        Ok(())
     }
 
-    /// Takes those sockets of an old daemon.
+    /// Takes that socket of an old daemon.
     pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         self.spare_owner = sockets.take(&Purpose::SpareOwner(Role::Forwarder)).map(SpareOwner);
-        let take = |queue| Some((queue, sockets.take(&Purpose::Queue(queue))?));
-        self.queues = Queue::ALL.into_iter().filter_map(take).collect();
     }
 
     /// Ends the forwarder, and waits until it has removed its rules.
@@ -404,17 +385,6 @@ impl Forwarding {
         if let Some(forwarder) = self.forwarder.take() {
             forwarder.stop();
         }
-    }
-}
-
-/// The kernel can't let a datagram wait. So the backends that a reload has replaced get the UDP clients until a new one is checked.
-fn keep_until_first_check(frontend: &mut Frontend, before: &Frontend) {
-    if frontend.transport == Transport::Udp && frontend.backends.is_empty() && frontend.has_unchecked {
-        // A backend that is still configured has a state of its own.
-        let removed = before.backends.iter().filter(|backend| !frontend.all_backends.contains(backend));
-        frontend.backends = removed.copied().collect();
-        frontend.all_backends.extend(&frontend.backends);
-        frontend.alive.extend(&frontend.backends);
     }
 }
 
@@ -430,13 +400,9 @@ fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, Socket
     })
 }
 
-/// How long a UDP session or a half-closed connection lasts without a packet; `None` with the default timeouts.
+/// How long a half-closed connection lasts without a packet; `None` with the default timeouts.
 fn timeout(service: &Service) -> Option<Duration> {
-    let (client, server) = (service.timeout.client, service.timeout.server);
-    service.has_idle_timeout.then(|| match service.transport {
-        Transport::Tcp => client.max(server),
-        Transport::Udp => client.min(server),
-    })
+    service.has_idle_timeout.then(|| service.timeout.client.max(service.timeout.server))
 }
 
 /// Where clients connect to a service: its addresses, or those of all VIPs.
@@ -472,17 +438,15 @@ mod tests {
             .into();
         let expected: Vec<Frontend> = ["192.0.2.69:80", "192.0.2.70:80", "192.0.2.70:81"]
             .map(|address| Frontend {
-                transport: Transport::Tcp,
                 address: address.parse().unwrap(),
                 backends: backends.clone(),
                 all_backends: backends.iter().copied().collect(),
-                alive: backends.iter().copied().collect(),
                 has_unchecked: false,
                 timeout: None,
             })
             .into();
-        assert_eq!(forwarding.task.frontends, expected);
-        assert_eq!(forwarding.task.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
+        assert_eq!(forwarding.desired.frontends, expected);
+        assert_eq!(forwarding.desired.interfaces, ["eth1".to_owned(), "eth2".to_owned()].into());
     }
 
     #[test]
@@ -501,7 +465,7 @@ mod tests {
         forwarding.set_services(&core, &config, &identity.name);
         for (open, is_held, expected) in [(19_999, true, false), (20_000, true, true), (20_000, false, false)]
         {
-            forwarding.task.held = is_held.then_some(frontend.ip()).into_iter().collect();
+            forwarding.desired.held = is_held.then_some(frontend.ip()).into_iter().collect();
             let own = Count { frontend, backend, open, begun: 0 };
             let counts = vec![own, Count { frontend: "192.0.2.69:54".parse().unwrap(), open: 20_000, ..own }];
             forwarding.set_state(ForwarderState { counts, ..ForwarderState::default() });
@@ -519,7 +483,7 @@ mod tests {
         let owner = (ServiceId(1), BackendId(1));
         let mut forwarding = Forwarding::new(1);
         forwarding.owners.insert((frontend, backend), owner);
-        forwarding.task.held.insert(SocketAddr::ip(&frontend));
+        forwarding.desired.held.insert(SocketAddr::ip(&frontend));
         let mut report = |counts: &[(u64, u64)]| {
             let counts =
                 counts.iter().map(|&(begun, open)| Count { frontend, backend, open, begun }).collect();

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use chinthe_config::{self as config, Active, Announce, Config, Forward, Transport};
+use chinthe_config::{self as config, Active, Announce, Config, Forward};
 use chinthe_core::{Core, Holder, Input, Member, MemberId, PathFailure, ServiceId, Time, Verdict, VipId};
 use chinthe_health::{HealthCheckFailure, PathCheck, PathOutcome, PathSource};
-use chinthe_privileged::forwarding::tracking_setting;
+use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_report::status::{PathFault, Problem};
 use chinthe_wire::{path_check, spread_check, vip_id};
 
@@ -108,22 +108,16 @@ impl Paths {
             in_rings.iter().any(|(path, _)| matches!(path.way, Way::Ring { is_routed: false, .. }));
         let to_next_node =
             if covers_ports { Vec::new() } else { to_next_node(core, config, self.round, now) };
-        // See `path_check::PASSED_CODE_IPV6`.
-        let (limited, through_vips) =
-            through_vips(core, config, &self.sources, now).into_iter().partition(|(_, check)| {
-                check.transport == Transport::Udp && check.address.is_ipv6() && !check.backends.is_empty()
-            });
         let kinds = [
-            (through_vips, VIP_INTERVAL, CHECKS_PER_SECOND),
-            (limited, VIP_INTERVAL, 1),
-            (in_rings, VIP_INTERVAL, CHECKS_PER_SECOND),
-            (to_next_node, NODE_INTERVAL, CHECKS_PER_SECOND),
-            (to_backends(core, config), BACKEND_INTERVAL, CHECKS_PER_SECOND),
+            (through_vips(core, config, &self.sources, now), VIP_INTERVAL),
+            (in_rings, VIP_INTERVAL),
+            (to_next_node, NODE_INTERVAL),
+            (to_backends(core, config), BACKEND_INTERVAL),
         ];
         let (mut before, last_number) = (std::mem::take(&mut self.entries), self.last_number);
-        for (checks, interval, per_second) in kinds {
-            let seconds = |count: usize| Duration::from_secs((count / per_second) as u64);
-            let interval = interval.max(seconds(checks.len() + per_second - 1));
+        for (checks, interval) in kinds {
+            let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
+            let interval = interval.max(seconds(checks.len() + CHECKS_PER_SECOND - 1));
             for (index, (path, check)) in checks.into_iter().enumerate() {
                 let check = PathCheck { delay: seconds(index), interval, ..check };
                 let entry = match before.remove(&path) {
@@ -493,8 +487,8 @@ fn check(service: &config::Service, address: SocketAddr) -> PathCheck {
 
 /// The size of the kernel's table of tracked connections, if it is full. Some entries expire all the time, so 99 % count as full.
 fn full_table() -> Option<u64> {
-    let count = tracking_setting("nf_conntrack_count").filter(|count| *count > 0)?;
-    tracking_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
+    let count = conntrack_setting("nf_conntrack_count").filter(|count| *count > 0)?;
+    conntrack_setting("nf_conntrack_max").filter(|size| *size > 0 && count >= size - size / 100)
 }
 
 #[cfg(test)]

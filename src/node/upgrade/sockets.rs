@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use chinthe_config::Transport;
-use chinthe_privileged::forwarding::Queue;
 use chinthe_privileged::launcher::Role;
 
 /// What a socket is for.
@@ -26,7 +25,6 @@ pub(crate) enum Purpose {
     OldDaemon,
     /// Owns the spare tables of the guard or of the forwarder.
     SpareOwner(Role),
-    Queue(Queue),
 }
 
 /// Sockets that are not taken are closed with this.

@@ -1,57 +1,51 @@
-//! `forward = "kernel"`: the kernel forwards the connections of a service, and they continue when a node dies.
+//! `forward = "kernel"`: the kernel forwards the TCP connections of a service by NAT, and they continue when a
+//! node dies.
 //!
 //! ```text
-//!   daemon ── orders: what to forward, other nodes' messages ──> forwarder ── netlink ──> kernel: NAT rules, connections
-//!          <── reports: messages for other nodes, numbers ────             <── reports of connections ──
+//!   daemon ── desired state, peers' messages ──> forwarder ── netlink ──> kernel: NAT rules, conntrack entries
+//!          <── messages for peers, counts ──────           <── conntrack events ──
 //! ```
 //!
-//! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It installs the rules (`table`, `rules`), and copies the kernel's
-//! entry of each connection to all other nodes ([`Replica`], `stream`), which add it to their kernels at once
-//! (`conntrack`). Its messages travel sealed, in the daemon's datagrams. After each change and from time to time it compares the
-//! kernel's entries with what should be, and repairs the difference (`reconcile`). UDP datagrams that the rules have dropped
-//! meanwhile are sent again (`dropped`), and get no port of a deleted entry (`signs`). Idle UDP sessions end before their
-//! entries expire (`expiry`), and before the source ports run out (`session_limit`).
+//! The forwarder is a process with `CAP_NET_ADMIN` and nothing else. It reads no client's packet.
 //!
-//! If the forwarder dies, the kernel continues to forward, and another forwarder reads the connections from the kernel, also
-//! those that a flush has just deleted (`unrestored`).
+//! | module | contains |
+//! |---|---|
+//! | `table`, `rules` | the DNAT and SNAT rules, and the code that keeps them installed |
+//! | `replica`, `stream` | the replication of each connection to all other nodes, in the daemon's sealed datagrams |
+//! | `reconciler`, `expected` | the decisions: which conntrack entries to add, renew or remove, and when |
+//! | `conntrack` | dumps, events and changes of conntrack entries (ctnetlink) |
+//! | `process`, `reporter` | the loop that connects these parts, and its reports to the daemon |
+//!
+//! If the forwarder dies, the kernel continues to forward, and the next forwarder begins with a conntrack dump.
 
-mod backlog;
 mod conntrack;
-mod dropped;
-mod expiry;
+mod expected;
 mod process;
 mod protocol;
-mod reconcile;
+mod reconciler;
 mod replica;
+mod reporter;
 mod rules;
-mod session_limit;
 mod settings;
-mod signs;
 mod stream;
 mod table;
-mod unrestored;
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry::Vacant;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::process::ExitCode;
 use std::time::Instant;
 
-use rustix::net::netlink::NETFILTER;
-
 use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
-use crate::netlink::{SpareOwner, open_socket};
+use crate::netlink::SpareOwner;
 
 use self::protocol::Order;
 
-pub use self::session_limit::CROWDED;
-pub use self::settings::{has_flowtables, missing_for, tracking_setting};
+pub use self::settings::{conntrack_setting, has_flowtables, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
-pub use self::protocol::{Count, ForwarderReport, ForwarderState, Frontend, Missing, Queue, Task};
+pub use self::protocol::{Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing};
 
 // For the simulator.
 pub use self::conntrack::{Entry, EntryState};
@@ -63,7 +57,7 @@ pub fn main() -> ExitCode {
     run_as(Role::Forwarder, process::main)
 }
 
-/// The fuzzing target: handles the bytes as messages of a peer, and as a report of the kernel.
+/// The fuzzing target: handles the bytes as messages of a peer, and as a conntrack entry.
 pub fn fuzz(bytes: &[u8]) {
     let (peer, now, mut replica) = (IpAddr::from([192, 0, 2, 22]), Instant::now(), Replica::default());
     replica.set_peers(&[peer].into(), || 0);
@@ -71,37 +65,26 @@ pub fn fuzz(bytes: &[u8]) {
         replica.handle_message(peer, message, now);
         let _ = (replica.due_messages(now), conntrack::encode(&replica.take_kernel_changes(usize::MAX)));
     }
-    let _ = conntrack::KernelEntry::read(bytes);
-    let _ = chinthe_wire::udp::Datagram::parse(bytes).map(|datagram| datagram.packets(0, 1280));
+    let _ = conntrack::ConntrackEntry::read(bytes);
 }
 
 /// The daemon's handle on its forwarder process.
 pub struct Forwarder(Channel);
 
 impl Forwarder {
-    /// Starts a forwarder. Without an `owner` it has no spare table. Opens the `queues` that are missing.
-    pub fn start(
-        launcher: &Launcher,
-        owner: Option<&SpareOwner>,
-        queues: &mut BTreeMap<Queue, OwnedFd>,
-    ) -> io::Result<Self> {
+    /// Starts a forwarder. Without an `owner` it has no spare table.
+    pub fn start(launcher: &Launcher, owner: Option<&SpareOwner>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
         if let Some(SpareOwner(owner)) = owner {
             channel.send(&Order::UseSpareOwner, Some(owner.as_fd()))?;
-        }
-        for queue in Queue::ALL {
-            if let Vacant(missing) = queues.entry(queue) {
-                missing.insert(open_socket(Some(NETFILTER), 0)?);
-            }
-            channel.send(&Order::UseQueue(queue), queues.get(&queue).map(AsFd::as_fd))?;
         }
         launcher.start(Role::Forwarder, socket.as_fd())?;
         Ok(Self(channel))
     }
 
-    /// Replaces the task.
-    pub fn set_task(&self, task: &Task) -> io::Result<()> {
-        self.0.add(&Order::SetTask(task.clone()))?;
+    /// Replaces the desired state.
+    pub fn set_desired_state(&self, desired: &DesiredState) -> io::Result<()> {
+        self.0.add(&Order::SetDesiredState(desired.clone()))?;
         self.0.flush()
     }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use nix::ifaddrs::getifaddrs;
 use rustix::net::netlink::NETFILTER;
@@ -39,7 +38,7 @@ pub(super) fn missing_setting<'a>(
     };
     let (version, name) = settings.find(is_off)?;
     let setting = interface_setting(version, name, "forwarding");
-    // This setting changes those of all interfaces, if it changes itself. The backends' answers may arrive on another one.
+    // This setting changes those of all interfaces, if it changes itself. The backends' replies may arrive on another one.
     let is_off_everywhere =
         fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0");
     let all = if version == "ipv4" && is_off_everywhere { "net.ipv4.ip_forward" } else { &setting };
@@ -49,19 +48,8 @@ pub(super) fn missing_setting<'a>(
     })
 }
 
-/// The shortest time that the kernel keeps the entry of a silent UDP session, if its service has no timeout. `None` if it is unknown.
-pub(super) fn udp_timeout() -> Option<Duration> {
-    let names = ["nf_conntrack_udp_timeout", "nf_conntrack_udp_timeout_stream"];
-    names.into_iter().filter_map(tracking_setting).min().map(Duration::from_secs)
-}
-
-/// How many entries the kernel can have. `None` if that is unknown.
-pub(super) fn max_entries() -> Option<usize> {
-    tracking_setting("nf_conntrack_max")?.try_into().ok()
-}
-
-/// A number of the kernel's connection tracking, by its name below `net.netfilter`. `None` while the kernel has not loaded that part.
-pub fn tracking_setting(name: &str) -> Option<u64> {
+/// A setting of conntrack, by its name below `net.netfilter`. `None` while the kernel has not loaded that part.
+pub fn conntrack_setting(name: &str) -> Option<u64> {
     fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok()
 }
 
@@ -74,7 +62,7 @@ pub fn has_flowtables() -> io::Result<bool> {
     }
 }
 
-/// The addresses of this host's interfaces; none if the kernel does not tell.
+/// The addresses of this host's interfaces; none if they can't be read.
 pub(super) fn own_addresses() -> BTreeSet<IpAddr> {
     let addresses = getifaddrs().into_iter().flatten().filter_map(|interface| interface.address);
     addresses

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   recipient                               sender
-//!     │ ── Start { stream } ──────────────> │  the stream begins with a transfer
+//!     │ ── Start { stream } ──────────────> │  the stream begins with a bulk sync
 //!     │ <─ Changes { stream, number: 0 } ── │
 //!     │ <─ Changes { stream, number: 1 } ── │
 //!     │ ── Next { stream, number: 2 } ────> │  the first two have arrived
@@ -29,7 +29,7 @@ const REPEAT_AFTER: Duration = Duration::from_millis(10);
 const MAX_DELAY: Duration = Duration::from_millis(100);
 /// How often the recipient repeats its last message while nothing arrives.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
-/// A stream with more waiting changes than this, beside those of the transfer, [is too long](Outgoing::is_too_long).
+/// A stream with more waiting changes than this, beside those of the bulk sync, [is too long](Outgoing::is_too_long).
 const MAX_WAITING: usize = 1_000_000;
 
 /// The sender's end.
@@ -42,8 +42,8 @@ pub(super) struct Outgoing {
     /// Messages that are not confirmed, and when they were first sent.
     sent: BTreeMap<u64, (Vec<Change>, Instant)>,
     repeated_at: Option<Instant>,
-    /// The number of unconfirmed changes up to the end of the latest transfer.
-    transfer_left: usize,
+    /// The number of unconfirmed changes up to the end of the latest bulk sync.
+    bulk_sync_left: usize,
     /// How long the latest confirmation took.
     delay: Duration,
 }
@@ -54,7 +54,7 @@ impl Outgoing {
         Self {
             stream,
             next: 0,
-            transfer_left: changes.len(),
+            bulk_sync_left: changes.len(),
             waiting: changes.into(),
             max_waiting,
             sent: BTreeMap::new(),
@@ -71,9 +71,9 @@ impl Outgoing {
         self.waiting.push_back(change);
     }
 
-    pub(super) fn add_transfer(&mut self, changes: &[Change]) {
+    pub(super) fn add_bulk_sync(&mut self, changes: &[Change]) {
         self.waiting.extend(changes.iter().cloned());
-        (self.transfer_left, self.max_waiting) = (self.unconfirmed(), changes.len() + MAX_WAITING);
+        (self.bulk_sync_left, self.max_waiting) = (self.unconfirmed(), changes.len() + MAX_WAITING);
     }
 
     /// The recipient is so far behind that the sender has to drop the stream. The recipient then starts another.
@@ -81,21 +81,21 @@ impl Outgoing {
         self.waiting.len() > self.max_waiting
     }
 
-    /// The recipient has all messages before `number`. Returns whether a transfer has made progress.
+    /// The recipient has all messages before `number`. Returns whether a bulk sync has made progress.
     pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
-        let before = self.transfer_left;
+        let before = self.bulk_sync_left;
         let unconfirmed = self.sent.split_off(&number);
         // The oldest message comes last, so `delay` is the longest wait.
         for (changes, sent_at) in std::mem::replace(&mut self.sent, unconfirmed).into_values().rev() {
-            self.transfer_left = self.transfer_left.saturating_sub(changes.len());
+            self.bulk_sync_left = self.bulk_sync_left.saturating_sub(changes.len());
             (self.delay, self.repeated_at) = (now.duration_since(sent_at), None);
         }
-        self.transfer_left < before
+        self.bulk_sync_left < before
     }
 
     /// Whether the recipient has all connections but the very latest ones.
     pub(super) fn is_up_to_date(&self, now: Instant) -> bool {
-        self.transfer_left == 0 && self.waiting.is_empty() && self.oldest_age(now) < MAX_DELAY
+        self.bulk_sync_left == 0 && self.waiting.is_empty() && self.oldest_age(now) < MAX_DELAY
     }
 
     /// How long the latest confirmation took, or the next one has taken so far if that is longer.
@@ -208,11 +208,10 @@ mod tests {
 
     use super::*;
     use crate::forwarding::Key;
-    use chinthe_config::Transport;
 
     fn change(port: u16) -> Change {
         let client = SocketAddr::from(([192, 0, 2, 1], port));
-        Change::Closed(Key { transport: Transport::Tcp, client, frontend: client })
+        Change::Closed(Key { client, frontend: client })
     }
 
     #[test]

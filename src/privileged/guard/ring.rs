@@ -50,7 +50,6 @@ use crate::netlink::nf_tables::{
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Answer, Version, adopt_socket, octets, request};
-use chinthe_config::Transport;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -462,18 +461,8 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         ],
     );
 
-    // TCP repeats a packet that no node knows. A datagram that can't go further stays here, and the forwarder's rules log it.
-    let datagram = || Rule::new().protocol_is(Transport::Udp.number());
-    chain(
-        "unknown",
-        None,
-        vec![
-            (is_back(datagram()), accept),
-            (version.target(datagram()).not_in_set("passed_on"), accept),
-            (is_back(Rule::new()), drop),
-            (Rule::new(), jump("pass_on")),
-        ],
-    );
+    // TCP repeats a packet that no node knows.
+    chain("unknown", None, vec![(is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))]);
     chain(
         "forwarded",
         Some((ARRIVAL, AFTER_TRACKING)),

@@ -124,17 +124,11 @@ impl SpareOwner {
     }
 }
 
-/// Fails if a socket of another process belongs to another part of the kernel than the firewall.
-pub(crate) fn only_of_firewall(socket: OwnedFd) -> io::Result<OwnedFd> {
+/// Prepares a socket of another process for [`request`]. Fails if it is no netfilter socket.
+pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     if socket_domain(&socket)? != AddressFamily::NETLINK || socket_protocol(&socket)? != Some(NETFILTER) {
         return Err(Errno::PROTOTYPE.into());
     }
-    Ok(socket)
-}
-
-/// Prepares a socket of another process for [`request`]. Fails as [`only_of_firewall`] does.
-pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
-    let socket = only_of_firewall(socket)?;
     // The other process may lack the privilege for this.
     let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
     // A killed process may have left an answer unread.

@@ -161,20 +161,15 @@ pub(crate) enum Operation {
     /// Add elements to a set. Existing ones stay as they are.
     AddElements = 12,
     RemoveElements = 14,
-    /// Add something that rules refer to by its name.
-    AddObject = 18,
     AddFlowtable = 22,
 }
 
 impl Operation {
     const fn flags(self) -> u16 {
         match self {
-            Self::AddTable
-            | Self::AddChain
-            | Self::AddSet
-            | Self::AddElements
-            | Self::AddObject
-            | Self::AddFlowtable => NLM_F_CREATE,
+            Self::AddTable | Self::AddChain | Self::AddSet | Self::AddElements | Self::AddFlowtable => {
+                NLM_F_CREATE
+            }
             Self::AddRule => NLM_F_CREATE | NLM_F_APPEND,
             Self::RemoveTable | Self::RemoveRules | Self::RemoveElements => 0,
         }

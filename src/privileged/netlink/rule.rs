@@ -62,12 +62,6 @@ pub(crate) enum Tracked {
     Mark = 3,
     /// The kinds of changes that the kernel reports, as a bit mask.
     Events = 18,
-    /// The IPv4 address of the client.
-    Source4 = 19,
-    /// The IPv6 address of the client.
-    Source6 = 21,
-    /// The port of the client.
-    SourcePort = 11,
     /// The IPv4 address that the client connected to.
     Target4 = 20,
     /// The IPv6 address that the client connected to.
@@ -119,10 +113,8 @@ const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
-pub(crate) const NFT_OBJECT_CT_TIMEOUT: u32 = 7;
 const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
-const NFTA_FIB_F_IIF: u32 = 8;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
 const RTN_LOCAL: u32 = 2;
@@ -131,18 +123,14 @@ const NFT_SOCKET_MARK: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 /// Where the UDP header has its checksum.
 const UDP_CHECKSUM: u32 = 6;
-/// Where the ICMP header has its checksum.
-const ICMP_CHECKSUM: u32 = 2;
 /// Where the TCP header has its flags.
 const TCP_FLAGS: u32 = 13;
 const SYN: [u8; 1] = [0x02];
 /// The kind of the TCP option "maximum segment size" (RFC 9293 section 3.2).
 const SEGMENT_SIZE: u8 = 2;
 const NFT_EXTHDR_OP_TCPOPT: u32 = 1;
-const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
-const NFT_DYNSET_OP_DELETE: u32 = 2;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
 const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
@@ -261,11 +249,6 @@ impl Rule {
         self.load_bytes(&port.to_be_bytes()).store_with_checksum(Header::Transport, 0, 2, UDP_CHECKSUM)
     }
 
-    /// Replaces the type and the code of an ICMP message, and corrects the checksum.
-    pub(crate) fn set_icmp_kind(self, kind: u8, code: u8) -> Self {
-        self.load_bytes(&[kind, code]).store_with_checksum(Header::Transport, 0, 2, ICMP_CHECKSUM)
-    }
-
     /// Continues unless the packet's connection is half-open or in `TIME_WAIT`. The kernel refuses to load the mark of those.
     pub(crate) fn only_to_full_socket(self) -> Self {
         // Each mark passes. Without a comparison, nft(8) would not show the expression.
@@ -335,12 +318,6 @@ impl Rule {
         self.expression("ct", &load)
     }
 
-    /// Like [`load_tracked`](Self::load_tracked), for an address or a port as it is in the answers before their translation.
-    pub(crate) fn load_of_answers(self, what: Tracked, register: u32) -> Self {
-        let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what as u32);
-        self.expression("ct", &load.bytes(3, &[1]))
-    }
-
     /// Compares what is known of the connection.
     pub(crate) fn tracked_is(self, what: Tracked, value: &[u8]) -> Self {
         self.load_tracked(what, 0).compare(value)
@@ -394,12 +371,6 @@ impl Rule {
         self.load_tracked(Tracked::Mark, 0).set_bits(bits).set_tracked(Tracked::Mark)
     }
 
-    /// Clears bits of the connection's mark.
-    pub(crate) fn unmark(self, bits: u32) -> Self {
-        let cleared = self.load_tracked(Tracked::Mark, 0).change_bits(&(!bits).to_ne_bytes(), &[0; 4]);
-        cleared.set_tracked(Tracked::Mark)
-    }
-
     fn set_bits(self, bits: u32) -> Self {
         self.change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
     }
@@ -420,11 +391,6 @@ impl Rule {
         self.expression("flow_offload", &Attributes::new().name(1, flowtable))
     }
 
-    /// Gives the connection the timeouts of this name.
-    pub(crate) fn use_timeouts(self, name: &str) -> Self {
-        self.expression("objref", &Attributes::new().number(1, NFT_OBJECT_CT_TIMEOUT).name(2, name))
-    }
-
     /// Loads the next number of 0, 1, … `count` - 1, and then 0 again.
     pub(crate) fn load_next(self, count: u32) -> Self {
         self.expression("numgen", &Attributes::new().number(1, NFT_REG32_00).number(2, count).number(3, 0))
@@ -433,11 +399,6 @@ impl Rule {
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
         self.compare_with_own(NFTA_FIB_F_DADDR, NFT_CMP_EQ)
-    }
-
-    /// Continues if the packet is for an address of the interface at which it has arrived.
-    pub(crate) fn only_to_this_interface(self) -> Self {
-        self.compare_with_own(NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF, NFT_CMP_EQ)
     }
 
     /// Continues if the packet's sender is one of this machine's own addresses.
@@ -536,24 +497,6 @@ impl Rule {
             .number(4, NFT_REG32_00)
             .duration(6, lifetime);
         self.expression("dynset", &update)
-    }
-
-    /// Removes the loaded value from a set.
-    pub(crate) fn remove_from(self, set: &str) -> Self {
-        self.expression(
-            "dynset",
-            &Attributes::new().name(1, set).number(3, NFT_DYNSET_OP_DELETE).number(4, NFT_REG32_00),
-        )
-    }
-
-    /// Drops the packet, and answers with ICMP's "destination unreachable" and this code.
-    pub(crate) fn reject(self, code: u8) -> Self {
-        self.expression("reject", &Attributes::new().number(1, NFT_REJECT_ICMP_UNREACH).bytes(2, &[code]))
-    }
-
-    /// Gives a copy of the packet to the program that has joined this group of `nfnetlink_log`.
-    pub(crate) fn copy_to_group(self, group: u16) -> Self {
-        self.expression("log", &Attributes::new().bytes(1, &group.to_be_bytes()))
     }
 
     pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {

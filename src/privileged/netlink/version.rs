@@ -21,8 +21,6 @@ pub(crate) struct Version {
     pub(crate) target_offset: u32,
     pub(crate) protocol_offset: u32,
     ttl_offset: u32,
-    /// The address of the client.
-    pub(crate) original_source: Tracked,
     /// The address that the client connected to.
     pub(crate) original_target: Tracked,
     /// The protocol number of ICMP.
@@ -38,14 +36,14 @@ impl Version {
     pub(crate) const IPV4: Self = Self {
         family: 2, ether_type: [0x08, 0x00], address: (TYPE_IPV4, 4),
         source_offset: 12, target_offset: 16, protocol_offset: 9, ttl_offset: 8,
-        original_source: Tracked::Source4, original_target: Tracked::Target4,
+        original_target: Tracked::Target4,
         icmp: 1, too_big: &[3, 4], redirect: 5,
     };
     #[rustfmt::skip]
     pub(crate) const IPV6: Self = Self {
         family: 10, ether_type: [0x86, 0xdd], address: (TYPE_IPV6, 16),
         source_offset: 8, target_offset: 24, protocol_offset: 6, ttl_offset: 7,
-        original_source: Tracked::Source6, original_target: Tracked::Target6,
+        original_target: Tracked::Target6,
         icmp: 58, too_big: &[2], redirect: 137,
     };
     pub(crate) const ALL: [Self; 2] = [Self::IPV4, Self::IPV6];

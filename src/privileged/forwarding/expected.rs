@@ -1,0 +1,137 @@
+//! The rule for conntrack entries: which ones contradict the desired state, and what repairs them.
+//!
+//! The kernel chooses a backend once per entry, and keeps the entry while packets pass. So new DNAT rules don't
+//! reach a client that repeats its SYN.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::conntrack::{ConntrackEntry, EntryState, LIFETIME};
+use super::protocol::{DesiredState, Frontend};
+
+/// How long a half-closed connection lasts without a packet, if its service sets no timeout. kube-proxy has the
+/// same time.
+const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A packet gives a half-closed entry the kernel's timeout of 60 s, and a renewal gives it five days. An entry with
+/// more than this time left has had no packet since its renewal.
+const RENEWED: Duration = Duration::from_secs(24 * 3600);
+/// The longest timeout of a service. A renewed entry then still has more than [`RENEWED`] left.
+const MAX_TIMEOUT: Duration = Duration::from_secs(3 * 24 * 3600);
+/// A replica with less time left is renewed, so that it exists at a takeover.
+const MIN_TIME_LEFT: Duration = Duration::from_secs(60);
+
+/// What an entry needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repair {
+    /// Remove the entry. The client's next packet passes the rules again.
+    Remove,
+    /// Restart the entry's timeout.
+    Renew,
+}
+
+/// What the conntrack entries should be.
+#[derive(Clone, Copy)]
+pub(super) struct Expected<'a>(pub(super) &'a DesiredState);
+
+impl<'a> Expected<'a> {
+    /// The frontends whose VIP this node holds. Only the holder ends connections: another node may not reach their
+    /// backend.
+    pub(super) fn held_frontends(self) -> impl Iterator<Item = &'a Frontend> {
+        self.0.frontends.iter().filter(|frontend| self.0.held.contains(&frontend.address.ip()))
+    }
+
+    fn held_frontend(self, address: SocketAddr) -> Option<&'a Frontend> {
+        let is_held = self.0.held.contains(&address.ip());
+        is_held.then(|| self.0.frontends.iter().find(|frontend| frontend.address == address))?
+    }
+
+    /// What an entry of a dump needs; `None` if it is right.
+    pub(super) fn repair(self, entry: &ConntrackEntry) -> Option<Repair> {
+        let (frontend, is_opening) =
+            (self.held_frontend(entry.key.frontend), entry.state == EntryState::Opening);
+        if entry.forwarded().is_none() {
+            // The entry is older than the rules. A connection that works continues.
+            return (is_opening && frontend?.usable_backends().next().is_some()).then_some(Repair::Remove);
+        }
+        let Some(frontend) = frontend else {
+            return entry.time_left.filter(|left| *left < MIN_TIME_LEFT).map(|_| Repair::Renew);
+        };
+        if is_opening && !entry.is_replied && !frontend.backends.contains(&entry.destination) {
+            return Some(Repair::Remove);
+        }
+        let time_left = entry.time_left.filter(|_| entry.is_half_closed)?;
+        if time_left <= RENEWED {
+            return Some(Repair::Renew);
+        }
+        let timeout = frontend.timeout.unwrap_or(HALF_CLOSED_TIMEOUT).min(MAX_TIMEOUT);
+        (LIFETIME.saturating_sub(time_left) > timeout).then_some(Repair::Remove)
+    }
+
+    /// Whether a NAT rule of another program has got an entry that the forwarder's rules should have. No other node
+    /// can continue such a connection.
+    pub(super) fn is_overridden(self, entry: &ConntrackEntry) -> bool {
+        entry.state == EntryState::Open
+            && entry.has_dnat()
+            && entry.forwarded().is_none()
+            && self
+                .held_frontend(entry.key.frontend)
+                .is_some_and(|own| own.usable_backends().next().is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forwarding::Connection;
+    use Repair::{Remove, Renew};
+
+    fn address(host: u8, port: u16) -> SocketAddr {
+        ([192, 0, 2, host], port).into()
+    }
+
+    #[test]
+    fn entries_that_contradict_the_configuration_are_repaired() {
+        let (held, elsewhere, client) = (address(69, 53), address(70, 53), address(1, 40_000));
+        let [ready, drained, gone] = [11, 12, 13].map(|host| address(host, 53));
+        let frontend = |address| Frontend {
+            all_backends: [ready, drained].into(),
+            timeout: Some(Duration::from_secs(90)),
+            ..Frontend::of(address, ready)
+        };
+        let frontends = [held, elsewhere].map(frontend).into();
+        let desired = DesiredState { frontends, held: [held.ip()].into(), ..DesiredState::default() };
+
+        let open = |frontend, backend| {
+            let entry = ConntrackEntry::of(Connection { client, frontend, backend, source_port: 40_000 });
+            ConntrackEntry { source: if backend == frontend { client } else { entry.source }, ..entry }
+        };
+        let opening = |backend, is_replied| ConntrackEntry {
+            state: EntryState::Opening,
+            is_replied,
+            ..open(held, backend)
+        };
+        let with_time =
+            |entry, seconds| ConntrackEntry { time_left: Some(Duration::from_secs(seconds)), ..entry };
+        let half_closed = ConntrackEntry { is_half_closed: true, ..open(held, ready) };
+        let masqueraded = ConntrackEntry { source: address(21, 40_000), ..open(held, ready) };
+        let rows = [
+            ("a connection", open(held, ready), None),
+            ("a replica", open(elsewhere, ready), None),
+            ("a replica that expires soon", with_time(open(elsewhere, ready), 9), Some(Renew)),
+            ("a connection of a backend that is gone", open(held, gone), None),
+            ("a connection of the proxy", open(held, held), None),
+            ("an attempt", opening(ready, false), None),
+            ("an attempt from before the rules", opening(held, false), Some(Remove)),
+            ("an attempt at a drained backend", opening(drained, false), Some(Remove)),
+            ("the same with a reply", opening(drained, true), None),
+            ("a half-closed connection", with_time(half_closed, 55), Some(Renew)),
+            ("the same after 80 s", with_time(half_closed, 432_000 - 80), None),
+            ("the same after 100 s", with_time(half_closed, 432_000 - 100), Some(Remove)),
+            ("a masqueraded connection", masqueraded, None),
+        ];
+        for (name, entry, repair) in rows {
+            assert_eq!(Expected(&desired).repair(&entry), repair, "{name}");
+            assert_eq!(Expected(&desired).is_overridden(&entry), entry == masqueraded, "{name}");
+        }
+    }
+}

@@ -1,0 +1,395 @@
+//! The forwarder's decisions about conntrack entries. This module has no socket and no clock.
+//!
+//! Conntrack events keep the [`Replica`] up to date. They can be lost, and they don't show everything, so from time
+//! to time a *comparison* checks a dump of all entries against the replica and the [`Expected`] entries.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::conntrack::{ConntrackEntry, Entry, EntryState};
+use super::expected::{Expected, Repair};
+use super::protocol::{Connection, DesiredState};
+use super::replica::{KernelChange, RESYNC_DELAY, Replica};
+
+/// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry
+/// for 60 s.
+const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
+/// Within these limits, the process compares for one of so many parts of its time.
+const COMPARE_SHARE: u32 = 100;
+/// The share of the time for comparisons after conntrack events, which other programs can cause at any rate.
+const URGENT_COMPARE_SHARE: u32 = 5;
+/// The time between two resolutions of port conflicts while there is a backlog. Each one reads all connections.
+const CONFLICT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The connections, what the daemon asks for, and what follows from both.
+pub(super) struct Reconciler {
+    pub(super) replica: Replica,
+    desired: DesiredState,
+    /// The addresses of this host at the last order or comparison.
+    own_addresses: BTreeSet<IpAddr>,
+    compare_at: Instant,
+    /// The time of the next comparison if the findings are urgent.
+    urgent_compare_at: Instant,
+    findings: Findings,
+    /// The overridden frontend at the last comparison.
+    overridden: Option<SocketAddr>,
+    /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
+    has_closed_connections: bool,
+    /// The connections that the kernel has refused because another entry has their source port.
+    port_conflicts: Vec<Connection>,
+    /// When to resolve them, even if there is a backlog.
+    resolve_at: Instant,
+}
+
+/// What the kernel has shown since the last comparison.
+#[derive(Default)]
+struct Findings {
+    /// There were too many events, and some are lost.
+    has_lost_events: bool,
+    /// Another program has deleted the entry of an open connection.
+    has_deletions: bool,
+    /// A connection through another node's VIP was still waiting for its last acknowledgement.
+    has_closing_connections: bool,
+    /// See [`ForwarderState::overridden`](super::ForwarderState::overridden).
+    overridden: Option<SocketAddr>,
+}
+
+/// A comparison that waits for the events from the time of its dump.
+pub(super) struct Comparison {
+    began: Instant,
+    findings: Findings,
+    /// The open connections that the dump lacks.
+    missing: Vec<Connection>,
+}
+
+impl Reconciler {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            replica: Replica::default(),
+            desired: DesiredState::default(),
+            own_addresses: BTreeSet::new(),
+            compare_at: now,
+            urgent_compare_at: now,
+            findings: Findings::default(),
+            overridden: None,
+            has_closed_connections: false,
+            port_conflicts: Vec::new(),
+            resolve_at: now,
+        }
+    }
+
+    pub(super) fn desired(&self) -> &DesiredState {
+        &self.desired
+    }
+
+    /// A frontend with connections that a rule of another program has translated.
+    pub(super) fn overridden(&self) -> Option<SocketAddr> {
+        self.findings.overridden.or(self.overridden)
+    }
+
+    /// Replaces the desired state. Returns whether a comparison has to follow at once, because the kernel may have
+    /// connections through a new frontend.
+    pub(super) fn set_desired(
+        &mut self,
+        desired: DesiredState,
+        own_addresses: BTreeSet<IpAddr>,
+        now: Instant,
+    ) -> bool {
+        let frontends = desired.frontends.iter().map(|frontend| frontend.address);
+        let has_other_frontends = self.replica.set_frontends(frontends.collect());
+        self.replica.set_held(&desired.held, now);
+        if !self.desired.held.is_subset(&desired.held) {
+            // The entries are replicas now, but have the timeouts of their last packets. More are on their way.
+            (self.has_closed_connections, self.compare_at) = (true, now + RESYNC_DELAY);
+        } else if !Expected(&desired).held_frontends().eq(Expected(&self.desired).held_frontends()) {
+            self.compare_at = now;
+        }
+        (self.desired, self.own_addresses) = (desired, own_addresses);
+        has_other_frontends
+    }
+
+    /// Handles a conntrack event that this process has not caused.
+    pub(super) fn handle_event(&mut self, event: &ConntrackEntry, now: Instant) {
+        if self.is_wrong_pickup(event) {
+            return;
+        }
+        let Some(entry) = event.forwarded() else {
+            if Expected(&self.desired).is_overridden(event) {
+                self.findings.overridden = Some(event.key.frontend);
+            }
+            return;
+        };
+        self.findings.has_deletions |=
+            entry.state == EntryState::Deleted && self.replica.has(&entry.connection);
+        self.has_closed_connections |=
+            entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
+        self.replica.handle_entry(&entry, now);
+    }
+
+    pub(super) fn record_lost_events(&mut self) {
+        self.findings.has_lost_events = true;
+    }
+
+    /// Whether the entry is from a mid-stream pickup, and that of the right connection will probably replace it.
+    fn is_wrong_pickup(&self, entry: &ConntrackEntry) -> bool {
+        entry.is_picked_up
+            && entry.forwarded().is_some_and(|entry| self.replica.doubts_pickup(&entry.connection))
+    }
+
+    pub(super) fn is_comparison_due(&self, now: Instant) -> bool {
+        if self.replica.has_backlog() {
+            // The backlog need not end: another program can flush again and again.
+            return now >= self.compare_at + COMPARE_INTERVAL.0;
+        }
+        let is_urgent = self.findings.has_lost_events || self.findings.has_deletions;
+        !self.desired.frontends.is_empty()
+            && (now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
+    }
+
+    /// Decides on the repairs for the entries of a dump. The caller then handles the waiting events, which may
+    /// explain why an entry is missing, and [finishes](Self::finish_comparison) the comparison.
+    pub(super) fn begin_comparison(
+        &mut self,
+        mut dump: Vec<ConntrackEntry>,
+        own_addresses: BTreeSet<IpAddr>,
+        began: Instant,
+    ) -> Comparison {
+        self.own_addresses = own_addresses;
+        let mut findings = std::mem::take(&mut self.findings);
+        dump.retain(|entry| !self.is_wrong_pickup(entry));
+        let forwarded: Vec<Entry> = dump.iter().filter_map(ConntrackEntry::forwarded).collect();
+        let missing = self.replica.handle_dump(&forwarded, began);
+        let expected = Expected(&self.desired);
+        for entry in dump.iter().filter(|entry| entry.state != EntryState::Ended) {
+            if expected.is_overridden(entry) {
+                findings.overridden = Some(entry.key.frontend);
+            }
+            match expected.repair(entry) {
+                Some(Repair::Remove) => self.replica.end(entry.key),
+                Some(Repair::Renew) => self.replica.renew(entry.key),
+                None => {}
+            }
+        }
+        for Entry { connection, .. } in &forwarded {
+            if self.is_local_client_of_another_holder(connection) {
+                // The holder's replies can have begun a second entry, which got another port because of the first.
+                self.replica.remove_entry(connection.key());
+                self.replica.remove_entry(connection.key().reversed());
+            }
+        }
+        Comparison { began, findings, missing }
+    }
+
+    /// Handles the missing entries whose events are lost, and schedules the next comparison.
+    pub(super) fn finish_comparison(&mut self, comparison: Comparison, now: Instant) {
+        let Comparison { began, findings, missing } = comparison;
+        let has_deletions = findings.has_deletions || self.findings.has_deletions;
+        let state = if has_deletions { EntryState::Deleted } else { EntryState::Expired };
+        for connection in missing {
+            self.replica.handle_entry(&Entry { connection, state }, began);
+        }
+        self.overridden = findings.overridden;
+        self.has_closed_connections |= findings.has_closing_connections;
+        let time = now.duration_since(began);
+        self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
+        self.compare_at = began + (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
+    }
+
+    /// Whether the kernel may have entries of closed connections that are [held elsewhere](Self::is_held_elsewhere).
+    pub(super) fn take_closed_connections(&mut self) -> bool {
+        std::mem::take(&mut self.has_closed_connections)
+    }
+
+    /// Some of those entries had to stay. They get another turn after the next comparison.
+    pub(super) fn record_closing_connections(&mut self) {
+        self.findings.has_closing_connections = true;
+    }
+
+    /// Whether the connection is to one of the services, and this node does not hold its VIP.
+    pub(super) fn is_held_elsewhere(&self, connection: &Connection) -> bool {
+        !self.desired.held.contains(&connection.frontend.ip())
+            && self.desired.frontends.iter().any(|frontend| frontend.address == connection.frontend)
+    }
+
+    /// The packets of such a client have to reach the holder as they are, so this host must have no NAT entry.
+    fn is_local_client_of_another_holder(&self, connection: &Connection) -> bool {
+        self.own_addresses.contains(&connection.client.ip()) && self.is_held_elsewhere(connection)
+    }
+
+    /// The waiting changes, and up to `count` changes of the backlog.
+    pub(super) fn take_changes(&mut self, count: usize) -> Vec<KernelChange> {
+        let mut changes = self.replica.take_kernel_changes(count);
+        changes.retain(|change| match change {
+            KernelChange::Add(connection) => !self.is_local_client_of_another_holder(connection),
+            _ => true,
+        });
+        changes
+    }
+
+    /// The second attempt for connections that the kernel has refused. It has an entry of an earlier connection, or
+    /// has picked up a packet that came before the replica.
+    pub(super) fn replace_entries(&self, refused: &[Connection]) -> Vec<KernelChange> {
+        let open = refused.iter().filter(|connection| self.replica.has(connection));
+        open.flat_map(|connection| [KernelChange::Remove(connection.key()), KernelChange::Add(*connection)])
+            .collect()
+    }
+
+    /// The kernel has refused these connections again. Another client has got the source port, or a backend's packet
+    /// has begun an entry before the rules existed.
+    pub(super) fn record_port_conflicts(&mut self, refused: Vec<Connection>) {
+        self.port_conflicts.extend(refused);
+    }
+
+    /// `is_forced`: the caller needs all entries in the kernel now.
+    pub(super) fn are_port_conflicts_due(&self, is_forced: bool, now: Instant) -> bool {
+        !self.port_conflicts.is_empty()
+            && (is_forced || !self.replica.has_backlog() || now >= self.resolve_at)
+    }
+
+    /// The changes that give each source port to the connection that may use it.
+    pub(super) fn resolve_port_conflicts(&mut self, now: Instant) -> Vec<[KernelChange; 3]> {
+        self.resolve_at = now + CONFLICT_INTERVAL;
+        let mut conflicts = std::mem::take(&mut self.port_conflicts);
+        let owners = self.replica.port_owners(&conflicts);
+        conflicts.retain(|connection| {
+            let is_owner = owners.get(&connection.reply_key()) == Some(&connection.key());
+            self.replica.has(connection) && (is_owner || self.is_held_elsewhere(connection))
+        });
+        let replace = |connection: Connection| {
+            let [reply, original] = [connection.reply_key(), connection.key()].map(KernelChange::Remove);
+            [reply, original, KernelChange::Add(connection)]
+        };
+        conflicts.into_iter().map(replace).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forwarding::Frontend;
+    use KernelChange::{Add, Remove};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn address(host: u8, port: u16) -> SocketAddr {
+        ([192, 0, 2, host], port).into()
+    }
+
+    /// A connection of the client with this host number. All have the same source port.
+    fn connection(client: u8) -> Connection {
+        let (frontend, backend) = (address(69, 80), address(11, 80));
+        Connection { client: address(client, 40_000), frontend, backend, source_port: 40_000 }
+    }
+
+    fn entry(connection: Connection, state: EntryState) -> ConntrackEntry {
+        ConntrackEntry { state, ..ConntrackEntry::of(connection) }
+    }
+
+    fn desired(is_holder: bool) -> DesiredState {
+        let Connection { frontend, backend, .. } = connection(1);
+        let held = is_holder.then_some(frontend.ip()).into_iter().collect();
+        DesiredState { frontends: vec![Frontend::of(frontend, backend)], held, ..DesiredState::default() }
+    }
+
+    fn own_addresses() -> BTreeSet<IpAddr> {
+        [address(21, 0).ip()].into()
+    }
+
+    fn compare(reconciler: &mut Reconciler, open: &[Connection], now: Instant) {
+        let dump = open.iter().map(|connection| entry(*connection, EntryState::Open)).collect();
+        let comparison = reconciler.begin_comparison(dump, own_addresses(), now);
+        reconciler.finish_comparison(comparison, now + Duration::from_millis(10));
+    }
+
+    /// A forwarder whose first dump had these connections, and which has no changes left.
+    fn started(is_holder: bool, open: &[Connection]) -> (Reconciler, Instant) {
+        let now = Instant::now();
+        let mut reconciler = Reconciler::new(now);
+        assert!(reconciler.set_desired(desired(is_holder), own_addresses(), now));
+        compare(&mut reconciler, open, now);
+        reconciler.take_changes(usize::MAX);
+        (reconciler, now)
+    }
+
+    #[test]
+    fn a_deletion_or_lost_events_bring_the_next_comparison_forward() {
+        let (mut reconciler, now) = started(true, &[connection(1)]);
+        assert!(!reconciler.is_comparison_due(now + 4 * SECOND));
+        assert!(reconciler.is_comparison_due(now + 5 * SECOND));
+        reconciler.handle_event(&entry(connection(1), EntryState::Deleted), now);
+        assert!(!reconciler.is_comparison_due(now + SECOND), "the backlog comes first");
+        assert_eq!(reconciler.take_changes(usize::MAX), [Add(connection(1))]);
+        assert!(!reconciler.is_comparison_due(now), "comparisons get a fifth of the time at most");
+        assert!(reconciler.is_comparison_due(now + SECOND));
+
+        let (mut reconciler, now) = started(true, &[]);
+        reconciler.record_lost_events();
+        assert!(reconciler.is_comparison_due(now + SECOND));
+    }
+
+    #[test]
+    fn other_backends_cause_a_comparison_only_on_the_holder() {
+        for is_holder in [true, false] {
+            let (mut reconciler, now) = started(is_holder, &[]);
+            let mut changed = desired(is_holder);
+            changed.frontends[0].backends.clear();
+            assert!(!reconciler.set_desired(changed, own_addresses(), now));
+            assert_eq!(reconciler.is_comparison_due(now), is_holder);
+        }
+    }
+
+    #[test]
+    fn a_holder_adds_a_missing_entry_again_only_if_another_program_has_deleted_entries() {
+        let (deleted, missing) = (connection(1), connection(2));
+        for has_deletions in [true, false] {
+            let (mut reconciler, now) = started(true, &[deleted, missing]);
+            if has_deletions {
+                reconciler.handle_event(&entry(deleted, EntryState::Deleted), now);
+                reconciler.take_changes(usize::MAX);
+            }
+            compare(&mut reconciler, &[deleted], now);
+            assert_eq!(reconciler.take_changes(usize::MAX).contains(&Add(missing)), has_deletions);
+            assert_eq!(reconciler.replica.has(&missing), has_deletions);
+        }
+    }
+
+    #[test]
+    fn a_mid_stream_pickup_does_not_replace_a_known_connection() {
+        let (mut reconciler, now) = started(true, &[connection(1)]);
+        let wrong = Connection { source_port: 50_000, ..connection(1) };
+        reconciler.handle_event(&ConntrackEntry { is_picked_up: true, ..ConntrackEntry::of(wrong) }, now);
+        assert!(reconciler.replica.has(&connection(1)));
+        // The client has begun another connection with a SYN.
+        reconciler.handle_event(&ConntrackEntry::of(wrong), now);
+        assert!(reconciler.replica.has(&wrong));
+    }
+
+    #[test]
+    fn a_client_on_this_host_has_no_nat_entry_after_its_vip_has_left() {
+        let (local, remote) = (connection(21), connection(1));
+        let (mut reconciler, now) = started(true, &[local, remote]);
+        reconciler.set_desired(desired(false), own_addresses(), now);
+        assert!(reconciler.take_closed_connections() && reconciler.is_comparison_due(now + RESYNC_DELAY));
+        compare(&mut reconciler, &[local, remote], now);
+        assert_eq!(
+            reconciler.take_changes(usize::MAX),
+            [Remove(local.key()), Remove(local.key().reversed())]
+        );
+        compare(&mut reconciler, &[], now);
+        assert_eq!(reconciler.take_changes(usize::MAX), [Add(remote)]);
+    }
+
+    #[test]
+    fn the_newest_connection_of_a_holder_gets_a_contested_source_port() {
+        let (older, newer, ended) = (connection(1), connection(2), connection(3));
+        let (mut reconciler, now) = started(true, &[older]);
+        reconciler.handle_event(&ConntrackEntry::of(newer), now + SECOND);
+        assert_eq!(reconciler.replace_entries(&[older, ended]), [Remove(older.key()), Add(older)]);
+        reconciler.record_port_conflicts(vec![older, newer, ended]);
+        assert!(reconciler.are_port_conflicts_due(true, now));
+        let expected = [Remove(newer.reply_key()), Remove(newer.key()), Add(newer)];
+        assert_eq!(reconciler.resolve_port_conflicts(now), [expected]);
+        assert!(!reconciler.are_port_conflicts_due(true, now));
+    }
+}
