@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use super::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
-    Batch, Family, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, list_elements, pair,
+    Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, list_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{Version, octets};
 use chinthe_config::{SpreadPorts, Transport};
 use chinthe_core::Mac;
@@ -24,8 +25,8 @@ use chinthe_core::timing::LEASE_RENEWAL;
 use chinthe_wire::spread_check;
 
 const FAMILY: Family = Family::Netdev;
-/// The kernel's hook for packets that arrive, and a priority after that of the fence.
-const INGRESS: (u32, u32) = (0, 10);
+/// The priority of the chains: after the fence.
+const PRIORITY: i32 = 10;
 /// A packet for this machine's link-layer address, as opposed to one that the switch floods.
 const PACKET_HOST: [u8; 1] = [0];
 /// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first fragment has the ports.
@@ -69,13 +70,13 @@ pub(super) fn table(
         interfaces.entry(&vip.interface).or_default().push(vip);
     }
     for (number, (link, vips)) in interfaces.into_iter().enumerate() {
-        let arrival = format!("arrival{number}");
-        let hook = batch.hook(INGRESS.0, INGRESS.1.cast_signed()).name(3, &link.name);
-        batch.add_base_chain(&arrival, "filter", &hook);
+        let ingress = format!("ingress{number}");
+        let hook = batch.hook(INGRESS, PRIORITY).name(NFTA_HOOK_DEV, &link.name);
+        batch.add_base_chain(&ingress, "filter", &hook);
         for version in Version::ALL {
             if vips.iter().flat_map(|vip| &vip.addresses).any(|address| version.has(*address)) {
-                add_spreading(&mut batch, &arrival, version, link, &vips, ports);
-                add_check(&mut batch, &arrival, version, link, &vips);
+                add_spreading(&mut batch, &ingress, version, link, &vips, ports);
+                add_check(&mut batch, &ingress, version, link, &vips);
             }
         }
     }
@@ -109,7 +110,7 @@ fn frame(version: Version) -> Rule {
 
 fn add_spreading(
     batch: &mut Batch,
-    arrival: &str,
+    ingress: &str,
     version: Version,
     link: &Link,
     vips: &[&SpreadVip],
@@ -125,7 +126,7 @@ fn add_spreading(
         }
     }
     let (by_port, by_hash) =
-        (version.named(&format!("{arrival}_ports")), version.named(&format!("{arrival}_nodes")));
+        (version.named(&format!("{ingress}_ports")), version.named(&format!("{ingress}_nodes")));
     batch.add_chain(&by_hash);
     for (number, (shares, addresses)) in groups.iter().enumerate().filter(|(_, (_, all))| !all.is_empty()) {
         let set = format!("{by_hash}_{number}");
@@ -162,7 +163,7 @@ fn add_spreading(
     if version.is_ipv4() {
         from_client = from_client.load(Header::Network, FRAGMENT.0, 2, 0).has_none(&FRAGMENT.1);
     }
-    batch.add_rule(arrival, &from_client.verdict(Verdict::Jump(&by_port)));
+    batch.add_rule(ingress, &from_client.verdict(Verdict::Jump(&by_port)));
 }
 
 /// Continues if the transport header follows the IP header at once. That excludes the fragments of IPv6.
@@ -170,7 +171,7 @@ fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
     rule.bytes_are(Header::Network, version.protocol_offset, &[transport.number()])
 }
 
-fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
+fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
     let addresses =
         vips.iter().filter_map(|vip| vip.addresses.first()).filter(|address| version.has(**address));
     let addresses: Vec<IpAddr> = addresses.copied().collect();
@@ -185,16 +186,16 @@ fn add_check(batch: &mut Batch, arrival: &str, version: Version, link: &Link, vi
 
     let answer = version.target(with_foreign_at(version.source_offset)).in_set(&vips);
     let answer = version.target(answer).renew_in(&version.named("reached"), REACHED);
-    batch.add_rule(arrival, &answer.verdict(Verdict::Drop));
+    batch.add_rule(ingress, &answer.verdict(Verdict::Drop));
 
-    let question = with_foreign_at(version.target_offset).meta_is(Meta::PacketType, &PACKET_HOST);
-    let question = version.source(question).in_set(&vips);
+    let request = with_foreign_at(version.target_offset).meta_is(Meta::PacketType, &PACKET_HOST);
+    let request = version.source(request).in_set(&vips);
     // The checksums stay the same when the addresses are swapped.
-    let swapped = version.source(question).store(Header::Network, version.target_offset, length);
+    let swapped = version.source(request).store(Header::Network, version.target_offset, length);
     let swapped = swapped.load_bytes(&foreign).store(Header::Network, version.source_offset, length);
     let back = swapped.load(Header::Link, 6, 6, 0).store(Header::Link, 0, 6);
     let rule = send(batch, back, version, link, &addresses);
-    batch.add_rule(arrival, &rule);
+    batch.add_rule(ingress, &rule);
 }
 
 /// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's link-layer address.

@@ -6,6 +6,8 @@ use rustix::net::netlink::NETFILTER;
 
 use super::nf_tables::{ARRIVAL, FORWARD, OUTPUT, list_chains, list_rules};
 use super::rule::NF_DROP;
+#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
+use super::uapi::*;
 use super::{attributes, number, open_socket, request_first};
 
 /// The families `inet`, `ip` and `ip6`.
@@ -47,12 +49,19 @@ fn chains() -> io::Result<Vec<Chain>> {
 impl Chain {
     fn read(message: &[u8]) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
-        let hook = number(attributes(chain, 4).next()?, 1)?;
-        let is_filter =
-            FAMILIES.contains(&family) && (ARRIVAL..=OUTPUT).contains(&hook) && text(chain, 7)? == "filter";
-        let drops_by_default = number(chain, 5)? == NF_DROP;
-        Some(Self { family, table: text(chain, 1)?, name: text(chain, 3)?, hook, drops_by_default })
-            .filter(|_| is_filter)
+        let hook = number(attributes(chain, NFTA_CHAIN_HOOK).next()?, NFTA_HOOK_HOOKNUM)?;
+        let is_filter = FAMILIES.contains(&family)
+            && (ARRIVAL..=OUTPUT).contains(&hook)
+            && text(chain, NFTA_CHAIN_TYPE)? == "filter";
+        let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
+        Some(Self {
+            family,
+            table: text(chain, NFTA_TABLE_NAME)?,
+            name: text(chain, NFTA_CHAIN_NAME)?,
+            hook,
+            drops_by_default,
+        })
+        .filter(|_| is_filter)
     }
 
     fn text(&self) -> String {
@@ -62,19 +71,26 @@ impl Chain {
     fn has_dropping_rule(&self) -> io::Result<bool> {
         let list = list_rules(self.family, &self.table, &self.name);
         let rules = request_first(&open_socket(Some(NETFILTER), 0)?, &list, MAX_RULES)?.accepted()?;
-        let lists = rules.iter().flat_map(|rule| attributes(rule.get(4..).unwrap_or_default(), 4));
-        Ok(lists.flat_map(|list| attributes(list, 1)).any(|expression| drops(expression) == Some(true)))
+        let lists = rules
+            .iter()
+            .flat_map(|rule| attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS));
+        Ok(lists
+            .flat_map(|list| attributes(list, NFTA_LIST_ELEM))
+            .any(|expression| drops(expression) == Some(true)))
     }
 }
 
 /// Whether an expression of a rule ends the packet.
 fn drops(expression: &[u8]) -> Option<bool> {
-    let data = attributes(expression, 2).next()?;
-    Some(match text(expression, 1)?.as_str() {
+    let data = attributes(expression, NFTA_EXPR_DATA).next()?;
+    Some(match text(expression, NFTA_EXPR_NAME)?.as_str() {
         "reject" => true,
         // An extension of iptables.
-        "target" => text(data, 1)? == "REJECT",
-        "immediate" => number(attributes(attributes(data, 2).next()?, 2).next()?, 1)? == NF_DROP,
+        "target" => text(data, NFTA_TARGET_NAME)? == "REJECT",
+        "immediate" => {
+            let value = attributes(data, NFTA_IMMEDIATE_DATA).next()?;
+            number(attributes(value, NFTA_DATA_VERDICT).next()?, NFTA_VERDICT_CODE)? == NF_DROP
+        }
         _ => false,
     })
 }

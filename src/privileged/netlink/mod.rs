@@ -8,6 +8,7 @@ mod attributes;
 pub(crate) mod drops;
 pub(crate) mod nf_tables;
 pub(crate) mod rule;
+pub(crate) mod uapi;
 mod version;
 
 use std::collections::BTreeMap;

@@ -15,7 +15,9 @@ use rustix::net::netlink::NETFILTER;
 use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
-use super::rule::{Rule, Verdict};
+use super::rule::{Rule, Verdict, value};
+#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
+use super::uapi::*;
 use super::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket, read_reports,
 };
@@ -59,7 +61,7 @@ const NETWORK_ORDER: u32 = 2;
 /// The type and the length of a map's values that are verdicts.
 pub(crate) const VERDICTS: (u32, u32) = (0xffff_ff00, 16);
 
-/// The kernel's hooks in the way of an IP packet. This one is before the search for a route.
+/// The netfilter hooks of IP packets. This one is before the search for a route.
 pub(crate) const ARRIVAL: u32 = 0;
 /// Packets to this machine.
 pub(crate) const INPUT: u32 = 1;
@@ -68,6 +70,9 @@ pub(crate) const FORWARD: u32 = 2;
 pub(crate) const OUTPUT: u32 = 3;
 /// The last hook.
 pub(crate) const DEPARTURE: u32 = 4;
+/// The hooks of the family `netdev`.
+pub(crate) const INGRESS: u32 = 0;
+pub(crate) const EGRESS: u32 = 1;
 
 /// The number of elements per change. The attribute with all of them can have 64 KiB.
 const MAX_ELEMENTS: usize = 500;
@@ -208,7 +213,7 @@ impl Batch {
         let mut batch = Self::new(family, table);
         // Also without flags: another program may have set `dormant`.
         let flags = if table.is_spare { NFT_TABLE_F_OWNER } else { 0 };
-        batch.add(Operation::AddTable, &Attributes::new().number(2, flags));
+        batch.add(Operation::AddTable, &Attributes::new().number(NFTA_TABLE_FLAGS, flags));
         batch.add(Operation::RemoveRules, &Attributes::new());
         batch
     }
@@ -223,48 +228,65 @@ impl Batch {
 
     /// Adds a change. Its first attribute, the table's name, is added here.
     pub(crate) fn add(&mut self, operation: Operation, attributes: &Attributes) {
-        self.changes.push((operation, Attributes::new().name(1, &self.table.text).append(attributes)));
+        self.changes
+            .push((operation, Attributes::new().name(NFTA_TABLE_NAME, &self.table.text).append(attributes)));
     }
 
     /// Adds a chain that only other chains use.
     pub(crate) fn add_chain(&mut self, name: &str) {
-        self.add(Operation::AddChain, &Attributes::new().name(3, name));
+        self.add(Operation::AddChain, &Attributes::new().name(NFTA_CHAIN_NAME, name));
     }
 
-    /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`. `hook` has the position in the way of a packet as attribute
-    /// 1 and the priority as attribute 2.
+    /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`.
     pub(crate) fn add_base_chain(&mut self, name: &str, kind: &str, hook: &Attributes) {
-        self.add(Operation::AddChain, &Attributes::new().name(3, name).nested(4, hook).name(7, kind));
+        self.add(
+            Operation::AddChain,
+            &Attributes::new()
+                .name(NFTA_CHAIN_NAME, name)
+                .nested(NFTA_CHAIN_HOOK, hook)
+                .name(NFTA_CHAIN_TYPE, kind),
+        );
     }
 
     /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its rules can be outdated for a moment.
     pub(crate) fn hook(&self, hook: u32, priority: i32) -> Attributes {
         let priority = priority + i32::from(self.table.is_spare);
-        Attributes::new().number(1, hook).number(2, priority.cast_unsigned())
+        Attributes::new().number(NFTA_HOOK_HOOKNUM, hook).number(NFTA_HOOK_PRIORITY, priority.cast_unsigned())
     }
 
     /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below 100 come before it.
     pub(crate) fn add_flowtable(&mut self, name: &str, interfaces: &BTreeSet<String>) {
-        let devices = interfaces.iter().fold(Attributes::new(), |all, interface| all.name(1, interface));
-        let hook = Attributes::new().number(1, 0).number(2, 100).nested(3, &devices);
-        self.add(Operation::AddFlowtable, &Attributes::new().name(2, name).nested(3, &hook));
+        let devices =
+            interfaces.iter().fold(Attributes::new(), |all, interface| all.name(NFTA_DEVICE_NAME, interface));
+        let hook = Attributes::new()
+            .number(NFTA_FLOWTABLE_HOOK_NUM, INGRESS)
+            .number(NFTA_FLOWTABLE_HOOK_PRIORITY, 100)
+            .nested(NFTA_FLOWTABLE_HOOK_DEVS, &devices);
+        self.add(
+            Operation::AddFlowtable,
+            &Attributes::new().name(NFTA_FLOWTABLE_NAME, name).nested(NFTA_FLOWTABLE_HOOK, &hook),
+        );
     }
 
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and length. An existing one is emptied.
     pub(crate) fn add_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
         self.keep_set(name, flags, key, value);
-        self.add(Operation::RemoveElements, &Attributes::new().name(2, name));
+        self.add(Operation::RemoveElements, &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, name));
     }
 
     /// Like [`add_set`](Self::add_set), but an existing one keeps its elements.
     pub(crate) fn keep_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
         let flags = if value.is_some() { flags | NFT_SET_MAP } else { flags };
-        let mut set = Attributes::new().name(2, name).number(3, flags).number(4, key.0).number(5, key.1);
+        let mut set = Attributes::new()
+            .name(NFTA_SET_NAME, name)
+            .number(NFTA_SET_FLAGS, flags)
+            .number(NFTA_SET_KEY_TYPE, key.0)
+            .number(NFTA_SET_KEY_LEN, key.1);
         if let Some((kind, length)) = value {
-            set = set.number(6, kind).number(7, length);
+            set = set.number(NFTA_SET_DATA_TYPE, kind).number(NFTA_SET_DATA_LEN, length);
         }
         let number = self.next_set_number();
-        self.add(Operation::AddSet, &set.number(10, number));
+        self.add(Operation::AddSet, &set.number(NFTA_SET_ID, number));
     }
 
     /// Adds a set whose elements stay. It replaces those of an existing one.
@@ -288,7 +310,8 @@ impl Batch {
         lifetime: Duration,
     ) {
         self.add_set(name, NFT_SET_TIMEOUT, key, value);
-        let elements: Vec<_> = elements.map(|element| element.duration(4, lifetime)).collect();
+        let elements: Vec<_> =
+            elements.map(|element| element.duration(NFTA_SET_ELEM_TIMEOUT, lifetime)).collect();
         self.change_elements(Operation::AddElements, name, &elements);
     }
 
@@ -315,12 +338,23 @@ impl Batch {
             note.extend([&[1, 4][..], &HOST_ORDER.to_ne_bytes()].concat());
         }
         let number = self.next_set_number();
-        let name = Attributes::new().name(2, ANONYMOUS_MAP);
-        let set = name.clone().number(3, NFT_SET_ANONYMOUS_CONSTANT | NFT_SET_MAP);
-        let set = set.number(4, kind).number(5, length).number(6, value.0).number(7, value.1);
-        let size = Attributes::new().number(1, elements.len() as u32);
-        self.add(Operation::AddSet, &set.nested(9, &size).number(10, number).bytes(13, &note));
-        self.change_elements_of(Operation::AddElements, &name.number(4, number), elements);
+        let name = Attributes::new().name(NFTA_SET_NAME, ANONYMOUS_MAP);
+        let set = name.clone().number(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS_CONSTANT | NFT_SET_MAP);
+        let set = set
+            .number(NFTA_SET_KEY_TYPE, kind)
+            .number(NFTA_SET_KEY_LEN, length)
+            .number(NFTA_SET_DATA_TYPE, value.0)
+            .number(NFTA_SET_DATA_LEN, value.1);
+        let size = Attributes::new().number(NFTA_SET_DESC_SIZE, elements.len() as u32);
+        self.add(
+            Operation::AddSet,
+            &set.nested(NFTA_SET_DESC, &size).number(NFTA_SET_ID, number).bytes(NFTA_SET_USERDATA, &note),
+        );
+        self.change_elements_of(
+            Operation::AddElements,
+            &name.number(NFTA_SET_ELEM_LIST_SET_ID, number),
+            elements,
+        );
         AnonymousMap(number)
     }
 
@@ -339,19 +373,23 @@ impl Batch {
 
     /// Adds elements to a set, or removes them.
     pub(crate) fn change_elements(&mut self, operation: Operation, set: &str, elements: &[Attributes]) {
-        self.change_elements_of(operation, &Attributes::new().name(2, set), elements);
+        self.change_elements_of(operation, &Attributes::new().name(NFTA_SET_ELEM_LIST_SET, set), elements);
     }
 
     fn change_elements_of(&mut self, operation: Operation, set: &Attributes, elements: &[Attributes]) {
         for elements in elements.chunks(MAX_ELEMENTS) {
-            let elements = elements.iter().fold(Attributes::new(), |all, element| all.nested(1, element));
-            self.add(operation, &set.clone().nested(3, &elements));
+            let elements =
+                elements.iter().fold(Attributes::new(), |all, element| all.nested(NFTA_LIST_ELEM, element));
+            self.add(operation, &set.clone().nested(NFTA_SET_ELEM_LIST_ELEMENTS, &elements));
         }
     }
 
     /// Adds a rule at the end of a chain.
     pub(crate) fn add_rule(&mut self, chain: &str, rule: &Rule) {
-        self.add(Operation::AddRule, &Attributes::new().name(2, chain).nested(4, rule.attributes()));
+        self.add(
+            Operation::AddRule,
+            &Attributes::new().name(NFTA_RULE_CHAIN, chain).nested(NFTA_RULE_EXPRESSIONS, rule.attributes()),
+        );
     }
 
     /// The batch as one request.
@@ -380,23 +418,23 @@ pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
 
 /// An element of a set.
 pub(crate) fn element(key: &[u8]) -> Attributes {
-    Attributes::new().nested(1, &Attributes::new().bytes(1, key))
+    Attributes::new().nested(NFTA_SET_ELEM_KEY, &value(key))
 }
 
 /// An element of a map.
-pub(crate) fn pair(key: &[u8], value: &[u8]) -> Attributes {
-    element(key).nested(2, &Attributes::new().bytes(1, value))
+pub(crate) fn pair(key: &[u8], data: &[u8]) -> Attributes {
+    element(key).nested(NFTA_SET_ELEM_DATA, &value(data))
 }
 
 /// An element of a map of [`VERDICTS`].
 pub(crate) fn verdict_for(key: &[u8], verdict: Verdict<'_>) -> Attributes {
-    element(key).nested(2, &verdict.data())
+    element(key).nested(NFTA_SET_ELEM_DATA, &verdict.data())
 }
 
 /// A request for all elements of a set.
 pub(crate) fn list_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
     let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETSETELEM;
-    let set = Attributes::new().name(1, &table.text).name(2, set);
+    let set = Attributes::new().name(NFTA_TABLE_NAME, &table.text).name(NFTA_SET_ELEM_LIST_SET, set);
     message(kind, NLM_F_DUMP, 0, family.header(), &set)
 }
 
@@ -407,15 +445,18 @@ pub(crate) fn list_chains() -> Vec<u8> {
 
 /// A request for the rules of a chain. `family` is the kernel's number.
 pub(crate) fn list_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
-    let chain = Attributes::new().name(1, table).name(2, chain);
+    let chain = Attributes::new().name(NFTA_TABLE_NAME, table).name(NFTA_RULE_CHAIN, chain);
     message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE, NLM_F_DUMP, 0, [family, 0, 0, 0], &chain)
 }
 
 /// The keys in a part of the answer to [`list_elements`].
 pub(crate) fn keys(answer: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let elements = attributes(answer.get(NETFILTER_HEADER..).unwrap_or_default(), 3);
-    let elements = elements.flat_map(|elements| attributes(elements, 1));
-    elements.flat_map(|element| attributes(element, 1)).flat_map(|key| attributes(key, 1))
+    let elements =
+        attributes(answer.get(NETFILTER_HEADER..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS);
+    let elements = elements.flat_map(|elements| attributes(elements, NFTA_LIST_ELEM));
+    elements
+        .flat_map(|element| attributes(element, NFTA_SET_ELEM_KEY))
+        .flat_map(|key| attributes(key, NFTA_DATA_VALUE))
 }
 
 /// Opens a socket for the kernel's reports of changes.
@@ -437,7 +478,7 @@ pub(crate) fn read_changes(reports: &OwnedFd, tables: &[TableName], own_ports: &
 /// The families in which, according to a packet, a socket with none of these ports has changed the table.
 fn changed_families(packet: &[u8], table: &TableName, own_ports: &[u32]) -> Vec<Family> {
     // The first attribute of each message is the table's name.
-    let name = Attributes::new().name(1, &table.text);
+    let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);
     let changes = messages(packet).filter(|message| {
         message.kind != NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_NEWGEN
             && !own_ports.contains(&message.port)

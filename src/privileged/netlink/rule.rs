@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
+#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
+use super::uapi::*;
 use super::{Attributes, Version, octets};
 
 /// The header that an offset counts from, with the kernel's number.
@@ -95,11 +97,13 @@ impl Verdict<'_> {
     /// The verdict as a value in a rule or in a map.
     pub(super) fn data(self) -> Attributes {
         let code = match self {
-            Self::Drop => Attributes::new().number(1, NF_DROP),
-            Self::Accept => Attributes::new().number(1, NF_ACCEPT),
-            Self::Jump(chain) => Attributes::new().number(1, NFT_JUMP.cast_unsigned()).name(2, chain),
+            Self::Drop => Attributes::new().number(NFTA_VERDICT_CODE, NF_DROP),
+            Self::Accept => Attributes::new().number(NFTA_VERDICT_CODE, NF_ACCEPT),
+            Self::Jump(chain) => Attributes::new()
+                .number(NFTA_VERDICT_CODE, NFT_JUMP.cast_unsigned())
+                .name(NFTA_VERDICT_CHAIN, chain),
         };
-        Attributes::new().nested(2, &code)
+        Attributes::new().nested(NFTA_DATA_VERDICT, &code)
     }
 }
 
@@ -129,6 +133,10 @@ const SYN: [u8; 1] = [0x02];
 /// The kind of the TCP option "maximum segment size" (RFC 9293 section 3.2).
 const SEGMENT_SIZE: u8 = 2;
 const NFT_EXTHDR_OP_TCPOPT: u32 = 1;
+const NFT_NG_INCREMENTAL: u32 = 0;
+const NFT_NAT_SNAT: u32 = 0;
+const NFT_NAT_DNAT: u32 = 1;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 1 << 1;
@@ -163,13 +171,21 @@ impl Rule {
 
     /// Copies a property of the packet into the register with this number.
     pub(crate) fn load_meta(self, what: Meta, register: u32) -> Self {
-        self.expression("meta", &Attributes::new().number(2, what as u32).number(1, NFT_REG32_00 + register))
+        self.expression(
+            "meta",
+            &Attributes::new()
+                .number(NFTA_META_KEY, what as u32)
+                .number(NFTA_META_DREG, NFT_REG32_00 + register),
+        )
     }
 
     /// Sets [`UNKNOWN_CONNECTION`].
     pub(crate) fn mark_as_unknown(self) -> Self {
         let marked = self.load_meta(Meta::Mark, 0).set_bits(UNKNOWN_CONNECTION);
-        marked.expression("meta", &Attributes::new().number(2, Meta::Mark as u32).number(3, NFT_REG32_00))
+        marked.expression(
+            "meta",
+            &Attributes::new().number(NFTA_META_KEY, Meta::Mark as u32).number(NFTA_META_SREG, NFT_REG32_00),
+        )
     }
 
     /// Continues if [`UNKNOWN_CONNECTION`] is set.
@@ -194,24 +210,21 @@ impl Rule {
 
     /// Copies bytes of the packet into the registers from number `register` on.
     pub(crate) fn load(self, header: Header, offset: u32, length: u32, register: u32) -> Self {
-        let load = Attributes::new()
-            .number(1, NFT_REG32_00 + register)
-            .number(2, header as u32)
-            .number(3, offset)
-            .number(4, length);
+        let load = payload(header, offset, length).number(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
         self.expression("payload", &load)
     }
 
     /// Replaces bytes of the packet by the loaded ones.
     pub(crate) fn store(self, header: Header, offset: u32, length: u32) -> Self {
-        let store = Attributes::new().number(2, header as u32).number(3, offset).number(4, length);
-        self.expression("payload", &store.number(5, NFT_REG32_00))
+        self.expression("payload", &payload(header, offset, length).number(NFTA_PAYLOAD_SREG, NFT_REG32_00))
     }
 
     /// Replaces bytes of a header by the loaded ones, and corrects its checksum, which is at `checksum`. `offset` has to be even.
     pub(super) fn store_with_checksum(self, header: Header, offset: u32, length: u32, checksum: u32) -> Self {
-        let store = Attributes::new().number(2, header as u32).number(3, offset).number(4, length);
-        let store = store.number(5, NFT_REG32_00).number(6, NFT_PAYLOAD_CSUM_INET).number(7, checksum);
+        let store = payload(header, offset, length)
+            .number(NFTA_PAYLOAD_SREG, NFT_REG32_00)
+            .number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
+            .number(NFTA_PAYLOAD_CSUM_OFFSET, checksum);
         self.expression("payload", &store)
     }
 
@@ -228,7 +241,8 @@ impl Rule {
     /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended one. The expression `tproxy` looks for
     /// the connection first, and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
-        let lookup = Attributes::new().number(1, family).number(3, NFT_REG32_00);
+        let lookup =
+            Attributes::new().number(NFTA_TPROXY_FAMILY, family).number(NFTA_TPROXY_REG_PORT, NFT_REG32_00);
         self.only_tcp().load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
     }
 
@@ -237,8 +251,10 @@ impl Rule {
         // The register behind the longest address.
         let port = 4;
         let family = Version::of(address.ip()).family.into();
-        let listener =
-            Attributes::new().number(1, family).number(2, NFT_REG32_00).number(3, NFT_REG32_00 + port);
+        let listener = Attributes::new()
+            .number(NFTA_TPROXY_FAMILY, family)
+            .number(NFTA_TPROXY_REG_ADDR, NFT_REG32_00)
+            .number(NFTA_TPROXY_REG_PORT, NFT_REG32_00 + port);
         self.load_bytes(&octets(address.ip()))
             .load_bytes_at(&address.port().to_be_bytes(), port)
             .expression("tproxy", &listener)
@@ -256,7 +272,10 @@ impl Rule {
     }
 
     fn load_socket(self, key: u32) -> Self {
-        self.expression("socket", &Attributes::new().number(1, key).number(2, NFT_REG32_00))
+        self.expression(
+            "socket",
+            &Attributes::new().number(NFTA_SOCKET_KEY, key).number(NFTA_SOCKET_DREG, NFT_REG32_00),
+        )
     }
 
     /// Continues if the socket that has sent the packet, or that an earlier expression has found, belongs to a program or is half-open.
@@ -284,37 +303,52 @@ impl Rule {
 
     /// Lowers the maximum segment size that a TCP packet announces.
     pub(crate) fn limit_segment_size(self, size: u16) -> Self {
-        let option = Attributes::new().bytes(2, &[SEGMENT_SIZE]).number(3, 2).number(4, 2);
-        self.load_bytes(&size.to_be_bytes())
-            .expression("exthdr", &option.number(6, NFT_EXTHDR_OP_TCPOPT).number(7, NFT_REG32_00))
+        let option = Attributes::new()
+            .bytes(NFTA_EXTHDR_TYPE, &[SEGMENT_SIZE])
+            .number(NFTA_EXTHDR_OFFSET, 2)
+            .number(NFTA_EXTHDR_LEN, 2);
+        self.load_bytes(&size.to_be_bytes()).expression(
+            "exthdr",
+            &option.number(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT).number(NFTA_EXTHDR_SREG, NFT_REG32_00),
+        )
     }
 
     /// Replaces `length` loaded bytes by their hash, a number below `count`.
     pub(crate) fn hash(self, length: u32, count: u32, seed: u32) -> Self {
-        let hash = Attributes::new().number(1, NFT_REG32_00).number(2, NFT_REG32_00).number(3, length);
-        self.expression("hash", &hash.number(4, count).number(5, seed))
+        let hash = Attributes::new()
+            .number(NFTA_HASH_SREG, NFT_REG32_00)
+            .number(NFTA_HASH_DREG, NFT_REG32_00)
+            .number(NFTA_HASH_LEN, length);
+        self.expression("hash", &hash.number(NFTA_HASH_MODULUS, count).number(NFTA_HASH_SEED, seed))
     }
 
     /// Sends the frame out of the interface with the loaded number.
     pub(crate) fn send_out(self) -> Self {
-        self.expression("fwd", &Attributes::new().number(1, NFT_REG32_00))
+        self.expression("fwd", &Attributes::new().number(NFTA_FWD_SREG_DEV, NFT_REG32_00))
     }
 
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
     /// `interface` is the register with the number of the interface to that network.
     pub(crate) fn copy_to_neighbour(self, interface: u32) -> Self {
-        self.expression("dup", &Attributes::new().number(1, NFT_REG32_00).number(2, NFT_REG32_00 + interface))
+        self.expression(
+            "dup",
+            &Attributes::new()
+                .number(NFTA_DUP_SREG_ADDR, NFT_REG32_00)
+                .number(NFTA_DUP_SREG_DEV, NFT_REG32_00 + interface),
+        )
     }
 
     /// Sends a copy of the packet, with the same addresses, along the route to the loaded address.
     pub(crate) fn copy_towards(self) -> Self {
-        self.expression("dup", &Attributes::new().number(1, NFT_REG32_00))
+        self.expression("dup", &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG32_00))
     }
 
     /// Copies what is known of the connection into the registers from number `register` on.
     pub(crate) fn load_tracked(self, what: Tracked, register: u32) -> Self {
-        let load = Attributes::new().number(1, NFT_REG32_00 + register).number(2, what as u32);
-        let load = if what.has_direction() { load.bytes(3, &[0]) } else { load };
+        let load =
+            Attributes::new().number(NFTA_CT_DREG, NFT_REG32_00 + register).number(NFTA_CT_KEY, what as u32);
+        let load =
+            if what.has_direction() { load.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]) } else { load };
         self.expression("ct", &load)
     }
 
@@ -335,9 +369,12 @@ impl Rule {
 
     /// Continues if the loaded value is below `first` or above `last`.
     pub(crate) fn outside(self, first: &[u8], last: &[u8]) -> Self {
-        let [first, last] = [first, last].map(|value| Attributes::new().bytes(1, value));
-        let range = Attributes::new().number(1, NFT_REG32_00).number(2, NFT_CMP_NEQ);
-        self.expression("range", &range.nested(3, &first).nested(4, &last))
+        let range =
+            Attributes::new().number(NFTA_RANGE_SREG, NFT_REG32_00).number(NFTA_RANGE_OP, NFT_CMP_NEQ);
+        self.expression(
+            "range",
+            &range.nested(NFTA_RANGE_FROM_DATA, &value(first)).nested(NFTA_RANGE_TO_DATA, &value(last)),
+        )
     }
 
     /// Continues if at least one bit of the mask is set in the loaded value.
@@ -358,11 +395,11 @@ impl Rule {
     /// Replaces the loaded value by `(value & mask) ^ flip`.
     fn change_bits(self, mask: &[u8], flip: &[u8]) -> Self {
         let change = Attributes::new()
-            .number(1, NFT_REG32_00)
-            .number(2, NFT_REG32_00)
-            .number(3, mask.len() as u32)
-            .nested(4, &Attributes::new().bytes(1, mask))
-            .nested(5, &Attributes::new().bytes(1, flip));
+            .number(NFTA_BITWISE_SREG, NFT_REG32_00)
+            .number(NFTA_BITWISE_DREG, NFT_REG32_00)
+            .number(NFTA_BITWISE_LEN, mask.len() as u32)
+            .nested(NFTA_BITWISE_MASK, &value(mask))
+            .nested(NFTA_BITWISE_XOR, &value(flip));
         self.expression("bitwise", &change)
     }
 
@@ -378,22 +415,33 @@ impl Rule {
     /// Lets the kernel report only these kinds of changes of the connection.
     pub(crate) fn report_only(self, events: u32) -> Self {
         // nft(8) prints a constant as the names of its bits, but can't read the name `mark`. So this is a counter with one value.
-        let counter = Attributes::new().number(1, NFT_REG32_00).number(2, 1).number(3, 0).number(4, events);
-        self.expression("numgen", &counter).set_tracked(Tracked::Events)
+        self.load_counter(events, 1).set_tracked(Tracked::Events)
     }
 
     fn set_tracked(self, what: Tracked) -> Self {
-        self.expression("ct", &Attributes::new().number(2, what as u32).number(4, NFT_REG32_00))
+        self.expression(
+            "ct",
+            &Attributes::new().number(NFTA_CT_KEY, what as u32).number(NFTA_CT_SREG, NFT_REG32_00),
+        )
     }
 
     /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
     pub(crate) fn offload(self, flowtable: &str) -> Self {
-        self.expression("flow_offload", &Attributes::new().name(1, flowtable))
+        self.expression("flow_offload", &Attributes::new().name(NFTA_FLOW_TABLE_NAME, flowtable))
     }
 
     /// Loads the next number of 0, 1, … `count` - 1, and then 0 again.
     pub(crate) fn load_next(self, count: u32) -> Self {
-        self.expression("numgen", &Attributes::new().number(1, NFT_REG32_00).number(2, count).number(3, 0))
+        self.load_counter(0, count)
+    }
+
+    fn load_counter(self, first: u32, count: u32) -> Self {
+        let counter = Attributes::new()
+            .number(NFTA_NG_DREG, NFT_REG32_00)
+            .number(NFTA_NG_MODULUS, count)
+            .number(NFTA_NG_TYPE, NFT_NG_INCREMENTAL)
+            .number(NFTA_NG_OFFSET, first);
+        self.expression("numgen", &counter)
     }
 
     /// Continues if the packet is for one of this machine's own addresses.
@@ -412,8 +460,10 @@ impl Rule {
     }
 
     fn compare_with_own(self, address: u32, comparison: u32) -> Self {
-        let load =
-            Attributes::new().number(1, NFT_REG32_00).number(2, NFT_FIB_RESULT_ADDRTYPE).number(3, address);
+        let load = Attributes::new()
+            .number(NFTA_FIB_DREG, NFT_REG32_00)
+            .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE)
+            .number(NFTA_FIB_FLAGS, address);
         self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
     }
 
@@ -423,17 +473,21 @@ impl Rule {
         // The registers behind the longest address.
         let (first, last) = (4, 5);
         let flags = if is_random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
-        let address = Attributes::new().number(1, 0).number(2, version.family.into()).number(3, NFT_REG32_00);
-        let ports = address.number(5, NFT_REG32_00 + first).number(6, NFT_REG32_00 + last);
+        let ports = nat(NFT_NAT_SNAT, version)
+            .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + first)
+            .number(NFTA_NAT_REG_PROTO_MAX, NFT_REG32_00 + last);
         self.load_bytes_at(&FIRST_SOURCE_PORT.to_be_bytes(), first)
             .load_bytes_at(&u16::MAX.to_be_bytes(), last)
-            .expression("nat", &ports.number(7, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
+            .expression("nat", &ports.number(NFTA_NAT_FLAGS, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
     }
 
     /// Replaces the recipient by the loaded address and the port behind it, in this packet and in all others of the connection.
     pub(crate) fn translate_target(self, version: Version) -> Self {
-        let address = Attributes::new().number(1, 1).number(2, version.family.into()).number(3, NFT_REG32_00);
-        self.expression("nat", &address.number(5, NFT_REG32_00 + version.next_register()))
+        self.expression(
+            "nat",
+            &nat(NFT_NAT_DNAT, version)
+                .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + version.next_register()),
+        )
     }
 
     /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so this replaces all bits of a copy of
@@ -448,59 +502,79 @@ impl Rule {
     }
 
     fn load_bytes_at(self, bytes: &[u8], register: u32) -> Self {
-        let value = Attributes::new().bytes(1, bytes);
-        self.expression("immediate", &Attributes::new().number(1, NFT_REG32_00 + register).nested(2, &value))
+        self.expression(
+            "immediate",
+            &Attributes::new()
+                .number(NFTA_IMMEDIATE_DREG, NFT_REG32_00 + register)
+                .nested(NFTA_IMMEDIATE_DATA, &value(bytes)),
+        )
     }
 
     /// Continues if the loaded value is in a map, and loads what the map has for it.
     pub(crate) fn look_up(self, map: &str) -> Self {
-        self.search(Attributes::new().name(1, map), NFT_REG32_00, NFT_REG32_00)
+        self.search(Attributes::new().name(NFTA_LOOKUP_SET, map), NFT_REG32_00, NFT_REG32_00)
     }
 
     /// Looks the registers from number `register` on up in a map that is a part of this rule, and loads the result there.
     pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
         let register = NFT_REG32_00 + register;
-        self.search(Attributes::new().name(1, ANONYMOUS_MAP).number(4, map.0), register, register)
+        self.search(
+            Attributes::new().name(NFTA_LOOKUP_SET, ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
+            register,
+            register,
+        )
     }
 
     /// Follows the verdict that a map has for the loaded value, if there is one.
     pub(crate) fn verdict_of(self, map: &str) -> Self {
-        self.search(Attributes::new().name(1, map), NFT_REG32_00, NFT_REG_VERDICT)
+        self.search(Attributes::new().name(NFTA_LOOKUP_SET, map), NFT_REG32_00, NFT_REG_VERDICT)
     }
 
     /// Follows the verdict for the loaded value in a map that is a part of this rule, if there is one.
     pub(crate) fn verdict_in(self, map: AnonymousMap) -> Self {
-        self.search(Attributes::new().name(1, ANONYMOUS_MAP).number(4, map.0), NFT_REG32_00, NFT_REG_VERDICT)
+        self.search(
+            Attributes::new().name(NFTA_LOOKUP_SET, ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
+            NFT_REG32_00,
+            NFT_REG_VERDICT,
+        )
     }
 
     fn search(self, map: Attributes, key: u32, result: u32) -> Self {
-        self.expression("lookup", &map.number(2, key).number(3, result))
+        self.expression("lookup", &map.number(NFTA_LOOKUP_SREG, key).number(NFTA_LOOKUP_DREG, result))
     }
 
     /// Continues if the loaded value is in a set. Linux 6.1 refuses this for a map.
     pub(crate) fn in_set(self, set: &str) -> Self {
-        let lookup = Attributes::new().name(1, set).number(2, NFT_REG32_00);
+        let lookup = Attributes::new().name(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
         self.expression("lookup", &lookup)
     }
 
     /// Continues if the loaded value is not in a set.
     pub(crate) fn not_in_set(self, set: &str) -> Self {
-        let lookup = Attributes::new().name(1, set).number(2, NFT_REG32_00).number(5, NFT_LOOKUP_F_INV);
+        let lookup = Attributes::new()
+            .name(NFTA_LOOKUP_SET, set)
+            .number(NFTA_LOOKUP_SREG, NFT_REG32_00)
+            .number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
         self.expression("lookup", &lookup)
     }
 
     /// Sets the remaining lifetime of the loaded value in a set.
     pub(crate) fn renew_in(self, set: &str, lifetime: Duration) -> Self {
         let update = Attributes::new()
-            .name(1, set)
-            .number(3, NFT_DYNSET_OP_UPDATE)
-            .number(4, NFT_REG32_00)
-            .duration(6, lifetime);
+            .name(NFTA_DYNSET_SET_NAME, set)
+            .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE)
+            .number(NFTA_DYNSET_SREG_KEY, NFT_REG32_00)
+            .duration(NFTA_DYNSET_TIMEOUT, lifetime);
         self.expression("dynset", &update)
     }
 
     pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {
-        self.expression("immediate", &Attributes::new().number(1, NFT_REG_VERDICT).nested(2, &verdict.data()))
+        self.expression(
+            "immediate",
+            &Attributes::new()
+                .number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT)
+                .nested(NFTA_IMMEDIATE_DATA, &verdict.data()),
+        )
     }
 
     /// The expressions as the payload of an attribute.
@@ -512,13 +586,39 @@ impl Rule {
         self.compare_with(NFT_CMP_EQ, value)
     }
 
-    fn compare_with(self, comparison: u32, value: &[u8]) -> Self {
-        let value = Attributes::new().bytes(1, value);
-        let compare = Attributes::new().number(1, NFT_REG32_00).number(2, comparison).nested(3, &value);
+    fn compare_with(self, comparison: u32, bytes: &[u8]) -> Self {
+        let compare = Attributes::new()
+            .number(NFTA_CMP_SREG, NFT_REG32_00)
+            .number(NFTA_CMP_OP, comparison)
+            .nested(NFTA_CMP_DATA, &value(bytes));
         self.expression("cmp", &compare)
     }
 
     fn expression(self, name: &str, data: &Attributes) -> Self {
-        Self(self.0.nested(1, &Attributes::new().name(1, name).nested(2, data)))
+        Self(self.0.nested(
+            NFTA_LIST_ELEM,
+            &Attributes::new().name(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data),
+        ))
     }
+}
+
+/// The position of some bytes in a packet.
+fn payload(header: Header, offset: u32, length: u32) -> Attributes {
+    Attributes::new()
+        .number(NFTA_PAYLOAD_BASE, header as u32)
+        .number(NFTA_PAYLOAD_OFFSET, offset)
+        .number(NFTA_PAYLOAD_LEN, length)
+}
+
+/// NAT to the loaded address.
+fn nat(kind: u32, version: Version) -> Attributes {
+    Attributes::new()
+        .number(NFTA_NAT_TYPE, kind)
+        .number(NFTA_NAT_FAMILY, version.family.into())
+        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
+}
+
+/// A constant in a rule or in a set.
+pub(super) fn value(bytes: &[u8]) -> Attributes {
+    Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
 }

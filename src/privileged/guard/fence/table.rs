@@ -27,10 +27,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, Family, Key, NFT_SET_EVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, Operation, TYPE_IPV4, TYPE_IPV6,
-    TYPE_MARK, TableName, VERDICTS, element, verdict_for,
+    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, Operation,
+    TYPE_IPV4, TYPE_IPV6, TYPE_MARK, TableName, VERDICTS, element, verdict_for,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
+use crate::netlink::uapi::*;
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_core::Mac;
 use chinthe_core::timing::Timing;
@@ -46,9 +48,6 @@ const SET_SIZE: u32 = 65_536;
 
 /// The bit that makes the number of a VIP the number of its extension.
 const EXTENSION: u32 = 1 << 31;
-
-const NF_NETDEV_INGRESS: u32 = 0;
-const NF_NETDEV_EGRESS: u32 = 1;
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const UDP: u8 = 17;
@@ -114,8 +113,8 @@ impl Table {
             batch.add_rule("incoming", &target.verdict_of(&version.named("vips")));
         }
         for (number, interfaces) in interfaces.chunks(MAX_INTERFACES).enumerate() {
-            add_hook(&mut batch, &format!("egress{number}"), NF_NETDEV_EGRESS, interfaces, "outgoing");
-            add_hook(&mut batch, &format!("ingress{number}"), NF_NETDEV_INGRESS, interfaces, "incoming");
+            add_hook(&mut batch, &format!("egress{number}"), EGRESS, interfaces, "outgoing");
+            add_hook(&mut batch, &format!("ingress{number}"), INGRESS, interfaces, "incoming");
         }
         batch
     }
@@ -150,7 +149,8 @@ impl Table {
         batch.change_elements(Operation::AddElements, "held", &held.collect::<Vec<_>>());
         // A beacon changes only the expiry. A listing in which it is later than the element's timeout could not be loaded again.
         let open = vips.iter().filter(|(_, time)| !time.is_zero()).map(|(vip, time)| {
-            timed(*vip, self.timing.fence().max(*time)).duration(5, *time.max(&Duration::from_millis(1)))
+            timed(*vip, self.timing.fence().max(*time))
+                .duration(NFTA_SET_ELEM_EXPIRATION, *time.max(&Duration::from_millis(1)))
         });
         batch.change_elements(Operation::AddElements, "open", &open.collect::<Vec<_>>());
     }
@@ -193,12 +193,16 @@ fn add_sets(batch: &mut Batch) {
         ("open", number, NFT_SET_TIMEOUT | NFT_SET_EVAL),
     ];
     for ((name, (kind, length), flags), id) in sets.into_iter().zip(1..) {
-        let size = Attributes::new().number(1, SET_SIZE);
-        let mut set = Attributes::new().name(2, name).number(3, flags).number(4, kind).number(5, length);
+        let size = Attributes::new().number(NFTA_SET_DESC_SIZE, SET_SIZE);
+        let mut set = Attributes::new()
+            .name(NFTA_SET_NAME, name)
+            .number(NFTA_SET_FLAGS, flags)
+            .number(NFTA_SET_KEY_TYPE, kind)
+            .number(NFTA_SET_KEY_LEN, length);
         if flags & NFT_SET_MAP != 0 {
-            set = set.number(6, VERDICTS.0);
+            set = set.number(NFTA_SET_DATA_TYPE, VERDICTS.0);
         }
-        batch.add(Operation::AddSet, &set.nested(9, &size).number(10, id));
+        batch.add(Operation::AddSet, &set.nested(NFTA_SET_DESC, &size).number(NFTA_SET_ID, id));
     }
 }
 
@@ -249,8 +253,8 @@ fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
 
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
 fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], target: &str) {
-    let names = interfaces.iter().fold(Attributes::new(), |all, name| all.name(1, name));
-    batch.add_base_chain(chain, "filter", &Attributes::new().number(1, hook).number(2, 0).nested(4, &names));
+    let names = interfaces.iter().fold(Attributes::new(), |all, name| all.name(NFTA_DEVICE_NAME, name));
+    batch.add_base_chain(chain, "filter", &batch.hook(hook, 0).nested(NFTA_HOOK_DEVS, &names));
     batch.add_rule(chain, &Rule::new().verdict(Verdict::Jump(target)));
 }
 
@@ -297,5 +301,5 @@ fn key(vip: u32) -> [u8; 4] {
 /// An element that expires.
 fn timed(vip: u32, lifetime: Duration) -> Attributes {
     // With zero, the kernel would keep the element forever.
-    element(&key(vip)).duration(4, lifetime.max(Duration::from_millis(1)))
+    element(&key(vip)).duration(NFTA_SET_ELEM_TIMEOUT, lifetime.max(Duration::from_millis(1)))
 }
