@@ -289,7 +289,7 @@ impl GuardSupervisor {
     pub(super) fn supervise(&mut self, core: &mut Core, read_at: Time) -> bool {
         while let Some(action) = self.supervisor.next_action(core, read_at, clock::now()) {
             match action {
-                Action::Ask => self.order(&Order::Answer),
+                Action::Ask => self.order(&Order::RequestHeartbeat),
                 Action::KillHung => self.kill(Some(&GuardError::Hung)),
                 Action::KillOutdated => self.kill(None),
                 Action::Start(inherited) => {

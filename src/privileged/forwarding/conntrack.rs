@@ -12,7 +12,7 @@ use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_s
 
 use crate::netlink::{
     Attributes, Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Version, attributes, message,
-    messages, number, octets, open_socket, port, read_reports, request,
+    messages, number, octets, open_socket, port, read_events, request,
 };
 use chinthe_config::Transport;
 
@@ -115,7 +115,7 @@ impl Conntrack {
 
     /// Passes on the waiting events that this process has not caused. Returns whether the kernel has dropped some.
     pub(super) fn read_events(&self, mut handle: impl FnMut(ConntrackEntry)) -> io::Result<bool> {
-        read_reports(&self.events, |packet| {
+        read_events(&self.events, |packet| {
             let foreign = messages(packet).filter(|event| event.port != self.port);
             foreign.filter_map(|event| ConntrackEntry::of_event(&event)).for_each(&mut handle);
         })

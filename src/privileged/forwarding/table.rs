@@ -27,10 +27,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    ARRIVAL, Batch, DEPARTURE, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation,
-    TYPE_PORT, TableName, element, pair,
+    Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
+    PREROUTING, TYPE_PORT, TableName, element, pair,
 };
-use crate::netlink::rule::{FIRST_SOURCE_PORT, Header, Rule, Tracked, Verdict};
+use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule, Verdict};
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
@@ -51,7 +51,7 @@ pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 /// Mid-stream pickup: the entry has begun without a SYN, so its backend and its source port may be wrong.
 pub(super) const PICKED_UP: u32 = 1 << 28;
 
-/// Bits of [`Tracked::Events`]. Each event costs about as much as a packet, so a short connection has only two: its
+/// Bits of [`Ct::Events`]. Each event costs about as much as a packet, so a short connection has only two: its
 /// completed handshake, and the mark of its end.
 const IPCT_DESTROY: u32 = 1 << 2;
 const IPCT_ASSURED: u32 = 1 << 4;
@@ -61,13 +61,13 @@ const FIN: u8 = 0x01;
 const SYN: u8 = 0x02;
 const RST: u8 = 0x04;
 const ACK: u8 = 0x10;
-/// Values of [`Tracked::Direction`].
+/// Values of [`Ct::Direction`].
 const FROM_CLIENT: [u8; 1] = [0];
 const FROM_BACKEND: [u8; 1] = [1];
-/// Bits of [`Tracked::State`].
+/// Bits of [`Ct::State`].
 const NEW: u32 = 1 << 3;
 const INVALID: u32 = 1;
-/// A bit of [`Tracked::Status`].
+/// A bit of [`Ct::Status`].
 const IPS_DST_NAT: u32 = 1 << 5;
 
 const RESET_PORTS: &str = "reset_ports";
@@ -76,8 +76,8 @@ const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The first DNAT and the first SNAT count, so these chains have the lowest priority that the kernel allows. Masquerading has 100.
 const FIRST_NAT: i32 = -199;
-/// After connection tracking, and before the host's firewall.
-const AFTER_TRACKING: i32 = -150;
+/// After conntrack, and before the host's firewall.
+const AFTER_CONNTRACK: i32 = -150;
 
 /// After the host's firewall, whose drops have to count.
 const AFTER_FIREWALL: i32 = 1000;
@@ -94,12 +94,12 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     let mut batch = Batch::rewrite(FAMILY, table);
     // Name, type, hook and priority.
     let chains = [
-        ("track", "filter", ARRIVAL, AFTER_TRACKING),
-        ("track_from_here", "filter", OUTPUT, AFTER_TRACKING),
-        ("to_backend", "nat", ARRIVAL, FIRST_NAT),
+        ("track", "filter", PREROUTING, AFTER_CONNTRACK),
+        ("track_from_here", "filter", OUTPUT, AFTER_CONNTRACK),
+        ("to_backend", "nat", PREROUTING, FIRST_NAT),
         ("to_backend_from_here", "nat", OUTPUT, FIRST_NAT),
-        ("from_vip", "nat", DEPARTURE, FIRST_NAT),
-        ("unknown", "filter", INPUT, AFTER_TRACKING),
+        ("from_vip", "nat", POSTROUTING, FIRST_NAT),
+        ("unknown", "filter", INPUT, AFTER_CONNTRACK),
         ("own_icmp", "filter", OUTPUT, 0),
     ];
     for (name, kind, hook, priority) in chains {
@@ -166,8 +166,9 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> Vec<
 /// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.
 fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let (address, version) = (frontend.address, Version::of(frontend.address.ip()));
-    let to = tcp_packet(version).bytes_are(Header::Network, version.target_offset, &octets(address.ip()));
-    let to = to.target_port_is(address.port());
+    let to =
+        tcp_packet(version).bytes_are(Header::Network, version.destination_offset, &octets(address.ip()));
+    let to = to.destination_port_is(address.port());
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.usable_backends())
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(backend)))
@@ -184,9 +185,9 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     for (chain, rule) in rules {
         if !turns.is_empty() {
             let backends = batch.add_anonymous_map(Key::Number, with_port(version), &turns);
-            let rule = rule.report_only(IPCT_ASSURED | IPCT_DESTROY);
+            let rule = rule.limit_events(IPCT_ASSURED | IPCT_DESTROY);
             let backend = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
-            batch.add_rule(chain, &backend.translate_target(version));
+            batch.add_rule(chain, &backend.dnat(version));
         } else if frontend.has_unchecked {
             batch.add_rule(chain, &rule.verdict(Verdict::Drop));
         }
@@ -206,9 +207,9 @@ fn tcp_flags(rule: Rule) -> Rule {
 fn tracking_rules() -> Vec<(&'static str, Rule)> {
     let tcp = || Rule::new().protocol_is(Transport::Tcp.number());
     let with = |flags: u8| tcp_flags(tcp()).has_any(&[flags]);
-    let from = |side: &[u8], rule: Rule| rule.tracked_is(Tracked::Direction, side);
-    let early_reset = || with(RST).load_tracked(Tracked::Status, 0).has_none(&IPS_ASSURED.to_ne_bytes());
-    let marked = |rule: Rule, bit: u32| rule.load_tracked(Tracked::Mark, 0).has_any(&bit.to_ne_bytes());
+    let from = |side: &[u8], rule: Rule| rule.ct_is(Ct::Direction, side);
+    let early_reset = || with(RST).load_ct(Ct::Status, 0).has_none(&IPS_ASSURED.to_ne_bytes());
+    let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
     let client_port = from(&FROM_CLIENT, early_reset()).load(Header::Transport, 0, 2, 0);
     vec![
         ("track", unknown(Rule::new()).verdict(Verdict::Jump("unmatched"))),
@@ -224,7 +225,7 @@ fn tracking_rules() -> Vec<(&'static str, Rule)> {
         ("own_ending", with(RST).mark(ENDED)),
         ("own_ending", from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED)),
         ("own_ending", from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED)),
-        ("own_ending", marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED).report_only(IPCT_MARK)),
+        ("own_ending", marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED).limit_events(IPCT_MARK)),
     ]
 }
 
@@ -234,17 +235,17 @@ fn rules(version: Version) -> Vec<(&'static str, Rule)> {
     let packet = || tcp_packet(version);
     // The search in a set comes after the comparisons of the rule, which are cheaper.
     let to = |set: &str, rule| {
-        version.target(rule).load(Header::Transport, 2, 2, version.next_register()).in_set(set)
+        version.destination(rule).load(Header::Transport, 2, 2, version.next_register()).in_set(set)
     };
     let from_vip = |rule: Rule, is_random| {
         // Not a connection that another program has sent elsewhere. In the other order, nft(8) could not read its
         // own listing.
         let to_backend = with_dnat(version, to(&backends, rule));
-        to_backend.load_tracked(version.original_target, 0).translate_source(version, is_random)
+        to_backend.load_ct(version.original_destination, 0).snat(version, is_random)
     };
     // The proxy and the health checks have the same backends, but they use the node's own address.
     let stray = version.source(unknown(packet())).load(Header::Transport, 0, 2, version.next_register());
-    let stray = version.target(stray.in_set(&backends)).in_set(&vips);
+    let stray = version.destination(stray.in_set(&backends)).in_set(&vips);
     let stray = stray.load(Header::Transport, 2, 2, 0).at_least(&FIRST_SOURCE_PORT.to_be_bytes());
     let continues = to(&frontends, tcp_flags(packet()).has_none(&[SYN]));
     let was_reset = packet().load(Header::Transport, 0, 2, 0).in_set(RESET_PORTS);
@@ -264,22 +265,22 @@ fn rules(version: Version) -> Vec<(&'static str, Rule)> {
         ("unmatched", stray.clone().mark_as_unknown()),
         ("from_vip", from_vip(packet(), false)),
         // A backend's packet of a connection that this node does not know yet. The local TCP stack would answer with a reset.
-        // Without an answer, the backend sends the packet again.
+        // Without a reply, the backend sends the packet again.
         ("unknown", stray.verdict(Verdict::Drop)),
     ]
 }
 
 /// Continues `rule` for a packet of a connection to a frontend that has passed DNAT.
 fn with_dnat(version: Version, rule: Rule) -> Rule {
-    let original = rule.load_tracked(version.original_target, 0);
-    let original = original.load_tracked(Tracked::TargetPort, version.next_register());
+    let original = rule.load_ct(version.original_destination, 0);
+    let original = original.load_ct(Ct::DestinationPort, version.next_register());
     let to_frontend = original.in_set(&version.named("frontends"));
-    to_frontend.load_tracked(Tracked::Status, 0).has_any(&IPS_DST_NAT.to_ne_bytes())
+    to_frontend.load_ct(Ct::Status, 0).has_any(&IPS_DST_NAT.to_ne_bytes())
 }
 
 /// Continues `rule` for a packet that fits no connection that the kernel knows.
 fn unknown(rule: Rule) -> Rule {
-    rule.load_tracked(Tracked::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
+    rule.load_ct(Ct::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
 }
 
 /// The type and the length of an address with a port. nft(8) numbers a concatenation of types with six bits for each part.

@@ -15,7 +15,7 @@
 //! * The daemon dies: the channel closes. The guard removes the addresses and resigns in the daemon's name, so that a peer
 //!   takes over at once.
 //! * The daemon hangs: it does not renew its holds. The guard does the same at their deadlines.
-//! * The guard dies or hangs: the daemon gets no answer. It lets the launcher start another guard, which continues the holds.
+//! * The guard dies or hangs: the daemon gets no reply. It lets the launcher start another guard, which continues the holds.
 //! * Both die or hang: no beacons leave this node any more, and so the fence in the kernel blocks the VIPs after about
 //!   the same time. The addresses also have a lifetime of a few seconds, the *lease*. As no guard renews it, the kernel
 //!   removes them.
@@ -142,8 +142,8 @@ impl Guard {
         loop {
             let (reports, _) = self.channel.receive_until::<Report>(deadline).map_err(lost)?;
             self.early.extend(reports);
-            let is_answer = |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
-            match self.early.extract_if(.., is_answer).next() {
+            let is_reply = |report: &mut Report| matches!(report, Report::Started | Report::Refused { .. });
+            match self.early.extract_if(.., is_reply).next() {
                 Some(Report::Refused { error, hint }) => return Err(GuardError::Refused { error, hint }),
                 Some(_started) => return Ok(()),
                 None => {}

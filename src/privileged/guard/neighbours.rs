@@ -26,7 +26,7 @@ const ETHERTYPE_IPV6: u16 = 0x86dd;
 
 /// The sockets for ARP and ND on one interface.
 pub(super) struct Neighbours {
-    /// The link-layer address of the interface.
+    /// The MAC address of the interface.
     mac: Mac,
     arp: AsyncFd<PacketSocket>,
     /// Receives all ARP packets. They are read from time to time, and don't wake the guard.
@@ -61,7 +61,7 @@ impl Neighbours {
         })
     }
 
-    /// Sets the link-layer address and the own addresses of the interface, the preferred one first.
+    /// Sets the MAC address and the own addresses of the interface, the preferred one first.
     pub(super) fn set_sources(&mut self, mac: Mac, own: &[IpAddr]) {
         self.mac = mac;
         let ipv4 = own.iter().find_map(|address| match address {
@@ -86,7 +86,7 @@ impl Neighbours {
         }
     }
 
-    /// Asks the machine with this address, or only `mac`, for a sign of life.
+    /// Asks the machine with this address, or only `mac`, for a heartbeat.
     pub(super) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::request(address, self.own_ipv4, self.mac), mac),
@@ -252,7 +252,7 @@ impl AsRawFd for PacketSocket {
     }
 }
 
-/// The link-layer address in the address of a packet socket's sender.
+/// The MAC address in the address of a packet socket's sender.
 #[allow(unsafe_code)]
 fn sender_mac(sender: &SocketAddrAny) -> Mac {
     if sender.addr_len() as usize != size_of::<libc::sockaddr_ll>() {

@@ -47,7 +47,7 @@ pub enum Order {
     SetPeers(IpAddr, Vec<SocketAddr>),
     /// Seals resignations from now on.
     SetSealer(Sealer),
-    /// The link-layer addresses of the cluster's nodes. The guard tells them from other machines on the networks.
+    /// The MAC addresses of the cluster's nodes. The guard tells them from other machines on the networks.
     SetNodes(BTreeSet<Mac>),
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such services.
     SetForwarding(bool),
@@ -55,8 +55,8 @@ pub enum Order {
     SetShares(VipId, Option<Shares>),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
-    /// Answer `Waiting`, as a sign of life.
-    Answer,
+    /// Answer `Waiting`, as a heartbeat.
+    RequestHeartbeat,
     /// Answer `DroppingChains`.
     ListDroppingChains,
     /// An order for one VIP.

@@ -12,7 +12,7 @@ use rustix::net::Protocol;
 use tokio::sync::oneshot;
 
 use super::clock;
-use crate::netlink::{Answer, open_socket, port, request};
+use crate::netlink::{Reply, open_socket, port, request};
 
 /// How many requests can wait for the thread.
 const QUEUE: usize = 1024;
@@ -28,7 +28,7 @@ pub(super) struct Requests {
 type Job = Box<dyn FnOnce(&OwnedFd) + Send>;
 
 /// The answer to a request that the kernel may still be working on.
-pub(super) struct PendingAnswer<T = Answer>(oneshot::Receiver<io::Result<T>>);
+pub(super) struct PendingReply<T = Reply>(oneshot::Receiver<io::Result<T>>);
 
 impl Requests {
     /// Starts a thread with this name. Without a `protocol` its socket is for addresses and routes.
@@ -56,13 +56,13 @@ impl Requests {
         self.thread.as_ref().err().map(|error| io::Error::new(error.kind(), Arc::clone(error)))
     }
 
-    /// The port of the socket. The kernel names it in its reports of changes.
+    /// The port of the socket. The kernel names it in its events of changes.
     pub(super) fn port(&self) -> u32 {
         self.thread.as_ref().map_or(0, |(_, port)| *port)
     }
 
     /// Sends a request. The kernel has to acknowledge it, or refuse it.
-    pub(super) fn send(&self, bytes: Vec<u8>) -> PendingAnswer {
+    pub(super) fn send(&self, bytes: Vec<u8>) -> PendingReply {
         self.run(move |socket| request(socket, &bytes))
     }
 
@@ -70,29 +70,29 @@ impl Requests {
     pub(super) fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
-    ) -> PendingAnswer<T> {
-        let (answer, pending) = oneshot::channel();
+    ) -> PendingReply<T> {
+        let (reply, pending) = oneshot::channel();
         if let Ok((queue, _)) = &self.thread {
-            // This fails if too many requests wait. Then `pending` reports it. Some callers don't wait for the answer.
-            let _ = queue.try_send(Box::new(move |socket| drop(answer.send(job(socket)))));
+            // This fails if too many requests wait. Then `pending` reports it. Some callers don't wait for the reply.
+            let _ = queue.try_send(Box::new(move |socket| drop(reply.send(job(socket)))));
         } else if let Some(error) = self.error() {
-            let _ = answer.send(Err(error));
+            let _ = reply.send(Err(error));
         }
-        PendingAnswer(pending)
+        PendingReply(pending)
     }
 }
 
-impl<T> PendingAnswer<T> {
+impl<T> PendingReply<T> {
     pub(super) async fn wait(self) -> io::Result<T> {
         self.0.await.unwrap_or_else(|_| Err(not_sent()))
     }
 }
 
-impl PendingAnswer {
+impl PendingReply {
     /// The messages that the request asked for, or the first error. `None` until the kernel has finished.
     pub(super) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
         match self.0.try_recv() {
-            Ok(answer) => Some(answer.and_then(Answer::accepted)),
+            Ok(reply) => Some(reply.and_then(Reply::accepted)),
             Err(oneshot::error::TryRecvError::Empty) => None,
             Err(oneshot::error::TryRecvError::Closed) => Some(Err(not_sent())),
         }

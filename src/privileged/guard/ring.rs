@@ -11,7 +11,7 @@
 //!      └──────────── answers ─────────────┘    to the first node <─┘
 //! ```
 //!
-//! The time to live counts the steps. It is in [`TTL_RANGE`], which no client's packet has: operating systems begin with 64, 128 or 255.
+//! The TTL counts the steps. It is in [`TTL_RANGE`], which no client's packet has: operating systems begin with 64, 128 or 255.
 //!
 //! No other machine may learn that a draining node has an IPv4 address. So the kernel drops its ARP replies for it, and
 //! its own ARP requests name another sender. It drops neighbour advertisements for an IPv6 address, too.
@@ -24,10 +24,10 @@
 //! Packets and copies still arrive for a moment after the addresses are gone. A node with `ip_forward = 1` would send them back to the
 //! network, and an ICMP error or redirect to the client. So the rules stay a little longer, and drop these packets.
 //!
-//! A node passes a packet on as a copy. The copies pass the host's output chains without connection tracking, so a firewall can drop them. The rules record whether
+//! A node passes a packet on as a copy. The copies pass the host's output chains without conntrack, so a firewall can drop them. The rules record whether
 //! copies are made, and whether any leave.
 //!
-//! A node in the ring would answer its own path checks. So the rules send these out, and deliver the answers, which the kernel would refuse
+//! A node in the ring would answer its own path checks. So the rules send these out, and deliver the replies, which the kernel would refuse
 //! because their sender is one of its own addresses.
 //!
 //! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
@@ -43,13 +43,13 @@ use std::time::Duration;
 use rustix::net::netlink::NETFILTER;
 
 use super::address::LOOPBACK;
-use super::requests::{PendingAnswer, Requests};
+use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
-    ARRIVAL, Batch, DEPARTURE, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_INTERFACE_NAME, TYPE_IPV4,
-    TableName, element, encode_together, keys, list_elements, pair,
+    Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME, TYPE_IPV4,
+    TableName, dump_elements, element, encode_together, keys, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
-use crate::netlink::{Answer, Version, adopt_socket, octets, request};
+use crate::netlink::{Reply, Version, adopt_socket, octets, request};
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -58,12 +58,12 @@ use chinthe_wire::{path_check, spread_check};
 const ARP_OUTPUT: u32 = 1;
 /// After the chains of firewalls.
 const AFTER_FIREWALL: i32 = 1000;
-/// Before connection tracking, which would follow connections that are not this node's.
-const BEFORE_TRACKING: i32 = -310;
+/// Before conntrack, which would follow connections that are not this node's.
+const BEFORE_CONNTRACK: i32 = -310;
 /// After the forwarder's rules have marked unknown packets, and before they choose a backend.
-const AFTER_TRACKING: i32 = -140;
-/// After the forwarder's rules have given their packets another target.
-const AFTER_TRANSLATION: i32 = -90;
+const AFTER_CONNTRACK: i32 = -140;
+/// After the forwarder's rules have applied DNAT.
+const AFTER_DNAT: i32 = -90;
 
 /// The families of the tables.
 pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
@@ -73,15 +73,15 @@ const ARP_REPLY: [u8; 2] = [0, 2];
 const ARP_SENDER: u32 = 14;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 
-/// The time to live of a packet that has made a full circle. With each step that is left it is one more.
+/// The TTL of a packet that has made a full circle. With each step that is left it is one more.
 const LAST_TTL: u8 = 136;
-/// The lowest and the highest time to live in the ring. It begins below [`LAST_TTL`]: while the route to the next node changes, a copy can
+/// The lowest and the highest TTL in the ring. It begins below [`LAST_TTL`]: while the route to the next node changes, a copy can
 /// take the default route, and routers subtract from it, too. If it then looked like a client's packet, it would circle forever.
 pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
 /// The kernel's search for a connection also tries a listener. It gets this TCP port for that, where it finds none.
 const UNUSED_PORT: u16 = 7780;
 
-/// The time to live of a packet on the first node of a ring.
+/// The TTL of a packet on the first node of a ring.
 pub(super) const fn first_ttl(steps: u8) -> u8 {
     LAST_TTL + steps
 }
@@ -194,9 +194,9 @@ pub(super) struct MoveRules {
     /// `None` if the state of the kernel is unknown.
     installed: Option<Moves>,
     /// The answers to renewals that the kernel has not finished, or that were not read yet.
-    renewals: Vec<PendingAnswer>,
+    renewals: Vec<PendingReply>,
     /// The requests for the sets `copied` and `sent` that were not read yet.
-    listings: Vec<(Family, [PendingAnswer; 2])>,
+    dumps: Vec<(Family, [PendingReply; 2])>,
     /// For IPv4 and IPv6: the number of renewals that found copies, since the last one that found a sent copy.
     misses: [u32; 2],
     /// The latest result of [`check_copies`](Self::check_copies).
@@ -215,7 +215,7 @@ impl MoveRules {
             spare_owner: spare_owner.and_then(|socket| adopt_socket(socket).ok()).map(Arc::new),
             installed: None,
             renewals: Vec::new(),
-            listings: Vec::new(),
+            dumps: Vec::new(),
             misses: [0; 2],
             are_dropped: false,
             is_supported: requests.error().is_none(),
@@ -223,7 +223,7 @@ impl MoveRules {
         }
     }
 
-    /// The port that the kernel names in its reports of these rules' own changes.
+    /// The port that the kernel names in its events of these rules' own changes.
     pub(super) fn port(&self) -> u32 {
         self.requests.port()
     }
@@ -249,10 +249,10 @@ impl MoveRules {
             return Ok(());
         }
         self.renewals.clear();
-        let answer = self.send(&moves);
+        let reply = self.send(&moves);
         self.installed = None;
-        if let Some(answer) = answer
-            && answer.wait().await.and_then(Answer::accepted).is_err()
+        if let Some(reply) = reply
+            && reply.wait().await.and_then(Reply::accepted).is_err()
         {
             for family in FAMILIES {
                 let replacement = self
@@ -272,14 +272,14 @@ impl MoveRules {
         for family in [Family::Ipv4, Family::Ipv6] {
             // The renewal empties both sets.
             if moves.addresses_in(family).any(|moved| moved.ring.next.is_some()) {
-                let list = |set| self.requests.send(list_elements(family, &self.table, set));
-                self.listings.push((family, ["copied", "sent"].map(list)));
+                let dump = |set| self.requests.send(dump_elements(family, &self.table, set));
+                self.dumps.push((family, ["copied", "sent"].map(dump)));
             } else {
                 self.misses[usize::from(family == Family::Ipv6)] = 0;
             }
         }
-        let answer = self.send(&moves);
-        self.renewals.extend(answer);
+        let reply = self.send(&moves);
+        self.renewals.extend(reply);
         self.installed = Some(moves);
     }
 
@@ -287,7 +287,7 @@ impl MoveRules {
     pub(super) fn has_refused_renewal(&mut self) -> bool {
         let mut is_refused = false;
         self.renewals
-            .retain_mut(|renewal| renewal.take().map(|answer| is_refused |= answer.is_err()).is_none());
+            .retain_mut(|renewal| renewal.take().map(|reply| is_refused |= reply.is_err()).is_none());
         is_refused
     }
 
@@ -295,10 +295,10 @@ impl MoveRules {
     /// so before, but they leave again, or no VIP has a next node any more. `None`: nothing new.
     pub(super) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
-        let has_elements = |answer: io::Result<Vec<Vec<u8>>>| {
-            Some(answer.ok()?.iter().any(|part| keys(part).next().is_some()))
+        let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
+            Some(reply.ok()?.iter().any(|part| keys(part).next().is_some()))
         };
-        self.listings.retain_mut(|(family, [copied, sent])| {
+        self.dumps.retain_mut(|(family, [copied, sent])| {
             let misses = &mut self.misses[usize::from(*family == Family::Ipv6)];
             // The kernel answers in the order of the requests.
             let Some(sent) = sent.take() else { return true };
@@ -324,7 +324,7 @@ impl MoveRules {
     /// Waits until the kernel has carried out all requests.
     pub(super) async fn finish(&self) {
         // The requests are carried out in their order, and this one changes nothing.
-        let _ = self.requests.send(list_elements(Family::Arp, &self.table, "draining")).wait().await;
+        let _ = self.requests.send(dump_elements(Family::Arp, &self.table, "draining")).wait().await;
     }
 
     /// Removes the tables of the forwarder. Does not wait for the kernel.
@@ -335,7 +335,7 @@ impl MoveRules {
     }
 
     /// Rewrites the tables that are needed, and removes the others. Returns the answer that matters, if there is one.
-    fn send(&self, moves: &Moves) -> Option<PendingAnswer> {
+    fn send(&self, moves: &Moves) -> Option<PendingReply> {
         let installed = self.installed.as_ref();
         let changed = FAMILIES
             .into_iter()
@@ -353,7 +353,7 @@ impl MoveRules {
                 self.requests.run(move |socket| request(owner.as_deref().unwrap_or(socket), &bytes))
             })
         };
-        let answer = send(&self.table, &needed);
+        let reply = send(&self.table, &needed);
         // The rules work without spare tables, which an old kernel refuses.
         let spare = self.table.spare();
         send(&spare, &needed);
@@ -361,7 +361,7 @@ impl MoveRules {
             send(&self.table, &[family]);
             send(&spare, &[family]);
         }
-        answer
+        reply
     }
 }
 
@@ -383,7 +383,7 @@ fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Dur
 
 /// Adds the chains that decide which packets are passed on.
 fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
-    let to = |set| version.target(Rule::new()).in_set(set);
+    let to = |set| version.destination(Rule::new()).in_set(set);
     let has_steps_left = |rule| version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1);
     let is_back = |rule| version.ttl(rule).within(&TTL_RANGE.0, &[LAST_TTL]);
     let has_connection = || Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
@@ -442,16 +442,16 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     let returned = |rule: Rule, port_offset| {
         let rule = rule.load(Header::Transport, port_offset, 2, 0).within(&first, &last);
         let rule = rule.load_meta(Meta::InputInterface, 0).differs_from(&loopback);
-        version.target(rule.only_from_this_host().only_to_this_host()).copy_towards()
+        version.destination(rule.only_from_this_host().only_to_this_host()).dup_towards()
     };
     let from_vip = version.source(Rule::new()).in_set("passed_on");
     chain("to_next", None, vec![(Rule::new(), jump("copy")), (Rule::new(), drop)]);
     chain(
-        "arrival",
-        Some((ARRIVAL, BEFORE_TRACKING)),
+        "prerouting",
+        Some((PREROUTING, BEFORE_CONNTRACK)),
         vec![
             (own_check(path_check::HOP_LIMIT_TO_NEXT), jump("to_next")),
-            (own_check(path_check::HOP_LIMIT).load_bytes(&far_away).copy_towards(), drop),
+            (own_check(path_check::HOP_LIMIT).load_bytes(&far_away).dup_towards(), drop),
             // The router can send a check back to this node.
             (returned(to("passed_on"), 0), drop),
             (returned(from_vip, 2), drop),
@@ -465,7 +465,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     chain("unknown", None, vec![(is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))]);
     chain(
         "forwarded",
-        Some((ARRIVAL, AFTER_TRACKING)),
+        Some((PREROUTING, AFTER_CONNTRACK)),
         vec![(to("moved").only_if_unknown(), jump("unknown"))],
     );
 
@@ -477,10 +477,10 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     // Packets from other networks pass: this node may be their router.
     let interface = version.next_register();
     let from_its_network =
-        version.target(Rule::new()).load_meta(Meta::InputInterface, interface).in_set("places");
+        version.destination(Rule::new()).load_meta(Meta::InputInterface, interface).in_set("places");
     chain(
         "late",
-        Some((ARRIVAL, AFTER_TRANSLATION)),
+        Some((PREROUTING, AFTER_DNAT)),
         vec![
             (has_steps_left(to("moved")).only_after_syn(), jump("unclaimed")),
             (from_its_network.only_to_another_host(), drop),
@@ -488,13 +488,13 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         ],
     );
 
-    batch.add_base_chain("departure", "filter", &batch.hook(DEPARTURE, AFTER_FIREWALL));
+    batch.add_base_chain("postrouting", "filter", &batch.hook(POSTROUTING, AFTER_FIREWALL));
     let copy = version.ttl(to("passed_on")).within(&TTL_RANGE.0, &TTL_RANGE.1);
-    batch.add_rule("departure", &version.target(copy).renew_in("sent", lifetime));
+    batch.add_rule("postrouting", &version.destination(copy).renew_in("sent", lifetime));
     if !version.is_ipv4() {
         let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.icmp);
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
-        batch.add_rule("departure", &advertisement.verdict(drop));
+        batch.add_rule("postrouting", &advertisement.verdict(drop));
     }
 }
 
@@ -526,21 +526,21 @@ fn add_sets(
     }
 }
 
-/// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts one from its time to live.
+/// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts one from its TTL.
 fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Duration) {
     batch.add_chain("copy");
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
         let name = format!("ring{number}");
-        let to_vip = || version.target(Rule::new()).in_set(&name);
+        let to_vip = || version.destination(Rule::new()).in_set(&name);
         let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
         batch.add_rule("copy", &version.set_ttl(from_client, first_ttl(steps)));
 
         let interfaces = batch.add_interface_map(version, addresses.iter().copied());
         let interface = version.next_register();
-        let counted = version.target(to_vip()).renew_in("copied", lifetime);
+        let counted = version.destination(to_vip()).renew_in("copied", lifetime);
         let hop = counted.load_bytes(&octets(next_hop(addresses[0].0, next)));
-        let hop = hop.load(Header::Network, version.target_offset, version.address.1, interface);
-        batch.add_rule("copy", &hop.look_up_in(interfaces, interface).copy_to_neighbour(interface));
+        let hop = hop.load(Header::Network, version.destination_offset, version.address.1, interface);
+        batch.add_rule("copy", &hop.look_up_in(interfaces, interface).dup_to_neighbour(interface));
     }
 }
 

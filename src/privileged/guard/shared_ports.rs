@@ -3,19 +3,19 @@
 //! The rules change no packet that arrives. So the host's firewall, the proxy and the rules of the ring all see the VIP and its port.
 //! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
 
-use crate::netlink::nf_tables::{ARRIVAL, Batch, Family, OUTPUT, TableName};
+use crate::netlink::nf_tables::{Batch, Family, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::{Header, Verdict};
 use crate::netlink::{Version, octets};
 use chinthe_config::{SharedPort, Transport};
 
-/// Before the rules of the ring, which look for the proxy's listener, and before connection tracking.
+/// Before the rules of the ring, which look for the proxy's listener, and before conntrack.
 const PRIORITY: i32 = -320;
 
 /// Rewrites the table.
 pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     let mut batch = Batch::rewrite(Family::Inet, name);
-    batch.add_base_chain("arrival", "filter", &batch.hook(ARRIVAL, PRIORITY));
-    batch.add_base_chain("answers", "filter", &batch.hook(OUTPUT, PRIORITY));
+    batch.add_base_chain("prerouting", "filter", &batch.hook(PREROUTING, PRIORITY));
+    batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
     for port in ports {
         let (vip, listener) = (port.address, port.listener());
         let version = Version::of(vip.ip());
@@ -24,12 +24,13 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
             rule.protocol_is(port.transport.number())
         };
         // A node without the VIP may be a router on the way to its holder.
-        let to_vip = with_vip_at(version.target_offset).target_port_is(vip.port()).only_to_this_host();
-        batch.add_rule("arrival", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
+        let to_vip =
+            with_vip_at(version.destination_offset).destination_port_is(vip.port()).only_to_this_host();
+        batch.add_rule("prerouting", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {
-            let answer = with_vip_at(version.source_offset).source_port_is(listener.port());
-            batch.add_rule("answers", &answer.set_udp_source_port(vip.port()));
+            let reply = with_vip_at(version.source_offset).source_port_is(listener.port());
+            batch.add_rule("output", &reply.set_udp_source_port(vip.port()));
         }
     }
     batch

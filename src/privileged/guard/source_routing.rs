@@ -2,7 +2,7 @@
 //!
 //! The kernel has one best route to such a subnet, and it may lead through the other interface. With `rp_filter = 1` the VIP's
 //! interface then drops the clients' packets, and with `arp_filter = 1` it answers no ARP request. The other interface can't
-//! answer instead: the fence allows only one link-layer address for a VIP.
+//! answer instead: the fence allows only one MAC address for a VIP.
 //!
 //! So packets from the VIP get a routing table in which its own interface leads to the subnet. Both filters use that table, too.
 //!

@@ -1,7 +1,7 @@
-//! The rules with which a node spreads the packets of a VIP with `active = "all"`: it changes their link-layer addresses.
+//! The rules with which a node spreads the packets of a VIP with `active = "all"`: it changes their MAC addresses.
 //!
 //! A hash of the client's address and port selects a bucket, and each bucket belongs to a node. All nodes have the same buckets and
-//! the rules, so a takeover changes nothing here. A packet that was spread has a time to live of the [ring](super::ring), and no
+//! the rules, so a takeover changes nothing here. A packet that was spread has a TTL of the [ring](super::ring), and no
 //! node spreads it again.
 //!
 //! The rules also send the datagrams of the [`spread_check`] back, and record those that come back. They apply only to the addresses in
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
-    Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, list_elements, pair,
+    Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, dump_elements, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
@@ -27,7 +27,7 @@ use chinthe_wire::spread_check;
 const FAMILY: Family = Family::Netdev;
 /// The priority of the chains: after the fence.
 const PRIORITY: i32 = 10;
-/// A packet for this machine's link-layer address, as opposed to one that the switch floods.
+/// A packet for this machine's MAC address, as opposed to one that the switch floods.
 const PACKET_HOST: [u8; 1] = [0];
 /// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first fragment has the ports.
 const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
@@ -91,8 +91,8 @@ pub(super) fn renewal(name: &TableName, vips: &[SpreadVip], lifetime: Duration) 
 }
 
 /// The requests for the addresses whose checks have come back, one for each IP version.
-pub(super) fn list_reached(name: &TableName) -> [Vec<u8>; 2] {
-    Version::ALL.map(|version| list_elements(FAMILY, name, &version.named("reached")))
+pub(super) fn dump_reached(name: &TableName) -> [Vec<u8>; 2] {
+    Version::ALL.map(|version| dump_elements(FAMILY, name, &version.named("reached")))
 }
 
 fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
@@ -102,7 +102,7 @@ fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
     }
 }
 
-/// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes link-layer addresses.
+/// Without the kind of the interface, nft(8) can't read its own listing of a rule that changes MAC addresses.
 fn frame(version: Version) -> Rule {
     let ethernet = Rule::new().meta_is(Meta::InputType, &libc::ARPHRD_ETHER.to_ne_bytes());
     ethernet.meta_is(Meta::EtherType, &version.ether_type)
@@ -138,8 +138,12 @@ fn add_spreading(
         let others: Vec<_> = others.map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0)).collect();
         let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
         let port = version.next_register();
-        let client =
-            version.source(version.target(frame(version)).in_set(&set)).load(Header::Transport, 0, 2, port);
+        let client = version.source(version.destination(frame(version)).in_set(&set)).load(
+            Header::Transport,
+            0,
+            2,
+            port,
+        );
         let node = client.hash(version.address.1 + 4, buckets.len() as u32, SEED).look_up_in(nodes, 0);
         let rule = version.set_ttl(node.store(Header::Link, 0, 6), first_ttl(shares.steps));
         let rule = send(batch, rule, version, link, addresses);
@@ -150,14 +154,14 @@ fn add_spreading(
     for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
         let mut rule = version.netdev_packet();
         if !ports.first.ip().is_unspecified() {
-            rule = rule.bytes_are(Header::Network, version.target_offset, &octets(ports.first.ip()));
+            rule = rule.bytes_are(Header::Network, version.destination_offset, &octets(ports.first.ip()));
         }
         let rule = of_transport(rule, version, ports.transport).load(Header::Transport, 2, 2, 0);
         let rule = rule.within(&ports.first.port().to_be_bytes(), &ports.last.to_be_bytes());
         batch.add_rule(&by_port, &rule.verdict(Verdict::Jump(&by_hash)));
     }
 
-    let to_vip = version.target(version.netdev_packet()).in_set(&version.named("vips"));
+    let to_vip = version.destination(version.netdev_packet()).in_set(&version.named("vips"));
     let mut from_client =
         version.ttl(to_vip.meta_is(Meta::PacketType, &PACKET_HOST)).outside(&TTL_RANGE.0, &TTL_RANGE.1);
     if version.is_ipv4() {
@@ -180,27 +184,27 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
     };
     let with_foreign_at = |offset| {
         let rule = version.netdev_packet().bytes_are(Header::Network, offset, &foreign);
-        of_transport(rule, version, Transport::Udp).target_port_is(spread_check::PORT)
+        of_transport(rule, version, Transport::Udp).destination_port_is(spread_check::PORT)
     };
     let (vips, length) = (version.named("vips"), version.address.1);
 
-    let answer = version.target(with_foreign_at(version.source_offset)).in_set(&vips);
-    let answer = version.target(answer).renew_in(&version.named("reached"), REACHED);
-    batch.add_rule(ingress, &answer.verdict(Verdict::Drop));
+    let reply = version.destination(with_foreign_at(version.source_offset)).in_set(&vips);
+    let reply = version.destination(reply).renew_in(&version.named("reached"), REACHED);
+    batch.add_rule(ingress, &reply.verdict(Verdict::Drop));
 
-    let request = with_foreign_at(version.target_offset).meta_is(Meta::PacketType, &PACKET_HOST);
+    let request = with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &PACKET_HOST);
     let request = version.source(request).in_set(&vips);
     // The checksums stay the same when the addresses are swapped.
-    let swapped = version.source(request).store(Header::Network, version.target_offset, length);
+    let swapped = version.source(request).store(Header::Network, version.destination_offset, length);
     let swapped = swapped.load_bytes(&foreign).store(Header::Network, version.source_offset, length);
     let back = swapped.load(Header::Link, 6, 6, 0).store(Header::Link, 0, 6);
     let rule = send(batch, back, version, link, &addresses);
     batch.add_rule(ingress, &rule);
 }
 
-/// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's link-layer address.
+/// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's MAC address.
 fn send(batch: &mut Batch, rule: Rule, version: Version, link: &Link, addresses: &[IpAddr]) -> Rule {
     let interfaces = batch.add_interface_map(version, addresses.iter().map(|vip| (*vip, link.index)));
     let from_here = rule.load_bytes(&link.mac.0).store(Header::Link, 6, 6);
-    version.target(from_here).look_up_in(interfaces, 0).send_out()
+    version.destination(from_here).look_up_in(interfaces, 0).send_out()
 }

@@ -40,7 +40,7 @@ pub use self::process::main;
 pub use self::signals::Signals;
 
 /// The launcher answers at once, unless it waits for a disk or the machine is overloaded.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A process that the launcher starts for the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ enum Request {
     Bind(SocketAddr),
     /// Answer with an error unless the installed program is the running one.
     CheckProgram,
-    /// Start a new daemon, which gets the attached socket in a first [`Answer`]. With `upgrade` it is the installed program.
+    /// Start a new daemon, which gets the attached socket in a first [`Reply`]. With `upgrade` it is the installed program.
     StartNewDaemon { upgrade: bool },
     /// From a new daemon: it is the daemon from now on.
     TakeOver,
@@ -101,20 +101,20 @@ fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
 
 /// The answer to a request: the number of the system's error, if there was one. An opened file is attached.
 #[derive(Debug, Serialize, Deserialize)]
-struct Answer(Result<(), i32>);
+struct Reply(Result<(), i32>);
 
 /// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for it, so the control loop must
 /// not call them. The others never block.
 pub struct Launcher {
     socket: OwnedFd,
-    /// Locked from a request to its answer.
-    answers: Mutex<Answers>,
+    /// Locked from a request to its reply.
+    replies: Mutex<Replies>,
     /// The launcher's process id.
     id: Option<Pid>,
 }
 
 /// The receiving side of the connection.
-struct Answers {
+struct Replies {
     channel: Channel,
     /// The launcher has not answered the latest request.
     is_pending: bool,
@@ -127,7 +127,7 @@ impl Launcher {
         die_with_launcher()?;
         let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
         // The launcher may have died before the line above.
-        let old_daemon = match channel.receive::<Answer>()? {
+        let old_daemon = match channel.receive::<Reply>()? {
             Received::Closed => return Err(io::ErrorKind::BrokenPipe.into()),
             Received::Nothing => None,
             Received::Messages(_, attached) => attached,
@@ -137,7 +137,7 @@ impl Launcher {
 
     fn new(channel: Channel, id: Option<Pid>) -> io::Result<Self> {
         let socket = channel.as_fd().try_clone_to_owned()?;
-        Ok(Self { socket, answers: Mutex::new(Answers { channel, is_pending: false }), id })
+        Ok(Self { socket, replies: Mutex::new(Replies { channel, is_pending: false }), id })
     }
 
     /// Starts a process whose standard input is `socket`. If that fails, the socket is closed.
@@ -221,18 +221,18 @@ impl Launcher {
     }
 
     fn request(&self, request: &Request, attached: Option<BorrowedFd<'_>>) -> io::Result<Option<OwnedFd>> {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
-        if answers.is_pending {
+        let mut replies = self.replies.lock().unwrap_or_else(PoisonError::into_inner);
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        if replies.is_pending {
             // The answer to an earlier request comes too late.
-            answers.channel.receive_until::<Answer>(deadline)?;
-            answers.is_pending = false;
+            replies.channel.receive_until::<Reply>(deadline)?;
+            replies.is_pending = false;
         }
         self.send(request, attached)?;
-        answers.is_pending = true;
-        let (mut received, attached) = answers.channel.receive_until(deadline)?;
-        answers.is_pending = false;
-        let Answer(result) = received.pop().ok_or(io::ErrorKind::InvalidData)?;
+        replies.is_pending = true;
+        let (mut received, attached) = replies.channel.receive_until(deadline)?;
+        replies.is_pending = false;
+        let Reply(result) = received.pop().ok_or(io::ErrorKind::InvalidData)?;
         result.map(|()| attached).map_err(io::Error::from_raw_os_error)
     }
 
@@ -297,7 +297,7 @@ mod tests {
             assert!(matches!(next_request(&mut process), Request::WorkingFiles));
             launcher.kill(Role::Guard).unwrap();
             assert!(matches!(next_request(&mut process), Request::Kill(Role::Guard)));
-            process.send(&Answer(Ok(())), None).unwrap();
+            process.send(&Reply(Ok(())), None).unwrap();
             assert!(matches!(waiting.join().unwrap(), Ok(None)), "the request has ended before its answer");
         });
     }

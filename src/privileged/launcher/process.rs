@@ -21,7 +21,7 @@ use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
 use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
-use super::{Answer, Request, Role, Signals, ignore, log};
+use super::{Reply, Request, Role, Signals, ignore, log};
 use chinthe_wire::vrrp;
 
 /// A daemon that ends this soon after its start is not replaced at once.
@@ -72,7 +72,7 @@ impl Daemon {
     fn start(program: &Program, old_daemon: Option<OwnedFd>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
         if let Some(old_daemon) = old_daemon {
-            channel.send(&Answer(Ok(())), Some(old_daemon.as_fd()))?;
+            channel.send(&Reply(Ok(())), Some(old_daemon.as_fd()))?;
         }
         let channel = async_socket(channel)?;
         Ok(Self {
@@ -268,12 +268,12 @@ impl LauncherProcess {
             Request::ReadFiles => to_memory_file(self.files.read(&self.config)).map(Some),
             Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
         };
-        let (answer, file) = match result {
-            Ok(file) => (Answer(Ok(())), file),
-            Err(error) => (Answer(Err(error.raw_os_error().unwrap_or(libc::EIO))), None),
+        let (reply, file) = match result {
+            Ok(file) => (Reply(Ok(())), file),
+            Err(error) => (Reply(Err(error.raw_os_error().unwrap_or(libc::EIO))), None),
         };
         // A daemon that does not read its answers gets none.
-        let _ = channel.send(&answer, file.as_ref().map(AsFd::as_fd));
+        let _ = channel.send(&reply, file.as_ref().map(AsFd::as_fd));
     }
 
     fn bind(&self, socket: Option<OwnedFd>, address: SocketAddr) -> io::Result<()> {

@@ -4,7 +4,7 @@ use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::nf_tables::{ARRIVAL, FORWARD, OUTPUT, list_chains, list_rules};
+use super::nf_tables::{FORWARD, OUTPUT, PREROUTING, dump_chains, dump_rules};
 use super::rule::NF_DROP;
 #[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
 use super::uapi::*;
@@ -42,8 +42,8 @@ pub(crate) fn dropping() -> io::Result<Vec<String>> {
 }
 
 fn chains() -> io::Result<Vec<Chain>> {
-    let answer = request_first(&open_socket(Some(NETFILTER), 0)?, &list_chains(), MAX_CHAINS)?;
-    Ok(answer.accepted()?.iter().filter_map(|chain| Chain::read(chain)).collect())
+    let reply = request_first(&open_socket(Some(NETFILTER), 0)?, &dump_chains(), MAX_CHAINS)?;
+    Ok(reply.accepted()?.iter().filter_map(|chain| Chain::read(chain)).collect())
 }
 
 impl Chain {
@@ -51,7 +51,7 @@ impl Chain {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
         let hook = number(attributes(chain, NFTA_CHAIN_HOOK).next()?, NFTA_HOOK_HOOKNUM)?;
         let is_filter = FAMILIES.contains(&family)
-            && (ARRIVAL..=OUTPUT).contains(&hook)
+            && (PREROUTING..=OUTPUT).contains(&hook)
             && text(chain, NFTA_CHAIN_TYPE)? == "filter";
         let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
         Some(Self {
@@ -69,8 +69,8 @@ impl Chain {
     }
 
     fn has_dropping_rule(&self) -> io::Result<bool> {
-        let list = list_rules(self.family, &self.table, &self.name);
-        let rules = request_first(&open_socket(Some(NETFILTER), 0)?, &list, MAX_RULES)?.accepted()?;
+        let dump = dump_rules(self.family, &self.table, &self.name);
+        let rules = request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()?;
         let lists = rules
             .iter()
             .flat_map(|rule| attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS));

@@ -30,7 +30,7 @@ pub(crate) use self::attributes::{Attributes, attributes, message, number};
 pub(crate) use self::version::Version;
 pub(crate) use chinthe_wire::octets;
 
-/// The size of a socket's buffer for the kernel's answers and reports.
+/// The size of a socket's buffer for the kernel's replys and events.
 const SOCKET_BUFFER: usize = 1 << 20;
 /// The kernel accepts requests up to this size, or up to twice `net.core.wmem_max`. The rules for 1000 addresses are one request.
 const REQUEST_BUFFER: usize = 4 << 20;
@@ -49,9 +49,9 @@ pub(crate) const NLM_F_EXCL: u16 = 0x200;
 pub(crate) const NLM_F_CREATE: u16 = 0x400;
 pub(crate) const NLM_F_APPEND: u16 = 0x800;
 
-/// The kernel's answer to a request, which can consist of several messages.
+/// The kernel's reply to a request, which can consist of several messages.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct Reply {
     /// The refused messages: their sequence numbers, and the error numbers.
     pub(crate) refused: BTreeMap<u32, i32>,
     /// The messages that the request asked for, without their headers.
@@ -59,7 +59,7 @@ pub(crate) struct Answer {
     is_acknowledged: bool,
 }
 
-impl Answer {
+impl Reply {
     /// The messages that the request asked for, or the first error.
     pub(crate) fn accepted(self) -> io::Result<Vec<Vec<u8>>> {
         match self.refused.first_key_value() {
@@ -83,30 +83,30 @@ impl Answer {
     }
 }
 
-/// Sends a request, and reads the kernel's answer. The kernel has to acknowledge it, or refuse it.
-pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Answer> {
+/// Sends a request, and reads the kernel's reply. The kernel has to acknowledge it, or refuse it.
+pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
     request_first(socket, request, usize::MAX)
 }
 
 /// Like [`request`], but stops after about `limit` messages. Then the socket is of no further use.
-pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Answer> {
+pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Reply> {
     sendto(socket, request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut packet = vec![0; MAX_PACKET];
-    let mut answer = Answer::default();
+    let mut reply = Reply::default();
     // The whole answer is there already, or the kernel writes its next part when one is read.
     loop {
-        if answer.content.len() >= limit {
-            return Ok(answer);
+        if reply.content.len() >= limit {
+            return Ok(reply);
         }
         match recv(socket, &mut *packet, RecvFlags::DONTWAIT) {
-            Ok((length, _)) => answer.add(&packet[..length.min(MAX_PACKET)]),
+            Ok((length, _)) => reply.add(&packet[..length.min(MAX_PACKET)]),
             Err(Errno::INTR) => {}
             Err(Errno::AGAIN) => break,
             Err(error) => return Err(error.into()),
         }
     }
-    if answer.is_acknowledged || !answer.refused.is_empty() {
-        Ok(answer)
+    if reply.is_acknowledged || !reply.refused.is_empty() {
+        Ok(reply)
     } else {
         Err(io::Error::other("the kernel did not answer"))
     }
@@ -133,12 +133,12 @@ pub(crate) fn adopt_socket(socket: OwnedFd) -> io::Result<OwnedFd> {
     // The other process may lack the privilege for this.
     let _ = set_socket_send_buffer_size_force(&socket, REQUEST_BUFFER);
     // A killed process may have left an answer unread.
-    read_reports(&socket, |_| {})?;
+    read_events(&socket, |_| {})?;
     Ok(socket)
 }
 
 /// Passes all packets that have arrived to `handle`. Returns whether the kernel has dropped some, because there were too many.
-pub(crate) fn read_reports(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io::Result<bool> {
+pub(crate) fn read_events(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> io::Result<bool> {
     let (mut packet, mut has_lost) = (vec![0; MAX_PACKET], false);
     loop {
         match recv(socket, &mut *packet, RecvFlags::DONTWAIT) {
@@ -151,7 +151,7 @@ pub(crate) fn read_reports(socket: &OwnedFd, mut handle: impl FnMut(&[u8])) -> i
     }
 }
 
-/// The port of a socket. The kernel names it in its reports of changes.
+/// The port of a socket. The kernel names it in its events of changes.
 pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
     Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
 }
@@ -217,26 +217,26 @@ mod tests {
         let result = |sequence, code: i32| {
             from_kernel(NLMSG_ERROR, sequence, 0, &[&code.to_ne_bytes()[..], &[0; 16]].concat())
         };
-        let mut answer = Answer::default();
-        answer.add(&[result(2, -libc::ENOENT), result(3, -libc::ENODEV), result(4, 0)].concat());
-        assert!(answer.is_acknowledged);
-        assert_eq!(answer.refused, BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)]));
-        assert_eq!(answer.accepted().expect_err("refused").raw_os_error(), Some(libc::ENOENT));
+        let mut reply = Reply::default();
+        reply.add(&[result(2, -libc::ENOENT), result(3, -libc::ENODEV), result(4, 0)].concat());
+        assert!(reply.is_acknowledged);
+        assert_eq!(reply.refused, BTreeMap::from([(2, libc::ENOENT), (3, libc::ENODEV)]));
+        assert_eq!(reply.accepted().expect_err("refused").raw_os_error(), Some(libc::ENOENT));
     }
 
     #[test]
-    fn the_content_of_an_answer_arrives_in_several_packets_before_its_end() {
-        let mut answer = Answer::default();
-        answer.add(&from_kernel(20, 0, 0, b"one "));
-        answer.add(&[from_kernel(20, 0, 0, b"two "), from_kernel(NLMSG_DONE, 0, 0, &[0; 4])].concat());
-        assert!(answer.is_acknowledged);
-        assert_eq!(answer.accepted().expect("accepted").concat(), b"one two ");
+    fn the_content_of_an_reply_arrives_in_several_packets_before_its_end() {
+        let mut reply = Reply::default();
+        reply.add(&from_kernel(20, 0, 0, b"one "));
+        reply.add(&[from_kernel(20, 0, 0, b"two "), from_kernel(NLMSG_DONE, 0, 0, &[0; 4])].concat());
+        assert!(reply.is_acknowledged);
+        assert_eq!(reply.accepted().expect("accepted").concat(), b"one two ");
     }
 
     proptest! {
         #[test]
         fn random_packets_are_read_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            Answer::default().add(&bytes);
+            Reply::default().add(&bytes);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The firewall `nf_tables`: changes as bytes, elements of sets, and the socket for the kernel's reports.
+//! The firewall `nf_tables`: changes as bytes, elements of sets, and the socket for the kernel's events.
 //!
 //! nft(8) has to list all tables, and to read its own listing. So each rule has to be one that its language can express, in version
 //! 1.0.6: what a map returns is never the key of another search, and a set's key has the type of the expression that searches it.
@@ -19,19 +19,19 @@ use super::rule::{Rule, Verdict, value};
 #[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
 use super::uapi::*;
 use super::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket, read_reports,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket, read_events,
 };
 
 /// The upper byte of the type of each `nf_tables` message.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const NFNL_MSG_BATCH_BEGIN: u16 = 16;
 const NFNL_MSG_BATCH_END: u16 = 17;
-/// The multicast group that reports all changes of `nf_tables`, as a bit mask.
+/// The multicast group with the events of all changes of `nf_tables`, as a bit mask.
 const NFNLGRP_NFTABLES: u32 = 1 << 6;
 const NFT_MSG_GETCHAIN: u16 = 4;
 const NFT_MSG_GETRULE: u16 = 7;
 const NFT_MSG_GETSETELEM: u16 = 13;
-/// The type of the report that ends each batch. All others are about one table.
+/// The type of the event that ends each batch. All others are about one table.
 const NFT_MSG_NEWGEN: u16 = 15;
 /// Only the socket that has added the table can change it. The table ends with that socket.
 const NFT_TABLE_F_OWNER: u32 = 0x2;
@@ -62,14 +62,14 @@ const NETWORK_ORDER: u32 = 2;
 pub(crate) const VERDICTS: (u32, u32) = (0xffff_ff00, 16);
 
 /// The netfilter hooks of IP packets. This one is before the search for a route.
-pub(crate) const ARRIVAL: u32 = 0;
+pub(crate) const PREROUTING: u32 = 0;
 /// Packets to this machine.
 pub(crate) const INPUT: u32 = 1;
 pub(crate) const FORWARD: u32 = 2;
 /// Packets from this machine.
 pub(crate) const OUTPUT: u32 = 3;
 /// The last hook.
-pub(crate) const DEPARTURE: u32 = 4;
+pub(crate) const POSTROUTING: u32 = 4;
 /// The hooks of the family `netdev`.
 pub(crate) const INGRESS: u32 = 0;
 pub(crate) const EGRESS: u32 = 1;
@@ -431,45 +431,44 @@ pub(crate) fn verdict_for(key: &[u8], verdict: Verdict<'_>) -> Attributes {
     element(key).nested(NFTA_SET_ELEM_DATA, &verdict.data())
 }
 
-/// A request for all elements of a set.
-pub(crate) fn list_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
+/// A request for a dump of all elements of a set.
+pub(crate) fn dump_elements(family: Family, table: &TableName, set: &str) -> Vec<u8> {
     let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETSETELEM;
     let set = Attributes::new().name(NFTA_TABLE_NAME, &table.text).name(NFTA_SET_ELEM_LIST_SET, set);
     message(kind, NLM_F_DUMP, 0, family.header(), &set)
 }
 
-/// A request for all chains of all tables.
-pub(crate) fn list_chains() -> Vec<u8> {
+/// A request for a dump of all chains of all tables.
+pub(crate) fn dump_chains() -> Vec<u8> {
     message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETCHAIN, NLM_F_DUMP, 0, [0; 4], &Attributes::new())
 }
 
-/// A request for the rules of a chain. `family` is the kernel's number.
-pub(crate) fn list_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
+/// A request for a dump of the rules of a chain. `family` is the kernel's number.
+pub(crate) fn dump_rules(family: u8, table: &str, chain: &str) -> Vec<u8> {
     let chain = Attributes::new().name(NFTA_TABLE_NAME, table).name(NFTA_RULE_CHAIN, chain);
     message(NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETRULE, NLM_F_DUMP, 0, [family, 0, 0, 0], &chain)
 }
 
-/// The keys in a part of the answer to [`list_elements`].
-pub(crate) fn keys(answer: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let elements =
-        attributes(answer.get(NETFILTER_HEADER..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS);
+/// The keys in a part of the answer to [`dump_elements`].
+pub(crate) fn keys(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let elements = attributes(reply.get(NETFILTER_HEADER..).unwrap_or_default(), NFTA_SET_ELEM_LIST_ELEMENTS);
     let elements = elements.flat_map(|elements| attributes(elements, NFTA_LIST_ELEM));
     elements
         .flat_map(|element| attributes(element, NFTA_SET_ELEM_KEY))
         .flat_map(|key| attributes(key, NFTA_DATA_VALUE))
 }
 
-/// Opens a socket for the kernel's reports of changes.
+/// Opens a socket for the kernel's events of changes.
 pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
-/// Reads all reports. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
-/// reports if there are too many.
-pub(crate) fn read_changes(reports: &OwnedFd, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
+/// Reads all events. Returns the families in which a socket with none of these ports has changed one of the tables. The kernel drops
+/// events if there are too many.
+pub(crate) fn read_changes(events: &OwnedFd, tables: &[TableName], own_ports: &[u32]) -> BTreeSet<Family> {
     let mut changed = BTreeSet::new();
-    // After an error, the reports up to it still count.
-    let _ = read_reports(reports, |packet| {
+    // After an error, the events up to it still count.
+    let _ = read_events(events, |packet| {
         changed.extend(tables.iter().flat_map(|table| changed_families(packet, table, own_ports)));
     });
     changed
@@ -519,8 +518,8 @@ mod tests {
         };
         let elements = Attributes::new().nested(1, &element(7)).nested(1, &element(8));
         let set = Attributes::new().name(1, "t").name(2, "s").nested(3, &elements);
-        let answer = [&Family::Netdev.header(), set.as_bytes()].concat();
-        assert_eq!(keys(&answer).collect::<Vec<_>>(), [[0, 0, 0, 7], [0, 0, 0, 8]]);
+        let reply = [&Family::Netdev.header(), set.as_bytes()].concat();
+        assert_eq!(keys(&reply).collect::<Vec<_>>(), [[0, 0, 0, 7], [0, 0, 0, 8]]);
     }
 
     #[test]

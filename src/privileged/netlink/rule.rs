@@ -51,9 +51,9 @@ pub(crate) fn interface_name(name: &str) -> [u8; 16] {
 /// and the guard's rules pass such a packet on after a planned move.
 const UNKNOWN_CONNECTION: u32 = 1 << 29;
 
-/// What the kernel's connection tracking knows of a packet's connection, with the kernel's number.
+/// A property of a packet's conntrack entry, with the kernel's number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tracked {
+pub(crate) enum Ct {
     /// Whether the packet begins, continues or contradicts a connection, as a bit mask.
     State = 0,
     /// One byte: 0 for a packet from the client, 1 for one to the client.
@@ -62,24 +62,24 @@ pub(crate) enum Tracked {
     Status = 2,
     /// A number that rules can change.
     Mark = 3,
-    /// The kinds of changes that the kernel reports, as a bit mask.
+    /// The kinds of conntrack events that the kernel sends, as a bit mask.
     Events = 18,
     /// The IPv4 address that the client connected to.
-    Target4 = 20,
+    Destination4 = 20,
     /// The IPv6 address that the client connected to.
-    Target6 = 22,
+    Destination6 = 22,
     /// The port that the client connected to.
-    TargetPort = 12,
+    DestinationPort = 12,
 }
 
-impl Tracked {
+impl Ct {
     /// Whether the value differs between the two directions of a connection.
     const fn has_direction(self) -> bool {
         !matches!(self, Self::State | Self::Direction | Self::Status | Self::Mark | Self::Events)
     }
 }
 
-/// Translated connections have this or a higher source port. Without a range, the kernel would give a client with a lower port one of
+/// After SNAT, connections have this or a higher source port. Without a range, the kernel would give a client with a lower port one of
 /// a few hundred.
 pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
 
@@ -165,7 +165,7 @@ impl Rule {
         self.bytes_are(Header::Transport, 0, &port.to_be_bytes())
     }
 
-    pub(crate) fn target_port_is(self, port: u16) -> Self {
+    pub(crate) fn destination_port_is(self, port: u16) -> Self {
         self.bytes_are(Header::Transport, 2, &port.to_be_bytes())
     }
 
@@ -329,7 +329,7 @@ impl Rule {
 
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
     /// `interface` is the register with the number of the interface to that network.
-    pub(crate) fn copy_to_neighbour(self, interface: u32) -> Self {
+    pub(crate) fn dup_to_neighbour(self, interface: u32) -> Self {
         self.expression(
             "dup",
             &Attributes::new()
@@ -339,12 +339,12 @@ impl Rule {
     }
 
     /// Sends a copy of the packet, with the same addresses, along the route to the loaded address.
-    pub(crate) fn copy_towards(self) -> Self {
+    pub(crate) fn dup_towards(self) -> Self {
         self.expression("dup", &Attributes::new().number(NFTA_DUP_SREG_ADDR, NFT_REG32_00))
     }
 
-    /// Copies what is known of the connection into the registers from number `register` on.
-    pub(crate) fn load_tracked(self, what: Tracked, register: u32) -> Self {
+    /// Copies a property of the conntrack entry into the registers from number `register` on.
+    pub(crate) fn load_ct(self, what: Ct, register: u32) -> Self {
         let load =
             Attributes::new().number(NFTA_CT_DREG, NFT_REG32_00 + register).number(NFTA_CT_KEY, what as u32);
         let load =
@@ -352,9 +352,9 @@ impl Rule {
         self.expression("ct", &load)
     }
 
-    /// Compares what is known of the connection.
-    pub(crate) fn tracked_is(self, what: Tracked, value: &[u8]) -> Self {
-        self.load_tracked(what, 0).compare(value)
+    /// Compares a property of the conntrack entry.
+    pub(crate) fn ct_is(self, what: Ct, value: &[u8]) -> Self {
+        self.load_ct(what, 0).compare(value)
     }
 
     /// Continues if the loaded value is at least this one. Both have the network's order of bytes.
@@ -405,20 +405,20 @@ impl Rule {
 
     /// Sets bits of the connection's mark.
     pub(crate) fn mark(self, bits: u32) -> Self {
-        self.load_tracked(Tracked::Mark, 0).set_bits(bits).set_tracked(Tracked::Mark)
+        self.load_ct(Ct::Mark, 0).set_bits(bits).set_ct(Ct::Mark)
     }
 
     fn set_bits(self, bits: u32) -> Self {
         self.change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
     }
 
-    /// Lets the kernel report only these kinds of changes of the connection.
-    pub(crate) fn report_only(self, events: u32) -> Self {
+    /// Lets the kernel send only these kinds of conntrack events for the connection.
+    pub(crate) fn limit_events(self, events: u32) -> Self {
         // nft(8) prints a constant as the names of its bits, but can't read the name `mark`. So this is a counter with one value.
-        self.load_counter(events, 1).set_tracked(Tracked::Events)
+        self.load_counter(events, 1).set_ct(Ct::Events)
     }
 
-    fn set_tracked(self, what: Tracked) -> Self {
+    fn set_ct(self, what: Ct) -> Self {
         self.expression(
             "ct",
             &Attributes::new().number(NFTA_CT_KEY, what as u32).number(NFTA_CT_SREG, NFT_REG32_00),
@@ -467,9 +467,9 @@ impl Rule {
         self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
     }
 
-    /// Replaces the sender's address by the loaded one, in this packet and in all others of the connection. The port stays if it is
+    /// SNAT to the loaded address. The port stays if it is
     /// free and at least [`FIRST_SOURCE_PORT`], unless `is_random`.
-    pub(crate) fn translate_source(self, version: Version, is_random: bool) -> Self {
+    pub(crate) fn snat(self, version: Version, is_random: bool) -> Self {
         // The registers behind the longest address.
         let (first, last) = (4, 5);
         let flags = if is_random { NF_NAT_RANGE_PROTO_RANDOM_FULLY } else { 0 };
@@ -481,8 +481,8 @@ impl Rule {
             .expression("nat", &ports.number(NFTA_NAT_FLAGS, flags | NF_NAT_RANGE_PROTO_SPECIFIED))
     }
 
-    /// Replaces the recipient by the loaded address and the port behind it, in this packet and in all others of the connection.
-    pub(crate) fn translate_target(self, version: Version) -> Self {
+    /// DNAT to the loaded address and the port behind it.
+    pub(crate) fn dnat(self, version: Version) -> Self {
         self.expression(
             "nat",
             &nat(NFT_NAT_DNAT, version)

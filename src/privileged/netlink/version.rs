@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, element};
-use super::rule::{Header, Meta, Rule, Tracked};
+use super::rule::{Ct, Header, Meta, Rule};
 use super::{Attributes, octets};
 
 /// Where the IPv4 header has its checksum.
@@ -18,11 +18,11 @@ pub(crate) struct Version {
     /// The type and the length of an address.
     pub(crate) address: (u32, u32),
     pub(crate) source_offset: u32,
-    pub(crate) target_offset: u32,
+    pub(crate) destination_offset: u32,
     pub(crate) protocol_offset: u32,
     ttl_offset: u32,
     /// The address that the client connected to.
-    pub(crate) original_target: Tracked,
+    pub(crate) original_destination: Ct,
     /// The protocol number of ICMP.
     pub(crate) icmp: u8,
     /// The first bytes of the ICMP message "packet too big".
@@ -35,15 +35,15 @@ impl Version {
     #[rustfmt::skip]
     pub(crate) const IPV4: Self = Self {
         family: 2, ether_type: [0x08, 0x00], address: (TYPE_IPV4, 4),
-        source_offset: 12, target_offset: 16, protocol_offset: 9, ttl_offset: 8,
-        original_target: Tracked::Target4,
+        source_offset: 12, destination_offset: 16, protocol_offset: 9, ttl_offset: 8,
+        original_destination: Ct::Destination4,
         icmp: 1, too_big: &[3, 4], redirect: 5,
     };
     #[rustfmt::skip]
     pub(crate) const IPV6: Self = Self {
         family: 10, ether_type: [0x86, 0xdd], address: (TYPE_IPV6, 16),
-        source_offset: 8, target_offset: 24, protocol_offset: 6, ttl_offset: 7,
-        original_target: Tracked::Target6,
+        source_offset: 8, destination_offset: 24, protocol_offset: 6, ttl_offset: 7,
+        original_destination: Ct::Destination6,
         icmp: 58, too_big: &[2], redirect: 137,
     };
     pub(crate) const ALL: [Self; 2] = [Self::IPV4, Self::IPV6];
@@ -92,17 +92,17 @@ impl Version {
         Rule::new().meta_is(Meta::EtherType, &self.ether_type)
     }
 
-    /// Loads the sender's address.
+    /// Loads the source address.
     pub(crate) fn source(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.source_offset, self.address.1, 0)
     }
 
-    /// Loads the recipient's address.
-    pub(crate) fn target(self, rule: Rule) -> Rule {
-        rule.load(Header::Network, self.target_offset, self.address.1, 0)
+    /// Loads the destination address.
+    pub(crate) fn destination(self, rule: Rule) -> Rule {
+        rule.load(Header::Network, self.destination_offset, self.address.1, 0)
     }
 
-    /// Loads the time to live.
+    /// Loads the TTL.
     pub(crate) fn ttl(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.ttl_offset, 1, 0)
     }

@@ -241,8 +241,8 @@ impl Batch {
         let mut refused = Refusals::new();
         for changes in self.changes.chunks(MAX_CHANGES) {
             match requests.send(encode(changes)).wait().await {
-                Ok(answer) => {
-                    for (sequence, code) in answer.refused {
+                Ok(reply) => {
+                    for (sequence, code) in reply.refused {
                         let change =
                             changes.get(sequence as usize).filter(|change| !change.harmless.contains(&code));
                         refused

@@ -34,7 +34,7 @@ const LOCAL_TABLE: u8 = 255;
 /// This metric tells the local route of a VIP from the one that its address brings.
 const LOCAL_METRIC: u32 = 9;
 
-/// The link-layer address of a node's tunnel. It is locally administered, and follows from the node's address.
+/// The MAC address of a node's tunnel. It is locally administered, and follows from the node's address.
 pub(in crate::guard) fn tunnel_mac(node: IpAddr) -> Mac {
     let mut mac = [0x02; 6];
     mac[1..].copy_from_slice(&member_id(&node.to_string()).0.to_be_bytes()[..5]);

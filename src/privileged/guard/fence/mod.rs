@@ -26,7 +26,7 @@ use chinthe_core::guard::count_recent;
 use chinthe_core::timing::Timing;
 
 use super::address::{Change, Link};
-use super::requests::{PendingAnswer, Requests};
+use super::requests::{PendingReply, Requests};
 
 pub(super) use self::table::{FencedVip, Table};
 
@@ -51,9 +51,9 @@ pub(super) struct Fence {
     /// When other programs removed the fence.
     removals: Vec<Time>,
     /// The request that finds out for which of these VIPs the fence is open.
-    check: Option<(Vec<usize>, PendingAnswer)>,
+    check: Option<(Vec<usize>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
-    restoration: Option<PendingAnswer>,
+    restoration: Option<PendingReply>,
     /// A check has shown that the table does not exist.
     is_gone: bool,
 }
@@ -145,19 +145,19 @@ impl Fence {
             return;
         }
         self.requests.send(self.table.renew(&numbers(&vips)).encode());
-        self.check = Some((vips, self.requests.send(self.table.list_open())));
+        self.check = Some((vips, self.requests.send(self.table.dump_open())));
     }
 
     /// The result of the last check, if the kernel has answered: for which VIPs the fence is open, and for which it is
     /// closed.
     pub(super) fn finished_check(&mut self) -> Vec<(usize, bool)> {
-        let Some((vips, answer)) = self.check.as_mut().filter(|_| self.missing.is_none()) else {
+        let Some((vips, reply)) = self.check.as_mut().filter(|_| self.missing.is_none()) else {
             return Vec::new();
         };
-        let Some(answer) = answer.take() else { return Vec::new() };
+        let Some(reply) = reply.take() else { return Vec::new() };
         let vips = std::mem::take(vips);
         self.check = None;
-        match answer {
+        match reply {
             Ok(open) => {
                 let open: BTreeSet<u32> = table::open_vips(&open).collect();
                 vips.into_iter().map(|vip| (vip, open.contains(&(vip as u32)))).collect()
@@ -183,7 +183,7 @@ impl Fence {
         (self.missing, self.install_at) = (Some(reason), None);
     }
 
-    /// The port that the kernel names in its reports of the fence's own changes.
+    /// The port that the kernel names in its events of the fence's own changes.
     pub(super) fn port(&self) -> u32 {
         self.requests.port()
     }
@@ -191,9 +191,9 @@ impl Fence {
     /// Whether another program has removed or changed the fence, and the guard should install it again. If that happens too
     /// often, the guard waits with that. `is_reported`: the kernel has reported such a change.
     pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
-        if let Some(answer) = self.restoration.as_mut().and_then(PendingAnswer::take) {
+        if let Some(reply) = self.restoration.as_mut().and_then(PendingReply::take) {
             self.restoration = None;
-            if answer.is_err() {
+            if reply.is_err() {
                 self.install_at = Some(now);
             }
         }

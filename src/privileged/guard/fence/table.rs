@@ -16,7 +16,7 @@
 //!
 //! ```text
 //!   outgoing   packets from a held VIP, and ARP or ND packets that claim one, unless it is in `open`
-//!              ARP or ND packets that claim a held VIP for a link-layer address other than that of its interface
+//!              ARP or ND packets that claim a held VIP for a MAC address other than that of its interface
 //!   incoming   packets to a held VIP, unless it is in `open`
 //! ```
 //!
@@ -52,7 +52,7 @@ const EXTENSION: u32 = 1 << 31;
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const UDP: u8 = 17;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
-/// The kind and the length (in units of eight bytes) of the option with the target's link-layer address.
+/// The kind and the length (in units of eight bytes) of the option with the target's MAC address.
 const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
 
 /// A VIP for [`Table::install`].
@@ -61,7 +61,7 @@ pub(in crate::guard) struct FencedVip {
     pub(in crate::guard) addresses: Vec<IpAddr>,
     /// The name of the VIP's interface. Only beacons that leave there keep the VIP open.
     pub(in crate::guard) interface: [u8; 16],
-    /// The link-layer address of that interface.
+    /// The MAC address of that interface.
     pub(in crate::guard) mac: Mac,
     /// How long the VIP is open without beacons; `None` if it needs no fence.
     pub(in crate::guard) open_for: Option<Duration>,
@@ -109,7 +109,7 @@ impl Table {
         }
         // ARP packets may arrive: the guard has to see which other machines claim a VIP.
         for version in Version::ALL {
-            let target = version.target(version.netdev_packet());
+            let target = version.destination(version.netdev_packet());
             batch.add_rule("incoming", &target.verdict_of(&version.named("vips")));
         }
         for (number, interfaces) in interfaces.chunks(MAX_INTERFACES).enumerate() {
@@ -178,9 +178,9 @@ impl Table {
         batch
     }
 
-    /// A request for the VIPs whose fence is open. [`open_vips`] reads the answer.
-    pub(super) fn list_open(&self) -> Vec<u8> {
-        nf_tables::list_elements(FAMILY, &self.name, "open")
+    /// A request for the VIPs whose fence is open. [`open_vips`] reads the reply.
+    pub(super) fn dump_open(&self) -> Vec<u8> {
+        nf_tables::dump_elements(FAMILY, &self.name, "open")
     }
 }
 
@@ -258,9 +258,9 @@ fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], ta
     batch.add_rule(chain, &Rule::new().verdict(Verdict::Jump(target)));
 }
 
-/// Reads the kernel's answer to [`Table::list_open`].
-pub(super) fn open_vips(answer: &[Vec<u8>]) -> impl Iterator<Item = u32> {
-    let keys = answer.iter().flat_map(|part| nf_tables::keys(part));
+/// Reads the kernel's reply to [`Table::dump_open`].
+pub(super) fn open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
+    let keys = reply.iter().flat_map(|part| nf_tables::keys(part));
     keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
@@ -269,7 +269,7 @@ fn beacon() -> Rule {
     Version::IPV4
         .netdev_packet()
         .protocol_is(UDP)
-        .bytes_are(Header::Network, Version::IPV4.target_offset, &beacon::GROUP.octets())
+        .bytes_are(Header::Network, Version::IPV4.destination_offset, &beacon::GROUP.octets())
         .bytes_are(Header::Transport, 0, &ports)
 }
 

@@ -19,7 +19,7 @@ const MAX_GATEWAYS: usize = 4;
 const MAX_REQUESTS: usize = 256;
 const PERIOD: Duration = Duration::from_millis(50);
 
-/// A machine's address, and its link-layer address if it is known.
+/// A machine's address, and its MAC address if it is known.
 type Target = (IpAddr, Option<Mac>);
 
 /// Limits the number of requests.

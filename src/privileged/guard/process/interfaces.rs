@@ -1,6 +1,6 @@
 //! Follows the interfaces of the VIPs: they can disappear, come back as another interface, and change in all other ways.
 //!
-//! The kernel's reports only show that something may have changed. The guard then reads the interface's state and adapts to
+//! The kernel's events only show that something may have changed. The guard then reads the interface's state and adapts to
 //! it, so a report that is late or lost does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long an interface may wait for its first IPv4 address: at boot it can come by DHCP. After this time the VIP may be the
 /// only one.
-const ADDRESS_PATIENCE: Duration = Duration::from_secs(5);
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A VIP stays on an interface that is without its own addresses for this long. Programs that configure the network remove
 /// an address and add it again at once.
@@ -58,7 +58,7 @@ pub(super) struct OpenInterface {
 pub(super) struct Update {
     /// The kernel's number of the interface that had this name.
     pub(super) former_index: u32,
-    /// The interface is another one, or has another link-layer address.
+    /// The interface is another one, or has another MAC address.
     pub(super) is_replaced: bool,
     pub(super) comes_up: bool,
     /// The addresses that can be those of held VIPs.
@@ -84,7 +84,7 @@ impl Interface {
         // The tunnel gets no address from other programs.
         let is_ready =
             here().any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_draining || vip.is_routed);
-        let waits_until = if is_ready { Time::ZERO } else { now() + ADDRESS_PATIENCE };
+        let waits_until = if is_ready { Time::ZERO } else { now() + ADDRESS_TIMEOUT };
         Self { name: name.to_owned(), vips, open: None, waits_until, ipv4_lost_at: None, ipv6_lost_at: None }
     }
 
@@ -98,7 +98,7 @@ impl Interface {
         interface_name(self.open.as_ref().map_or(&self.name, |open| &open.link.name))
     }
 
-    /// The link-layer address; all zeros if the interface is missing.
+    /// The MAC address; all zeros if the interface is missing.
     pub(super) fn mac(&self) -> Mac {
         self.open.as_ref().map(|open| open.link.mac).unwrap_or_default()
     }
@@ -235,7 +235,7 @@ pub(super) struct Interfaces {
     pub(super) vips: Vec<AttachedVip>,
     /// The node's own address.
     pub(super) node: IpAddr,
-    /// The link-layer addresses of all interfaces of this machine, by their index.
+    /// The MAC addresses of all interfaces of this machine, by their index.
     own_macs: BTreeMap<u32, Mac>,
     /// When the state of the interfaces is read again, although the kernel has reported no change.
     pub(super) recheck_at: Option<Time>,
@@ -302,7 +302,7 @@ impl Interfaces {
         self.own_macs.values().any(|own| *own == mac)
     }
 
-    /// Returns the interfaces that the kernel's reports may concern.
+    /// Returns the interfaces that the kernel's events may concern.
     pub(super) fn record_changes(&mut self, changes: &[Change]) -> BTreeSet<usize> {
         let mut affected = BTreeSet::new();
         for change in changes {
@@ -345,7 +345,7 @@ impl Interfaces {
     }
 
     /// Has the kernel ask again for neighbours that did not answer: the link was down, or the fence has dropped the requests
-    /// because of their new link-layer address.
+    /// because of their new MAC address.
     pub(super) async fn forget_unresolved(&self, at: usize) {
         let interface = &self.all[at];
         if let Err(error) = self.reporter.wait_for(self.kernel.forget_unresolved(interface.index())).await {
@@ -380,7 +380,7 @@ impl Interfaces {
         });
         if let Some((address, interface)) = unknown.next() {
             self.reporter.trouble(format!(
-                "{interface} has no address in the subnet of the VIP {address}{}: hosts of this subnet get no answer unless the VIP is \
+                "{interface} has no address in the subnet of the VIP {address}{}: hosts of this subnet get no reply unless the VIP is \
                  written with its prefix length",
                 and_more(1 + unknown.count())
             ));

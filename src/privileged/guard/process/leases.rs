@@ -185,7 +185,7 @@ impl Leases {
     }
 
     /// Removes what an earlier guard has added: these VIPs, those on the loopback interface that don't drain, and former addresses.
-    pub(super) async fn remove_leftovers(
+    pub(super) async fn remove_stale_addresses(
         &self,
         vips: &[usize],
         guard: &mut Guard,

@@ -78,7 +78,7 @@ impl GuardProcess {
             if self.has_ended {
                 return Ok(());
             }
-            let more = network_readable && self.read_answers();
+            let more = network_readable && self.read_replies();
             self.guard.handle(Event::Deadline, now());
             self.carry_out_actions().await;
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
@@ -160,7 +160,7 @@ impl GuardProcess {
                         self.reachability.try_neighbour(vip.interface, address);
                     }
                 }
-                Order::Answer => self.reporter.add(&Report::Waiting),
+                Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
                 // A kernel without a firewall has none.
                 Order::ListDroppingChains => {
                     self.reporter.add(&Report::DroppingChains(drops::dropping().unwrap_or_default()));
@@ -199,7 +199,7 @@ impl GuardProcess {
             }
 
             Action::RemoveLeftovers(vips) => {
-                if let Err(refusal) = leases.remove_leftovers(&vips, guard, interfaces).await {
+                if let Err(refusal) = leases.remove_stale_addresses(&vips, guard, interfaces).await {
                     reporter.refuse(&refusal);
                     self.has_ended = true;
                 }
@@ -224,7 +224,7 @@ impl GuardProcess {
             }
 
             Action::Announce(vips) => self.announce(&vips),
-            Action::ReadAnswers => _ = self.read_answers(),
+            Action::ReadAnswers => _ = self.read_replies(),
             Action::Ping(vip, range) => {
                 network::ping(&guard.vips()[vip].config.addresses[range], interfaces.of(vip));
             }
@@ -261,8 +261,8 @@ impl GuardProcess {
     }
 
     /// Reads what other machines have sent. True if there may be more.
-    fn read_answers(&mut self) -> bool {
-        let (events, more) = network::read_answers(&self.interfaces, &mut self.reachability);
+    fn read_replies(&mut self) -> bool {
+        let (events, more) = network::read_replies(&self.interfaces, &mut self.reachability);
         for event in events {
             self.guard.handle(event, now());
         }

@@ -1,4 +1,4 @@
-//! The guard's packets: announcements, probes and their answers, and resignations.
+//! The guard's packets: announcements, probes and their replies, and resignations.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -97,7 +97,7 @@ pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
 }
 
 /// Reads what other machines have sent. Returns the events, each claim once, and whether there may be more.
-pub(super) fn read_answers(
+pub(super) fn read_replies(
     interfaces: &Interfaces,
     reachability: &mut ReachabilityWatch,
 ) -> (Vec<Event>, bool) {

@@ -40,7 +40,7 @@ const MAX_KNOWN: usize = 16;
 pub(super) struct ReachabilityWatch {
     /// In the order of the guard's interfaces.
     interfaces: Vec<Reachability>,
-    /// The link-layer addresses of the cluster's nodes.
+    /// The MAC addresses of the cluster's nodes.
     nodes: BTreeSet<Mac>,
     /// When the current round ends.
     round_ends_at: Time,
@@ -54,7 +54,7 @@ impl ReachabilityWatch {
         self.round_ends_at
     }
 
-    /// Sets the link-layer addresses of the cluster's nodes.
+    /// Sets the MAC addresses of the cluster's nodes.
     pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>) {
         for interface in &mut self.interfaces {
             interface.remove(&nodes);
@@ -76,7 +76,7 @@ impl ReachabilityWatch {
         }
     }
 
-    /// The machines on an interface from which packets have arrived, with their link-layer addresses.
+    /// The machines on an interface from which packets have arrived, with their MAC addresses.
     pub(super) fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let known = self.interfaces.get(interface).into_iter().flat_map(|interface| &interface.known);
         known.filter(|known| known.mac.is_some()).map(|known| (known.address, known.mac))
@@ -234,10 +234,10 @@ impl Reachability {
         (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
     }
 
-    /// The machines to ask in the next round, with their link-layer addresses if the packet should go to them alone.
+    /// The machines to ask in the next round, with their MAC addresses if the packet should go to them alone.
     fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let (is_silent, chosen) = (self.silent > 0, self.chosen);
-        // A machine may have got another link-layer address.
+        // A machine may have got another MAC address.
         let by_broadcast = self.silent % 2 == 1;
         self.known
             .iter()

@@ -7,7 +7,7 @@ use super::interfaces::Interfaces;
 use super::reporter::Reporter;
 use super::tables::Tables;
 use crate::guard::clock::now;
-use crate::guard::requests::PendingAnswer;
+use crate::guard::requests::PendingReply;
 use crate::guard::spreading::{self, Link, SpreadVip};
 use crate::netlink::nf_tables::keys;
 use crate::netlink::octets;
@@ -16,7 +16,7 @@ use chinthe_core::guard::{Part, Report, Shares, VipReport};
 use chinthe_core::timing::LEASE_RENEWAL;
 use chinthe_core::{Time, VipId};
 
-/// A check fails after this many rounds without an answer.
+/// A check fails after this many rounds without a reply.
 const MISSES: u32 = 4;
 /// Each round sends this many datagrams. At a packet loss of 20 % a check then fails in one of ten million rounds.
 const DATAGRAMS: usize = 4;
@@ -38,8 +38,8 @@ pub(super) struct Spreading {
 /// What is next in a round.
 enum Step {
     Send,
-    List,
-    Read([PendingAnswer; 2]),
+    Dump,
+    Read([PendingReply; 2]),
 }
 
 #[derive(Default)]
@@ -101,7 +101,7 @@ impl Spreading {
                 (!vips.is_empty()).then(|| spreading::table(&name, &vips, &self.ports, self.rule_lifetime));
             tables.set(Part::Spreading, table);
             self.installed = vips;
-            // The new table has forgotten the answers.
+            // The new table has forgotten the replies.
             for check in checks.values_mut() {
                 check.is_sent = false;
             }
@@ -123,16 +123,16 @@ impl Spreading {
                         let _ = open.neighbours.send_spread_check(address, holder);
                     }
                 }
-                self.step = Step::List;
+                self.step = Step::Dump;
             }
-            Step::List => {
-                self.step = Step::Read(spreading::list_reached(&name).map(|list| tables.requests.send(list)));
+            Step::Dump => {
+                self.step = Step::Read(spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)));
             }
             Step::Read([ipv4, ipv6]) => {
                 // The kernel answers in the order of the requests.
                 let Some(last) = ipv6.take() else { return };
-                let answers = ipv4.take().into_iter().chain([last]);
-                let parts: Vec<_> = answers.filter_map(Result::ok).flatten().collect();
+                let replies = ipv4.take().into_iter().chain([last]);
+                let parts: Vec<_> = replies.filter_map(Result::ok).flatten().collect();
                 let reached: BTreeSet<&[u8]> = parts.iter().flat_map(|part| keys(part)).collect();
                 for (vip, address) in checked {
                     let check = checks.get_mut(&vip.config.id);

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use rustix::net::netlink::NETFILTER;
 
 use super::reporter::Reporter;
-use crate::guard::requests::{PendingAnswer, Requests};
+use crate::guard::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
 use chinthe_core::guard::{Part, Report};
 
@@ -15,7 +15,7 @@ pub(super) struct Tables {
     instance: TableName,
     reporter: Reporter,
     pub(super) requests: Requests,
-    /// The kernel's reports of changed rules. `None` if it has no `nf_tables`.
+    /// The kernel's events of changed rules. `None` if it has no `nf_tables`.
     changes: Option<OwnedFd>,
     by_part: BTreeMap<Part, Table>,
 }
@@ -23,7 +23,7 @@ pub(super) struct Tables {
 struct Table {
     /// `None` if the table must not exist.
     content: Option<Batch>,
-    installation: Option<PendingAnswer>,
+    installation: Option<PendingReply>,
 }
 
 /// The family, the end of the name, and what an error message calls the rules.
@@ -63,11 +63,10 @@ impl Tables {
     /// of its firewall rules.
     pub(super) fn maintain(&mut self, rules_changed: bool) {
         for (part, table) in &mut self.by_part {
-            let Some(answer) = table.installation.as_mut().and_then(PendingAnswer::take) else { continue };
+            let Some(reply) = table.installation.as_mut().and_then(PendingReply::take) else { continue };
             table.installation = None;
             if table.content.is_some() {
-                let reason =
-                    answer.err().map(|error| format!("the rules for {}: {error}", describe(*part).2));
+                let reason = reply.err().map(|error| format!("the rules for {}: {error}", describe(*part).2));
                 self.reporter.add(&Report::Rejected(*part, reason));
             }
         }

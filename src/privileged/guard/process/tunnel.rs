@@ -148,7 +148,7 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
     let mut batch = nf_tables::Batch::rewrite(Family::Inet, name);
     batch.add_base_chain("input", "filter", &batch.hook(INPUT, PRIORITY));
     batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
-    let to_port = |rule: Rule, port: u16| rule.protocol_is(Transport::Udp.number()).target_port_is(port);
+    let to_port = |rule: Rule, port: u16| rule.protocol_is(Transport::Udp.number()).destination_port_is(port);
     for version in Version::ALL {
         let (peer_set, vip_set) = (version.named("peers"), version.named("vips"));
         batch.add_fixed_set(&peer_set, version.address, version.elements(peers.iter().copied()));
