@@ -155,7 +155,7 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> Vec<
     for (name, addresses) in [("frontends", &listening), ("backends", &backends)] {
         let addresses = addresses.iter().filter(|address| version.has(address.ip()));
         let elements = addresses.map(|address| element(&bytes(*address)));
-        batch.add_fixed_set(&version.named(name), with_port(version), elements);
+        batch.add_fixed_set(&version.named(name), version.with_port(), elements);
     }
     let vips: BTreeSet<_> = listening.iter().map(SocketAddr::ip).filter(|vip| version.has(*vip)).collect();
     batch.add_fixed_set(&version.named("vips"), version.address, version.elements(vips.iter().copied()));
@@ -184,7 +184,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {
-            let backends = batch.add_anonymous_map(Key::Number, with_port(version), &turns);
+            let backends = batch.add_anonymous_map(Key::Number, version.with_port(), &turns);
             let rule = rule.limit_events(IPCT_ASSURED | IPCT_DESTROY);
             let backend = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
             batch.add_rule(chain, &backend.dnat(version));
@@ -281,11 +281,6 @@ fn with_dnat(version: Version, rule: Rule) -> Rule {
 /// Continues `rule` for a packet that fits no connection that the kernel knows.
 fn unknown(rule: Rule) -> Rule {
     rule.load_ct(Ct::State, 0).has_any(&(NEW | INVALID).to_ne_bytes())
-}
-
-/// The type and the length of an address with a port. nft(8) numbers a concatenation of types with six bits for each part.
-fn with_port(version: Version) -> (u32, u32) {
-    (version.address.0 << 6 | TYPE_PORT, version.address.1 + 4)
 }
 
 /// Address and port as in a packet, each padded to four bytes.

@@ -11,7 +11,9 @@
 //!      └──────────── answers ─────────────┘    to the first node <─┘
 //! ```
 //!
-//! The TTL counts the steps. It is in [`TTL_RANGE`], which no client's packet has: operating systems begin with 64, 128 or 255.
+//! The TTL counts the steps. It is in [`TTL_RANGE`], which no ordinary client's packet has: operating systems begin
+//! with 64, 128 or 255. A stranger can choose any TTL, so it can only shorten a packet's way: each node lowers a
+//! TTL that is above the one of a full circle.
 //!
 //! No other machine may learn that a draining node has an IPv4 address. So the kernel drops its ARP replies for it, and
 //! its own ARP requests name another sender. It drops neighbour advertisements for an IPv6 address, too.
@@ -27,8 +29,10 @@
 //! A node passes a packet on as a copy. The copies pass the host's output chains without conntrack, so a firewall can drop them. The rules record whether
 //! copies are made, and whether any leave.
 //!
-//! A node in the ring would answer its own path checks. So the rules send these out, and deliver the replies, which the kernel would refuse
-//! because their sender is one of its own addresses.
+//! A node in the ring would answer its own path checks, so the rules send these out. The kernel would refuse the
+//! replies, because their source is one of its own addresses. They get in as copies through the loopback interface,
+//! which firewalls admit. So the rules copy only packets with the addresses and ports of a running check, as a
+//! stateful firewall would. Those are in the set `checks`, which only packets of this host can fill.
 //!
 //! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has the same rules. If the guard dies, their
 //! elements expire after some seconds.
@@ -46,10 +50,11 @@ use super::address::LOOPBACK;
 use super::requests::{PendingReply, Requests};
 use crate::netlink::nf_tables::{
     Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME, TYPE_IPV4,
-    TableName, dump_elements, element, encode_together, keys, pair,
+    TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
 use crate::netlink::{Reply, Version, adopt_socket, octets, request};
+use chinthe_config::Transport;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -80,10 +85,14 @@ const LAST_TTL: u8 = 136;
 pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
 /// The kernel's search for a connection also tries a listener. It gets this TCP port for that, where it finds none.
 const UNUSED_PORT: u16 = 7780;
+/// How long the replies to a path check's packet are admitted. The check waits for 0.4 s at most.
+const CHECK_LIFETIME: Duration = Duration::from_secs(1);
+/// The length of a UDP header in bytes.
+const UDP_HEADER: u32 = 8;
 
 /// The TTL of a packet on the first node of a ring.
 pub(super) const fn first_ttl(steps: u8) -> u8 {
-    LAST_TTL + steps
+    LAST_TTL.saturating_add(steps)
 }
 
 /// The content of the rules.
@@ -177,6 +186,7 @@ impl Moves {
         add_sets(&mut batch, version, &self.addresses_in(family).collect::<Vec<_>>(), &rings, lifetime);
         if !has_rules {
             add_copying(&mut batch, version, &rings, lifetime);
+            add_path_checks(&mut batch, version);
             add_chains(&mut batch, version, lifetime);
         }
         batch
@@ -429,32 +439,18 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             rule.bytes_are(Header::Transport, offset, &[*byte])
         });
 
-    let loopback = interface_name("lo");
-    let own_check = |hop_limit| {
-        version
-            .ttl(to("passed_on"))
-            .within(&[hop_limit], &[hop_limit])
-            .meta_is(Meta::InputInterface, &loopback)
-    };
-    let far_away = octets(spread_check::foreign_address(version.any_address()));
-    let [first, last] = [path_check::PORTS.start(), path_check::PORTS.end()].map(|port| port.to_be_bytes());
-    // A copy through the loopback interface passes without a look at its sender.
-    let returned = |rule: Rule, port_offset| {
-        let rule = rule.load(Header::Transport, port_offset, 2, 0).within(&first, &last);
-        let rule = rule.load_meta(Meta::InputInterface, 0).differs_from(&loopback);
-        version.destination(rule.only_from_this_host().only_to_this_host()).dup_towards()
-    };
-    let from_vip = version.source(Rule::new()).in_set("passed_on");
-    chain("to_next", None, vec![(Rule::new(), jump("copy")), (Rule::new(), drop)]);
+    let own_check =
+        version.ttl(to("passed_on")).within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
+    let from_network =
+        |rule: Rule| rule.load_meta(Meta::InputInterface, 0).differs_from(&interface_name("lo"));
     chain(
         "prerouting",
         Some((PREROUTING, BEFORE_CONNTRACK)),
         vec![
-            (own_check(path_check::HOP_LIMIT_TO_NEXT), jump("to_next")),
-            (own_check(path_check::HOP_LIMIT).load_bytes(&far_away).dup_towards(), drop),
-            // The router can send a check back to this node.
-            (returned(to("passed_on"), 0), drop),
-            (returned(from_vip, 2), drop),
+            (own_check.meta_is(Meta::InputInterface, &interface_name("lo")), jump("own_check")),
+            (from_network(version.source(Rule::new()).in_set("passed_on")), jump("check_reply")),
+            (from_network(to("passed_on").only_syn()), jump("returned_check")),
+            (from_network(to("passed_on").protocol_is(Transport::Udp.number())), jump("returned_check")),
             // A packet with SYN begins a connection, which belongs to this node.
             (to("moved").only_after_syn(), jump("classify")),
             (too_big, jump("too_big")),
@@ -474,7 +470,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     // So a client's packet goes round, too, unless a program here listens on its port.
     chain("closed", None, vec![(Rule::new().only_to_socket(), accept), (Rule::new(), jump("pass_on"))]);
     let from_client = version.ttl(to("passed_on")).outside(&TTL_RANGE.0, &TTL_RANGE.1);
-    // Packets from other networks pass: this node may be their router.
+    // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node may be their router.
     let interface = version.next_register();
     let from_its_network =
         version.destination(Rule::new()).load_meta(Meta::InputInterface, interface).in_set("places");
@@ -482,7 +478,7 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         "late",
         Some((PREROUTING, AFTER_DNAT)),
         vec![
-            (has_steps_left(to("moved")).only_after_syn(), jump("unclaimed")),
+            (has_steps_left(from_its_network.clone()).only_after_syn(), jump("unclaimed")),
             (from_its_network.only_to_another_host(), drop),
             (from_client.only_after_syn().only_to_this_host(), jump("closed")),
         ],
@@ -495,6 +491,57 @@ fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
         let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.icmp);
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
         batch.add_rule("postrouting", &advertisement.verdict(drop));
+    }
+}
+
+/// Adds the chains that let this node check a VIP that it has itself.
+fn add_path_checks(batch: &mut Batch, version: Version) {
+    let (kind, length) = version.with_port();
+    let key = ((kind << 12 | kind) << 6 | TYPE_PROTOCOL, 2 * length + 4);
+    batch.keep_set("checks", NFT_SET_TIMEOUT | NFT_SET_EVAL, key, None);
+    let (source, destination) = ((version.source_offset, 0), (version.destination_offset, 2));
+    // Loads the address and the port of the check's socket, then those of the service, then the protocol.
+    let load_key = |rule: Rule, ends: [(u32, u32); 2]| {
+        let rule = ends.into_iter().zip([0, length / 4]).fold(rule, |rule, ((address, port), register)| {
+            let rule = rule.load(Header::Network, address, version.address.1, register);
+            rule.load(Header::Transport, port, 2, register + version.next_register())
+        });
+        rule.load_meta(Meta::IpProtocol, length / 2)
+    };
+    let deliver = |rule: Rule, ends| {
+        let running = load_key(rule, ends).in_set("checks").only_to_this_host();
+        version.destination(running).dup_towards().verdict(Verdict::Drop)
+    };
+
+    let with_ttl = |ttl| version.ttl(Rule::new()).within(&[ttl], &[ttl]);
+    let far_away = octets(spread_check::foreign_address(version.any_address()));
+    batch.add_chain("own_check");
+    for rule in [
+        load_key(Rule::new(), [source, destination]).renew_in("checks", CHECK_LIFETIME),
+        with_ttl(path_check::HOP_LIMIT_TO_NEXT).verdict(Verdict::Jump("copy")),
+        with_ttl(path_check::HOP_LIMIT).load_bytes(&far_away).dup_towards(),
+        Rule::new().verdict(Verdict::Drop),
+    ] {
+        batch.add_rule("own_check", &rule);
+    }
+
+    batch.add_chain("check_reply");
+    batch.add_rule("check_reply", &deliver(Rule::new(), [destination, source]));
+
+    // The router can send a check back to this node. A stranger who guesses the port must get nothing else to the
+    // service: a SYN alone opens no connection, and the proxy itself answers this datagram. With a higher TTL the
+    // copy would leave again as a check.
+    let returned = version.ttl(Rule::new()).outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
+    let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
+    let datagram = returned.clone().protocol_is(Transport::Udp.number());
+    let datagram = datagram.bytes_are(Header::Transport, 4, &udp_length.to_be_bytes());
+    // A rule compares at most 16 bytes at once.
+    let parts = (UDP_HEADER..).step_by(16).zip(path_check::QUESTION.chunks(16));
+    let datagram =
+        parts.fold(datagram, |rule, (offset, part)| rule.bytes_are(Header::Transport, offset, part));
+    batch.add_chain("returned_check");
+    for check in [returned.only_syn(), datagram] {
+        batch.add_rule("returned_check", &deliver(check, [source, destination]));
     }
 }
 
@@ -529,10 +576,13 @@ fn add_sets(
 /// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts one from its TTL.
 fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Duration) {
     batch.add_chain("copy");
+    // Each node would start a circle of its own.
+    let broadcast = Rule::new().load_meta(Meta::PacketType, 0).differs_from(&[libc::PACKET_HOST]);
+    batch.add_rule("copy", &broadcast.verdict(Verdict::Drop));
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
         let name = format!("ring{number}");
         let to_vip = || version.destination(Rule::new()).in_set(&name);
-        let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
+        let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &[first_ttl(steps)]);
         batch.add_rule("copy", &version.set_ttl(from_client, first_ttl(steps)));
 
         let interfaces = batch.add_interface_map(version, addresses.iter().copied());

@@ -27,8 +27,6 @@ use chinthe_wire::spread_check;
 const FAMILY: Family = Family::Netdev;
 /// The priority of the chains: after the fence.
 const PRIORITY: i32 = 10;
-/// A packet for this machine's MAC address, as opposed to one that the switch floods.
-const PACKET_HOST: [u8; 1] = [0];
 /// The IPv4 header has the flag "more fragments" and the fragment's offset here. Only the first fragment has the ports.
 const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
 /// All nodes have to hash alike.
@@ -162,8 +160,9 @@ fn add_spreading(
     }
 
     let to_vip = version.destination(version.netdev_packet()).in_set(&version.named("vips"));
-    let mut from_client =
-        version.ttl(to_vip.meta_is(Meta::PacketType, &PACKET_HOST)).outside(&TTL_RANGE.0, &TTL_RANGE.1);
+    let mut from_client = version
+        .ttl(to_vip.meta_is(Meta::PacketType, &[libc::PACKET_HOST]))
+        .outside(&TTL_RANGE.0, &TTL_RANGE.1);
     if version.is_ipv4() {
         from_client = from_client.load(Header::Network, FRAGMENT.0, 2, 0).has_none(&FRAGMENT.1);
     }
@@ -192,7 +191,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
     let reply = version.destination(reply).renew_in(&version.named("reached"), REACHED);
     batch.add_rule(ingress, &reply.verdict(Verdict::Drop));
 
-    let request = with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &PACKET_HOST);
+    let request = with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     let request = version.source(request).in_set(&vips);
     // The checksums stay the same when the addresses are swapped.
     let swapped = version.source(request).store(Header::Network, version.destination_offset, length);

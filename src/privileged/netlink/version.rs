@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, element};
+use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, TYPE_PORT, element};
 use super::rule::{Ct, Header, Meta, Rule};
 use super::{Attributes, octets};
 
@@ -75,6 +75,12 @@ impl Version {
         addresses: impl Iterator<Item = IpAddr>,
     ) -> impl Iterator<Item = Attributes> {
         addresses.filter(move |address| self.has(*address)).map(|address| element(&octets(address)))
+    }
+
+    /// The type and the length of an address with a port. nft(8) numbers a concatenation of types with six bits for
+    /// each part.
+    pub(crate) fn with_port(self) -> (u32, u32) {
+        (self.address.0 << 6 | TYPE_PORT, self.address.1 + 4)
     }
 
     /// The register behind a loaded address.
