@@ -3,7 +3,7 @@
 //! The interface outlasts a guard that is killed, so the next one finds the routes announced.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use super::interfaces::Interfaces;
@@ -13,13 +13,12 @@ use crate::guard::address::tunnel::{self, tunnel_mac};
 use crate::guard::address::{Batch, Kernel};
 use crate::guard::clock::now;
 use crate::guard::protocol::GuardConfig;
-use crate::netlink::Version;
-use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, TableName};
-use crate::netlink::rule::{Meta, Rule, Verdict, interface_name};
+use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
+use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use crate::netlink::{Version, octets};
 use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Time;
 use chinthe_core::guard::{Part, Report};
-use chinthe_wire::beacon;
 
 /// The pause after the kernel has refused a change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,6 +26,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const PRIORITY: i32 = -320;
 /// What a packet of 1500 bytes has left for TCP's data in the tunnel, if both IP headers are IPv4. Each IPv6 header takes 20 more.
 const SEGMENT_SIZE: u16 = 1410;
+/// The types of `ICMPv6` that the guard's probes need: echo reply (RFC 4443), neighbour solicitation and advertisement
+/// (RFC 4861).
+const PROBE_TYPES: [u8; 3] = [129, 135, 136];
+/// The addresses from here on are link-local or multicast.
+const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 
 /// The tunnel, if a VIP needs it.
 pub(super) struct Tunnel {
@@ -143,26 +147,45 @@ impl Tunnel {
     }
 }
 
-/// Admits only the peers to the tunnel, and asks clients for segments that fit through it.
+/// Admits only packets from a peer to this node's own address, with a packet for a VIP inside. A stranger can forge a
+/// peer's address, and often reaches the VIP but not the node. Also asks clients for segments that fit the tunnel.
 fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> nf_tables::Batch {
     let mut batch = nf_tables::Batch::rewrite(Family::Inet, name);
+    batch.add_chain("outer");
+    batch.add_chain("inner");
     batch.add_base_chain("input", "filter", &batch.hook(INPUT, PRIORITY));
+    batch.add_base_chain("prerouting", "filter", &batch.hook(PREROUTING, PRIORITY));
     batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
-    let to_port = |rule: Rule, port: u16| rule.protocol_is(Transport::Udp.number()).destination_port_is(port);
+    let to_port =
+        Rule::new().protocol_is(Transport::Udp.number()).destination_port_is(chinthe_wire::tunnel::PORT);
+    batch.add_rule("input", &to_port.verdict(Verdict::Jump("outer")));
+    let from_tunnel = Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL));
+    batch.add_rule("prerouting", &from_tunnel.verdict(Verdict::Jump("inner")));
+
+    let own = Version::of(node);
+    batch.add_fixed_set(&own.named("peers"), own.address, own.elements(peers.iter().copied()));
+    let to_node = own.packet().bytes_are(Header::Network, own.destination_offset, &octets(node));
+    batch.add_rule("outer", &own.source(to_node).in_set(&own.named("peers")).verdict(Verdict::Accept));
+    batch.add_rule("outer", &Rule::new().verdict(Verdict::Drop));
+
     for version in Version::ALL {
-        let (peer_set, vip_set) = (version.named("peers"), version.named("vips"));
-        batch.add_fixed_set(&peer_set, version.address, version.elements(peers.iter().copied()));
-        batch.add_fixed_set(&vip_set, version.address, version.elements(vips.iter().copied()));
-        let stranger =
-            version.source(to_port(version.packet(), chinthe_wire::tunnel::PORT)).not_in_set(&peer_set);
-        batch.add_rule("input", &stranger.verdict(Verdict::Drop));
+        let set = version.named("vips");
+        batch.add_fixed_set(&set, version.address, version.elements(vips.iter().copied()));
+        batch.add_rule("inner", &version.destination(version.packet()).in_set(&set).verdict(Verdict::Accept));
 
         let size = SEGMENT_SIZE - 20 * (u16::from(!version.is_ipv4()) + u16::from(node.is_ipv6()));
-        let from_vip = version.source(version.packet()).in_set(&vip_set);
+        let from_vip = version.source(version.packet()).in_set(&set);
         batch.add_rule("output", &from_vip.only_syn().limit_segment_size(size));
     }
-    // The fence needs beacons on the tunnel, but their sender's address is not that of a node.
-    let beacon = to_port(Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL)), beacon::PORT);
-    batch.add_rule("input", &beacon.verdict(Verdict::Drop));
+    let ipv6 = Version::IPV6;
+    let on_link = ipv6.destination(ipv6.packet()).at_least(&FIRST_LINK_LOCAL.octets()).protocol_is(ipv6.icmp);
+    for kind in PROBE_TYPES {
+        batch.add_rule(
+            "inner",
+            &on_link.clone().bytes_are(Header::Transport, 0, &[kind]).verdict(Verdict::Accept),
+        );
+    }
+    // Also beacons: the fence needs them to leave, but their source is not the address of a node.
+    batch.add_rule("inner", &Rule::new().verdict(Verdict::Drop));
     batch
 }
