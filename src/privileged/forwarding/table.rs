@@ -30,7 +30,7 @@ use crate::netlink::nf_tables::{
     Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
     PREROUTING, TYPE_PORT, TableName, element, pair,
 };
-use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule, Verdict};
+use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule};
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::Transport;
 use chinthe_wire::path_check;
@@ -91,34 +91,30 @@ const PACKETS_PER_OFFLOAD: u32 = 101;
 
 /// Replaces the rules. Connections that exist are not affected. `nft list table inet NAME` shows the rules.
 pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
-    let mut batch = Batch::rewrite(FAMILY, table);
-    // Name, type, hook and priority.
-    let chains = [
-        ("track", "filter", PREROUTING, AFTER_CONNTRACK),
-        ("track_from_here", "filter", OUTPUT, AFTER_CONNTRACK),
-        ("to_backend", "nat", PREROUTING, FIRST_NAT),
-        ("to_backend_from_here", "nat", OUTPUT, FIRST_NAT),
-        ("from_vip", "nat", POSTROUTING, FIRST_NAT),
-        ("unknown", "filter", INPUT, AFTER_CONNTRACK),
-        ("own_icmp", "filter", OUTPUT, 0),
-    ];
-    for (name, kind, hook, priority) in chains {
-        batch.add_base_chain(name, kind, &batch.hook(hook, priority));
+    let mut batch = Batch::rewrite(FAMILY, table, "forward = kernel: NAT from the VIPs to the backends");
+    for (name, hook, comment) in [
+        ("to_backend", PREROUTING, "DNAT: new connections get the backends in turn"),
+        ("to_backend_from_here", OUTPUT, "DNAT for clients on the holder"),
+        ("from_vip", POSTROUTING, "SNAT to the VIP, so that replies reach whichever node holds it"),
+    ] {
+        batch.add_base_chain(name, "nat", &batch.hook(hook, FIRST_NAT), comment);
     }
-    for name in ["unmatched", "ending", "own_ending"] {
-        batch.add_chain(name);
-    }
+    batch.add_filter_chain("track", PREROUTING, AFTER_CONNTRACK, "finds unknown and ending connections");
+    batch.add_filter_chain("track_from_here", OUTPUT, AFTER_CONNTRACK, "finds ending connections");
+    batch.add_filter_chain("unknown", INPUT, AFTER_CONNTRACK, "no reset while a conntrack entry is missing");
+    batch.add_filter_chain("own_icmp", OUTPUT, 0, "clients must not be redirected to a backend");
+    batch.add_chain("unmatched", "packets without a conntrack entry");
+    batch.add_chain("ending", "packets with FIN or RST");
+    batch.add_chain("own_ending", "the conntrack mark records which sides have ended a forwarded connection");
     batch.add_set(RESET_PORTS, NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_PORT, 2), None);
-    let mut rules = tracking_rules();
+    add_tracking_rules(&mut batch);
     for version in Version::ALL {
-        rules.extend(add_sets(&mut batch, version, frontends));
-        // Packets leave by the interface by which they came, so the kernel would redirect clients to the backend.
-        let redirect =
-            version.packet().protocol_is(version.icmp).bytes_are(Header::Transport, 0, &[version.redirect]);
-        rules.push(("own_icmp", redirect.verdict(Verdict::Drop)));
-    }
-    for (chain, rule) in &rules {
-        batch.add_rule(chain, rule);
+        // Each rule costs time for all packets, also for those that it does not match.
+        if add_sets(&mut batch, version, frontends) {
+            add_service_rules(&mut batch, version);
+        }
+        let icmp = version.packet().protocol_is(version.icmp);
+        batch.add_rule("own_icmp", &icmp.bytes_are(Header::Transport, 0, &[version.redirect]).drop());
     }
     for frontend in frontends {
         add_frontend(&mut batch, frontend);
@@ -130,25 +126,33 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
 pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) -> Batch {
     let mut batch = Batch::new(FAMILY, table);
     batch.add_flowtable(FLOWTABLE, interfaces);
-    batch.add_base_chain("offload", "filter", &batch.hook(FORWARD, AFTER_FIREWALL));
+    batch.add_filter_chain(
+        "offload",
+        FORWARD,
+        AFTER_FIREWALL,
+        "busy connections that the firewall has accepted",
+    );
     for version in Version::ALL {
         let connection = with_dnat(version, tcp_packet(version));
         let sample = connection.load_next(PACKETS_PER_OFFLOAD).has_none(&u32::MAX.to_ne_bytes());
-        batch.add_rule("offload", &sample.offload(FLOWTABLE));
+        batch.add_rule(
+            "offload",
+            &sample.offload(FLOWTABLE).because("a sample: too costly for short connections"),
+        );
     }
     batch
 }
 
 /// Adds the table with a flowtable, and removes it again. The kernel accepts that if it has flowtables.
 pub(super) fn try_flowtable(table: &TableName) -> Batch {
-    let mut batch = Batch::replacement(FAMILY, table);
+    let mut batch = Batch::replacement(FAMILY, table, "a test for flowtables");
     batch.add_flowtable(FLOWTABLE, &BTreeSet::new());
     batch.add(Operation::RemoveTable, &Attributes::new());
     batch
 }
 
-/// Adds the sets of an IP version, and returns the rules that are the same for all services, each with its chain.
-fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> Vec<(&'static str, Rule)> {
+/// Adds the sets of an IP version. Returns whether it has a frontend.
+fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool {
     let listening: BTreeSet<SocketAddr> = frontends.iter().map(|frontend| frontend.address).collect();
     let backends: BTreeSet<SocketAddr> =
         frontends.iter().flat_map(|frontend| &frontend.all_backends).copied().collect();
@@ -159,8 +163,7 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> Vec<
     }
     let vips: BTreeSet<_> = listening.iter().map(SocketAddr::ip).filter(|vip| version.has(*vip)).collect();
     batch.add_fixed_set(&version.named("vips"), version.address, version.elements(vips.iter().copied()));
-    // Each rule costs time for all packets, also for those that it does not match.
-    if vips.is_empty() { Vec::new() } else { rules(version) }
+    !vips.is_empty()
 }
 
 /// Sends new connections to the backends of a frontend in turn. Without one, the kernel refuses them.
@@ -176,11 +179,12 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     let path_check =
         version.ttl(to.clone()).within(&[path_check::HOP_LIMIT - MAX_HOPS], &[path_check::HOP_LIMIT]);
     let rules = [
-        // Each rule has a counter of its own, so path checks don't change the order in which clients get the backends.
-        ("to_backend", path_check),
-        ("to_backend", to.clone()),
-        // For a client on this machine, the VIP can be on another node.
-        ("to_backend_from_here", to.only_to_this_host()),
+        (
+            "to_backend",
+            path_check.because("path checks have a counter of their own, to keep the clients' order"),
+        ),
+        ("to_backend", to.clone().because("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant")),
+        ("to_backend_from_here", to.only_to_this_host().because("not while another node has the VIP")),
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {
@@ -189,7 +193,10 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
             let backend = rule.load_next(turns.len() as u32).look_up_in(backends, 0);
             batch.add_rule(chain, &backend.dnat(version));
         } else if frontend.has_unchecked {
-            batch.add_rule(chain, &rule.verdict(Verdict::Drop));
+            batch.add_rule(
+                chain,
+                &rule.drop().because("the client repeats its SYN until a backend is checked"),
+            );
         }
     }
 }
@@ -203,34 +210,37 @@ fn tcp_flags(rule: Rule) -> Rule {
     rule.load(Header::Transport, 13, 1, 0)
 }
 
-/// The rules that need no addresses.
-fn tracking_rules() -> Vec<(&'static str, Rule)> {
+/// Adds the rules that need no addresses.
+fn add_tracking_rules(batch: &mut Batch) {
     let tcp = || Rule::new().protocol_is(Transport::Tcp.number());
     let with = |flags: u8| tcp_flags(tcp()).has_any(&[flags]);
     let from = |side: &[u8], rule: Rule| rule.ct_is(Ct::Direction, side);
     let early_reset = || with(RST).load_ct(Ct::Status, 0).has_none(&IPS_ASSURED.to_ne_bytes());
     let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
     let client_port = from(&FROM_CLIENT, early_reset()).load(Header::Transport, 0, 2, 0);
-    vec![
-        ("track", unknown(Rule::new()).verdict(Verdict::Jump("unmatched"))),
-        ("track", with(FIN | RST).verdict(Verdict::Jump("ending"))),
-        ("track_from_here", with(FIN | RST).verdict(Verdict::Jump("ending"))),
-        ("unmatched", tcp_flags(with(SYN)).has_none(&[ACK]).verdict(Verdict::Accept)),
-        // A backend refuses a new connection. The client tries again after a second, and gets the next backend.
-        ("own_ending", from(&FROM_BACKEND, early_reset()).verdict(Verdict::Drop)),
-        // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a connection whose entry is missing. Then it
-        // answers a SYN with an ACK, and the client answers that with a reset and another SYN. The reset would end that connection.
-        ("own_ending", client_port.renew_in(RESET_PORTS, RESET_PORT_LIFETIME)),
-        ("own_ending", tcp_flags(from(&FROM_CLIENT, early_reset())).has_none(&[ACK]).verdict(Verdict::Drop)),
-        ("own_ending", with(RST).mark(ENDED)),
-        ("own_ending", from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED)),
-        ("own_ending", from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED)),
-        ("own_ending", marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED).limit_events(IPCT_MARK)),
-    ]
+    batch.add_rules("track", &[unknown(Rule::new()).jump("unmatched"), with(FIN | RST).jump("ending")]);
+    batch.add_rule("track_from_here", &with(FIN | RST).jump("ending"));
+    batch.add_rule("unmatched", &tcp_flags(with(SYN)).has_none(&[ACK]).accept());
+    let bare_reset = tcp_flags(from(&FROM_CLIENT, early_reset())).has_none(&[ACK]);
+    let both_ended = marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED);
+    let rules = [
+        from(&FROM_BACKEND, early_reset()).drop().because("a backend refuses: the next SYN gets another one"),
+        // The backend may have the port in TIME_WAIT from an earlier holder, or in use by a connection whose entry is
+        // missing. Then it answers a SYN with an ACK, and the client answers that with a reset and another SYN.
+        client_port
+            .renew_in(RESET_PORTS, RESET_PORT_LIFETIME)
+            .because("the backend still uses this source port"),
+        bare_reset.drop().because("it would end the other connection with this source port"),
+        with(RST).mark(ENDED),
+        from(&FROM_CLIENT, Rule::new()).mark(CLIENT_ENDED),
+        from(&FROM_BACKEND, Rule::new()).mark(BACKEND_ENDED),
+        both_ended.limit_events(IPCT_MARK).because("ct event: only MARK; numgen mod 1 is a constant"),
+    ];
+    batch.add_rules("own_ending", &rules);
 }
 
-/// The rules for the services of one IP version.
-fn rules(version: Version) -> Vec<(&'static str, Rule)> {
+/// Adds the rules that are the same for all services of one IP version.
+fn add_service_rules(batch: &mut Batch, version: Version) {
     let [frontends, backends, vips] = ["frontends", "backends", "vips"].map(|set| version.named(set));
     let packet = || tcp_packet(version);
     // The search in a set comes after the comparisons of the rule, which are cheaper.
@@ -252,22 +262,25 @@ fn rules(version: Version) -> Vec<(&'static str, Rule)> {
     let bare_reset = tcp_flags(tcp_flags(packet()).has_any(&[RST])).has_none(&[ACK]);
     let own_reset = version.source(to(&backends, bare_reset)).in_set(&vips);
     let lone_end = to(&frontends, tcp_flags(unknown(packet())).has_any(&[FIN]));
-    vec![
-        // A path check can get the port of a connection whose entry is missing. The local TCP stack would then reset that connection.
-        ("ending", own_reset.verdict(Verdict::Drop)),
-        // The kernel begins no entry for a FIN, and the local TCP stack would answer with a reset. The client sends it again.
-        ("unknown", lone_end.verdict(Verdict::Drop)),
-        ("unmatched", continues.clone().mark_as_unknown()),
+    let ending = [
+        own_reset.drop().because("a path check has got the port of a connection whose entry is missing"),
+        with_dnat(version, packet()).jump("own_ending"),
+    ];
+    batch.add_rules("ending", &ending);
+    let unknown = [
+        lone_end.drop().because("a FIN begins no entry; the client sends it again"),
+        stray.clone().drop().because("the replica is late; the backend sends the packet again"),
+    ];
+    batch.add_rules("unknown", &unknown);
+    let unmatched = [
+        continues.clone().mark_as_unknown().because("for the ring: the former holder may have it"),
         // A wrong backend's reset is dropped, so the client repeats its packet until it meets the right one.
-        ("unmatched", continues.mark(PICKED_UP)),
-        ("ending", with_dnat(version, packet()).verdict(Verdict::Jump("own_ending"))),
-        ("from_vip", from_vip(was_reset, true)),
-        ("unmatched", stray.clone().mark_as_unknown()),
-        ("from_vip", from_vip(packet(), false)),
-        // A backend's packet of a connection that this node does not know yet. The local TCP stack would answer with a reset.
-        // Without a reply, the backend sends the packet again.
-        ("unknown", stray.verdict(Verdict::Drop)),
-    ]
+        continues.mark(PICKED_UP).because("mid-stream pickup: the backend may be the wrong one"),
+        stray.mark_as_unknown().because("for the ring: the former holder may have it"),
+    ];
+    batch.add_rules("unmatched", &unmatched);
+    let random_port = from_vip(was_reset, true).because("the repeated SYN needs another source port");
+    batch.add_rules("from_vip", &[random_port, from_vip(packet(), false)]);
 }
 
 /// Continues `rule` for a packet of a connection to a frontend that has passed DNAT.

@@ -52,7 +52,7 @@ use crate::netlink::nf_tables::{
     Batch, Family, NFT_SET_EVAL, NFT_SET_TIMEOUT, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME, TYPE_IPV4,
     TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
 };
-use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Reply, Version, adopt_socket, octets, request};
 use chinthe_config::Transport;
 use chinthe_core::Mac;
@@ -182,12 +182,15 @@ impl Moves {
         }
         let (version, rings) = (Version::ALL[usize::from(family == Family::Ipv6)], self.rings(family));
         let has_rules = installed.is_some_and(|old| old.has_table(family) && old.rings(family) == rings);
-        let mut batch = if has_rules { Batch::new(family, name) } else { Batch::rewrite(family, name) };
+        let comment = "the ring: packets of a VIP's connections go on to the node that has them";
+        let mut batch =
+            if has_rules { Batch::new(family, name) } else { Batch::rewrite(family, name, comment) };
         add_sets(&mut batch, version, &self.addresses_in(family).collect::<Vec<_>>(), &rings, lifetime);
         if !has_rules {
             add_copying(&mut batch, version, &rings, lifetime);
             add_path_checks(&mut batch, version);
-            add_chains(&mut batch, version, lifetime);
+            add_decisions(&mut batch, version);
+            add_base_chains(&mut batch, version, lifetime);
         }
         batch
     }
@@ -377,120 +380,127 @@ impl MoveRules {
 
 /// The table that keeps other machines from learning that this one has a VIP.
 fn arp_table(table: &TableName, draining: &[(Ipv4Addr, Ipv4Addr)], lifetime: Duration) -> Batch {
-    let mut batch = Batch::rewrite(Family::Arp, table);
+    let mut batch = Batch::rewrite(Family::Arp, table, "hides a VIP that this node has without holding it");
     let address = (TYPE_IPV4, 4);
     let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
     batch.add_expiring_set("draining", address, None, vips, lifetime);
     let senders = draining.iter().map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
     batch.add_expiring_set("senders", address, Some(address), senders, lifetime);
-    batch.add_base_chain("output", "filter", &batch.hook(ARP_OUTPUT, 0));
+    batch.add_filter_chain("output", ARP_OUTPUT, 0, "no ARP reply for the VIP, and no request from it");
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
-    batch.add_rule("output", &sender(reply).in_set("draining").verdict(Verdict::Drop));
+    batch.add_rule("output", &sender(reply).in_set("draining").drop());
     batch.add_rule("output", &sender(Rule::new()).look_up("senders").store(Header::Network, ARP_SENDER, 4));
     batch
 }
 
+/// A packet to an address in this set.
+fn to(version: Version, set: &str) -> Rule {
+    version.destination(Rule::new()).in_set(set)
+}
+
+/// Continues `rule` for a packet that is on its way round the ring.
+fn has_steps_left(version: Version, rule: Rule) -> Rule {
+    version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
+}
+
 /// Adds the chains that decide which packets are passed on.
-fn add_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
-    let to = |set| version.destination(Rule::new()).in_set(set);
-    let has_steps_left = |rule| version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1);
-    let is_back = |rule| version.ttl(rule).within(&TTL_RANGE.0, &[LAST_TTL]);
-    let has_connection = || Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
-    let mut chain = |name: &str, hook: Option<(u32, i32)>, rules: Vec<(Rule, Verdict<'_>)>| {
-        match hook {
-            Some((hook, priority)) => batch.add_base_chain(name, "filter", &batch.hook(hook, priority)),
-            None => batch.add_chain(name),
-        }
-        for (rule, verdict) in rules {
-            batch.add_rule(name, &rule.verdict(verdict));
-        }
-    };
-    let (accept, drop, jump) = (Verdict::Accept, Verdict::Drop, Verdict::Jump);
+fn add_decisions(batch: &mut Batch, version: Version) {
+    let is_back = |rule| version.ttl(rule).within(&TTL_RANGE.0, &[LAST_TTL]).because("after a full circle");
+    let (copy, pass_on) = (Rule::new().jump("copy"), Rule::new().jump("pass_on"));
+    let connection = Rule::new().only_to_transparent_connection(version.family.into(), UNUSED_PORT);
+    let keep = connection.jump("keep").because("tproxy only looks for a connection of the proxy");
 
-    // Without a next node, a client's own packet stays here.
-    chain("pass_on", None, vec![(Rule::new(), jump("copy")), (has_steps_left(Rule::new()), drop)]);
-    // A socket in TIME_WAIT doesn't count: the client may use the same port for a newer connection on another node.
-    let kept = [Rule::new().only_to_full_socket(), Rule::new().only_to_socket_of_program()];
-    chain("keep", None, kept.map(|rule| (rule, accept)).into());
-    chain(
-        "classify",
-        None,
-        vec![
-            (has_connection(), jump("keep")),
-            (is_back(to("doubted")), drop),
-            (is_back(Rule::new()), accept),
-            // This node has no such connection, so a transparent socket is the listener of a proxied service.
-            (Rule::new().only_to_transparent_socket(), jump("pass_on")),
-        ],
+    batch
+        .add_chain("pass_on", "copy to the next node and drop; without a next node, a client's packet stays");
+    batch.add_rules("pass_on", &[copy.clone(), has_steps_left(version, Rule::new()).drop()]);
+
+    batch.add_chain("keep", "all but TIME_WAIT: the client may use that port again on another node");
+    batch.add_rule("keep", &Rule::new().only_to_full_socket().accept().because("an established connection"));
+    batch.add_rule(
+        "keep",
+        &Rule::new().only_to_socket_of_program().accept().because("a half-open connection"),
     );
-    // "Packet too big" can reach any node, so each gets a copy. The spare table makes no second one.
-    chain(
-        "too_big",
-        None,
-        vec![
-            (is_back(Rule::new()), accept),
-            (Rule::new(), jump("copy")),
-            (version.set_ttl(Rule::new(), LAST_TTL), accept),
-        ],
+
+    batch.add_chain("classify", "pass on the packets of proxied connections that this node doesn't have");
+    let doubted = is_back(to(version, "doubted")).drop().because("the ring has just changed: no reset yet");
+    let listener =
+        Rule::new().only_to_transparent_socket().jump("pass_on").because("a listener of the proxy");
+    batch.add_rules("classify", &[keep.clone(), doubted, is_back(Rule::new()).accept(), listener]);
+
+    batch.add_chain("too_big", "ICMP 'packet too big' can reach any node, so each one gets a copy");
+    let done = version.set_ttl(Rule::new(), LAST_TTL).accept().because("no second copy by the spare table");
+    batch.add_rules("too_big", &[is_back(Rule::new()).accept(), copy, done]);
+
+    batch.add_chain("unknown", "TCP repeats a packet that no node has a conntrack entry for");
+    batch.add_rules("unknown", &[is_back(Rule::new()).drop(), pass_on.clone()]);
+
+    batch.add_chain(
+        "unclaimed",
+        "a node that stops has no listeners, and a reload may have removed a service",
     );
+    batch.add_rules("unclaimed", &[keep, pass_on.clone()]);
+
+    batch.add_chain("closed", "so a client's packet goes round, too, unless a program here has its port");
+    batch.add_rules("closed", &[Rule::new().only_to_socket().accept().because("any socket"), pass_on]);
+}
+
+/// Adds the chains that the kernel calls.
+fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
+    let (in_ring, loopback) = (to(version, "passed_on"), interface_name("lo"));
+    let own_check = version.ttl(in_ring.clone().meta_is(Meta::InputInterface, &loopback));
+    let own_check = own_check.within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
+    let from_network = |rule: Rule| rule.load_meta(Meta::InputInterface, 0).differs_from(&loopback);
     let too_big =
-        (0..).zip(version.too_big).fold(to("passed_on").protocol_is(version.icmp), |rule, (offset, byte)| {
-            rule.bytes_are(Header::Transport, offset, &[*byte])
+        (0..).zip(version.too_big).fold(in_ring.clone().protocol_is(version.icmp), |rule, (at, byte)| {
+            rule.bytes_are(Header::Transport, at, &[*byte])
         });
-
-    let own_check =
-        version.ttl(to("passed_on")).within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
-    let from_network =
-        |rule: Rule| rule.load_meta(Meta::InputInterface, 0).differs_from(&interface_name("lo"));
-    chain(
+    batch.add_filter_chain(
         "prerouting",
-        Some((PREROUTING, BEFORE_CONNTRACK)),
-        vec![
-            (own_check.meta_is(Meta::InputInterface, &interface_name("lo")), jump("own_check")),
-            (from_network(version.source(Rule::new()).in_set("passed_on")), jump("check_reply")),
-            (from_network(to("passed_on").only_syn()), jump("returned_check")),
-            (from_network(to("passed_on").protocol_is(Transport::Udp.number())), jump("returned_check")),
-            // A packet with SYN begins a connection, which belongs to this node.
-            (to("moved").only_after_syn(), jump("classify")),
-            (too_big, jump("too_big")),
-        ],
+        PREROUTING,
+        BEFORE_CONNTRACK,
+        "before conntrack: proxied connections",
     );
+    let rules = [
+        own_check.jump("own_check"),
+        from_network(version.source(Rule::new()).in_set("passed_on")).jump("check_reply"),
+        from_network(in_ring.clone().only_syn()).jump("returned_check"),
+        from_network(in_ring.clone().protocol_is(Transport::Udp.number())).jump("returned_check"),
+        to(version, "moved").only_after_syn().jump("classify").because("a new connection stays on this node"),
+        too_big.jump("too_big"),
+    ];
+    batch.add_rules("prerouting", &rules);
 
-    // TCP repeats a packet that no node knows.
-    chain("unknown", None, vec![(is_back(Rule::new()), drop), (Rule::new(), jump("pass_on"))]);
-    chain(
-        "forwarded",
-        Some((PREROUTING, AFTER_CONNTRACK)),
-        vec![(to("moved").only_if_unknown(), jump("unknown"))],
-    );
+    batch.add_filter_chain("forwarded", PREROUTING, AFTER_CONNTRACK, "connections of forward = kernel");
+    let unknown = to(version, "moved").only_if_unknown().jump("unknown");
+    batch.add_rule("forwarded", &unknown.because("the table inet chinthe has set the mark"));
 
-    // A node that stops has closed its listeners, and a reload may have removed a service.
-    chain("unclaimed", None, vec![(has_connection(), jump("keep")), (Rule::new(), jump("pass_on"))]);
-    // So a client's packet goes round, too, unless a program here listens on its port.
-    chain("closed", None, vec![(Rule::new().only_to_socket(), accept), (Rule::new(), jump("pass_on"))]);
-    let from_client = version.ttl(to("passed_on")).outside(&TTL_RANGE.0, &TTL_RANGE.1);
     // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node may be their router.
-    let interface = version.next_register();
-    let from_its_network =
-        version.destination(Rule::new()).load_meta(Meta::InputInterface, interface).in_set("places");
-    chain(
-        "late",
-        Some((PREROUTING, AFTER_DNAT)),
-        vec![
-            (has_steps_left(from_its_network.clone()).only_after_syn(), jump("unclaimed")),
-            (from_its_network.only_to_another_host(), drop),
-            (from_client.only_after_syn().only_to_this_host(), jump("closed")),
-        ],
-    );
+    let on_its_interface = version
+        .destination(Rule::new())
+        .load_meta(Meta::InputInterface, version.next_register())
+        .in_set("places");
+    let from_client = version.ttl(in_ring.clone()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
+    batch.add_filter_chain("late", PREROUTING, AFTER_DNAT, "after DNAT: packets that no service has taken");
+    let rules = [
+        has_steps_left(version, on_its_interface.clone()).only_after_syn().jump("unclaimed"),
+        on_its_interface
+            .only_to_another_host()
+            .drop()
+            .because("the VIP has just left: no ICMP error or redirect"),
+        from_client.only_after_syn().only_to_this_host().jump("closed"),
+    ];
+    batch.add_rules("late", &rules);
 
-    batch.add_base_chain("postrouting", "filter", &batch.hook(POSTROUTING, AFTER_FIREWALL));
-    let copy = version.ttl(to("passed_on")).within(&TTL_RANGE.0, &TTL_RANGE.1);
-    batch.add_rule("postrouting", &version.destination(copy).renew_in("sent", lifetime));
+    batch.add_filter_chain("postrouting", POSTROUTING, AFTER_FIREWALL, "after the host's firewall");
+    let sent = version
+        .destination(version.ttl(in_ring).within(&TTL_RANGE.0, &TTL_RANGE.1))
+        .renew_in("sent", lifetime);
+    batch.add_rule("postrouting", &sent.because("shows that the firewall lets the copies out"));
     if !version.is_ipv4() {
         let from_hidden = version.source(Rule::new()).in_set("hidden").protocol_is(version.icmp);
         let advertisement = from_hidden.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT);
-        batch.add_rule("postrouting", &advertisement.verdict(drop));
+        batch.add_rule("postrouting", &advertisement.drop().because("only the holder answers for the VIP"));
     }
 }
 
@@ -510,27 +520,28 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     };
     let deliver = |rule: Rule, ends| {
         let running = load_key(rule, ends).in_set("checks").only_to_this_host();
-        version.destination(running).dup_towards().verdict(Verdict::Drop)
+        version.destination(running).dup_towards().drop()
     };
 
     let with_ttl = |ttl| version.ttl(Rule::new()).within(&[ttl], &[ttl]);
     let far_away = octets(spread_check::foreign_address(version.any_address()));
-    batch.add_chain("own_check");
-    for rule in [
+    batch.add_chain("own_check", "this node's path check has to leave, although the VIP is a local address");
+    let rules = [
         load_key(Rule::new(), [source, destination]).renew_in("checks", CHECK_LIFETIME),
-        with_ttl(path_check::HOP_LIMIT_TO_NEXT).verdict(Verdict::Jump("copy")),
-        with_ttl(path_check::HOP_LIMIT).load_bytes(&far_away).dup_towards(),
-        Rule::new().verdict(Verdict::Drop),
-    ] {
-        batch.add_rule("own_check", &rule);
-    }
+        with_ttl(path_check::HOP_LIMIT_TO_NEXT).jump("copy"),
+        with_ttl(path_check::HOP_LIMIT)
+            .load_bytes(&far_away)
+            .dup_towards()
+            .because("along the default route"),
+        Rule::new().drop(),
+    ];
+    batch.add_rules("own_check", &rules);
 
-    batch.add_chain("check_reply");
+    batch.add_chain("check_reply", "a reply to a running check has a local source, so it enters through lo");
     batch.add_rule("check_reply", &deliver(Rule::new(), [destination, source]));
 
-    // The router can send a check back to this node. A stranger who guesses the port must get nothing else to the
-    // service: a SYN alone opens no connection, and the proxy itself answers this datagram. With a higher TTL the
-    // copy would leave again as a check.
+    // A stranger who guesses the port of a check must get nothing else to the service: a SYN alone opens no
+    // connection, and the proxy itself answers this datagram. With a higher TTL the copy would leave again.
     let returned = version.ttl(Rule::new()).outside(&[path_check::HOP_LIMIT], &[u8::MAX]);
     let udp_length = UDP_HEADER as u16 + path_check::QUESTION.len() as u16;
     let datagram = returned.clone().protocol_is(Transport::Udp.number());
@@ -539,7 +550,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     let parts = (UDP_HEADER..).step_by(16).zip(path_check::QUESTION.chunks(16));
     let datagram =
         parts.fold(datagram, |rule, (offset, part)| rule.bytes_are(Header::Transport, offset, part));
-    batch.add_chain("returned_check");
+    batch.add_chain("returned_check", "the router has sent a running check back to this node");
     for check in [returned.only_syn(), datagram] {
         batch.add_rule("returned_check", &deliver(check, [source, destination]));
     }
@@ -575,22 +586,28 @@ fn add_sets(
 
 /// Adds the chain `copy`, which sends a copy of the packet to the next node. The kernel subtracts one from its TTL.
 fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Duration) {
-    batch.add_chain("copy");
-    // Each node would start a circle of its own.
+    batch.add_chain("copy", "send a copy to the next node of the ring; the TTL counts the steps");
     let broadcast = Rule::new().load_meta(Meta::PacketType, 0).differs_from(&[libc::PACKET_HOST]);
-    batch.add_rule("copy", &broadcast.verdict(Verdict::Drop));
+    batch.add_rule("copy", &broadcast.drop().because("each node would start a circle"));
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
         let name = format!("ring{number}");
-        let to_vip = || version.destination(Rule::new()).in_set(&name);
+        let to_vip = || to(version, &name);
         let from_client = version.ttl(to_vip()).outside(&TTL_RANGE.0, &[first_ttl(steps)]);
-        batch.add_rule("copy", &version.set_ttl(from_client, first_ttl(steps)));
+        batch.add_rule(
+            "copy",
+            &version.set_ttl(from_client, first_ttl(steps)).because("one full circle at most"),
+        );
 
         let interfaces = batch.add_interface_map(version, addresses.iter().copied());
         let interface = version.next_register();
         let counted = version.destination(to_vip()).renew_in("copied", lifetime);
         let hop = counted.load_bytes(&octets(next_hop(addresses[0].0, next)));
         let hop = hop.load(Header::Network, version.destination_offset, version.address.1, interface);
-        batch.add_rule("copy", &hop.look_up_in(interfaces, interface).dup_to_neighbour(interface));
+        let copy = hop.look_up_in(interfaces, interface).dup_to_neighbour(interface);
+        batch.add_rule(
+            "copy",
+            &copy.because("the address stands for the next node's MAC address: see ip neighbour"),
+        );
     }
 }
 

@@ -4,7 +4,7 @@
 //! Without the proxy's listener the rules have no effect, so those of a killed guard do no harm.
 
 use crate::netlink::nf_tables::{Batch, Family, OUTPUT, PREROUTING, TableName};
-use crate::netlink::rule::{Header, Verdict};
+use crate::netlink::rule::Header;
 use crate::netlink::{Version, octets};
 use chinthe_config::{SharedPort, Transport};
 
@@ -13,9 +13,18 @@ const PRIORITY: i32 = -320;
 
 /// Rewrites the table.
 pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
-    let mut batch = Batch::rewrite(Family::Inet, name);
-    batch.add_base_chain("prerouting", "filter", &batch.hook(PREROUTING, PRIORITY));
-    batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
+    let mut batch = Batch::rewrite(
+        Family::Inet,
+        name,
+        "share_port: the proxy serves a VIP's port that another program listens on",
+    );
+    batch.add_filter_chain(
+        "prerouting",
+        PREROUTING,
+        PRIORITY,
+        "give the VIP's clients to the proxy's listener",
+    );
+    batch.add_filter_chain("output", OUTPUT, PRIORITY, "the proxy's UDP replies get the VIP's port");
     for port in ports {
         let (vip, listener) = (port.address, port.listener());
         let version = Version::of(vip.ip());
@@ -26,7 +35,7 @@ pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
         // A node without the VIP may be a router on the way to its holder.
         let to_vip =
             with_vip_at(version.destination_offset).destination_port_is(vip.port()).only_to_this_host();
-        batch.add_rule("prerouting", &to_vip.deliver_to(listener).verdict(Verdict::Accept));
+        batch.add_rule("prerouting", &to_vip.deliver_to(listener).accept());
         // An accepted TCP connection has the VIP's port by itself.
         if port.transport == Transport::Udp {
             let reply = with_vip_at(version.source_offset).source_port_is(listener.port());

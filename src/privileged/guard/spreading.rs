@@ -15,7 +15,7 @@ use super::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
     Batch, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, TYPE_MAC, TableName, dump_elements, pair,
 };
-use crate::netlink::rule::{Header, Meta, Rule, Verdict};
+use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{Version, octets};
 use chinthe_config::{SpreadPorts, Transport};
@@ -58,7 +58,8 @@ pub(super) fn table(
     ports: &[SpreadPorts],
     lifetime: Duration,
 ) -> Batch {
-    let mut batch = Batch::replacement(FAMILY, name);
+    let mut batch =
+        Batch::replacement(FAMILY, name, "active = all: gives each node its share of the clients");
     add_vips(&mut batch, vips, lifetime);
     for version in Version::ALL {
         batch.add_set(&version.named("reached"), NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
@@ -70,7 +71,7 @@ pub(super) fn table(
     for (number, (link, vips)) in interfaces.into_iter().enumerate() {
         let ingress = format!("ingress{number}");
         let hook = batch.hook(INGRESS, PRIORITY).name(NFTA_HOOK_DEV, &link.name);
-        batch.add_base_chain(&ingress, "filter", &hook);
+        batch.add_base_chain(&ingress, "filter", &hook, "packets for a VIP, on its interface");
         for version in Version::ALL {
             if vips.iter().flat_map(|vip| &vip.addresses).any(|address| version.has(*address)) {
                 add_spreading(&mut batch, &ingress, version, link, &vips, ports);
@@ -125,7 +126,7 @@ fn add_spreading(
     }
     let (by_port, by_hash) =
         (version.named(&format!("{ingress}_ports")), version.named(&format!("{ingress}_nodes")));
-    batch.add_chain(&by_hash);
+    batch.add_chain(&by_hash, "a hash of the client's address and port selects a node's MAC address");
     for (number, (shares, addresses)) in groups.iter().enumerate().filter(|(_, (_, all))| !all.is_empty()) {
         let set = format!("{by_hash}_{number}");
         batch.add_fixed_set(&set, version.address, version.elements(addresses.iter().copied()));
@@ -145,10 +146,10 @@ fn add_spreading(
         let node = client.hash(version.address.1 + 4, buckets.len() as u32, SEED).look_up_in(nodes, 0);
         let rule = version.set_ttl(node.store(Header::Link, 0, 6), first_ttl(shares.steps));
         let rule = send(batch, rule, version, link, addresses);
-        batch.add_rule(&by_hash, &rule);
+        batch.add_rule(&by_hash, &rule.because("the TTL marks the packet as spread"));
     }
 
-    batch.add_chain(&by_port);
+    batch.add_chain(&by_port, "only the ports of services are spread");
     for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
         let mut rule = version.netdev_packet();
         if !ports.first.ip().is_unspecified() {
@@ -156,7 +157,7 @@ fn add_spreading(
         }
         let rule = of_transport(rule, version, ports.transport).load(Header::Transport, 2, 2, 0);
         let rule = rule.within(&ports.first.port().to_be_bytes(), &ports.last.to_be_bytes());
-        batch.add_rule(&by_port, &rule.verdict(Verdict::Jump(&by_hash)));
+        batch.add_rule(&by_port, &rule.jump(&by_hash));
     }
 
     let to_vip = version.destination(version.netdev_packet()).in_set(&version.named("vips"));
@@ -166,7 +167,7 @@ fn add_spreading(
     if version.is_ipv4() {
         from_client = from_client.load(Header::Network, FRAGMENT.0, 2, 0).has_none(&FRAGMENT.1);
     }
-    batch.add_rule(ingress, &from_client.verdict(Verdict::Jump(&by_port)));
+    batch.add_rule(ingress, &from_client.jump(&by_port).because("not spread yet, and no fragment"));
 }
 
 /// Continues if the transport header follows the IP header at once. That excludes the fragments of IPv6.
@@ -189,7 +190,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
 
     let reply = version.destination(with_foreign_at(version.source_offset)).in_set(&vips);
     let reply = version.destination(reply).renew_in(&version.named("reached"), REACHED);
-    batch.add_rule(ingress, &reply.verdict(Verdict::Drop));
+    batch.add_rule(ingress, &reply.drop().because("spread check: the holder's frames reach this node"));
 
     let request = with_foreign_at(version.destination_offset).meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     let request = version.source(request).in_set(&vips);
@@ -198,7 +199,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
     let swapped = swapped.load_bytes(&foreign).store(Header::Network, version.source_offset, length);
     let back = swapped.load(Header::Link, 6, 6, 0).store(Header::Link, 0, 6);
     let rule = send(batch, back, version, link, &addresses);
-    batch.add_rule(ingress, &rule);
+    batch.add_rule(ingress, &rule.because("spread check: send it back with swapped addresses"));
 }
 
 /// Lets a rule send a packet to one of `addresses` out of the interface, from this machine's MAC address.

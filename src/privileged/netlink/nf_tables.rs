@@ -3,6 +3,9 @@
 //! nft(8) has to list all tables, and to read its own listing. So each rule has to be one that its language can express, in version
 //! 1.0.6: what a map returns is never the key of another search, and a set's key has the type of the expression that searches it.
 //!
+//! Each table and each chain has a comment that says why it is there, and so has each surprising rule. Kernels before
+//! 5.10 keep only those of rules. `tests/e2e/rulesets` has the resulting nft text.
+//!
 //! The constants have the names and values of the kernel's `linux/netfilter/nf_tables.h`.
 
 use std::collections::BTreeSet;
@@ -73,6 +76,8 @@ pub(crate) const POSTROUTING: u32 = 4;
 /// The hooks of the family `netdev`.
 pub(crate) const INGRESS: u32 = 0;
 pub(crate) const EGRESS: u32 = 1;
+
+const SPARE_COMMENT: &str = "a second copy of chinthe's rules, which outlasts 'nft flush ruleset'";
 
 /// The number of elements per change. The attribute with all of them can have 64 KiB.
 const MAX_ELEMENTS: usize = 500;
@@ -203,17 +208,18 @@ impl Batch {
     }
 
     /// Replaces the table by an empty one.
-    pub(crate) fn replacement(family: Family, table: &TableName) -> Self {
-        Self::rewrite(family, table).after_removal()
+    pub(crate) fn replacement(family: Family, table: &TableName, comment: &str) -> Self {
+        Self::rewrite(family, table, comment).after_removal()
     }
 
     /// Removes the table's rules, but keeps its chains and sets for new ones. A packet then passes the old rules or the new ones.
     /// During a [`replacement`](Self::replacement) it can miss both.
-    pub(crate) fn rewrite(family: Family, table: &TableName) -> Self {
+    pub(crate) fn rewrite(family: Family, table: &TableName, comment: &str) -> Self {
         let mut batch = Self::new(family, table);
         // Also without flags: another program may have set `dormant`.
-        let flags = if table.is_spare { NFT_TABLE_F_OWNER } else { 0 };
-        batch.add(Operation::AddTable, &Attributes::new().number(NFTA_TABLE_FLAGS, flags));
+        let (flags, comment) = if table.is_spare { (NFT_TABLE_F_OWNER, SPARE_COMMENT) } else { (0, comment) };
+        let flags = Attributes::new().number(NFTA_TABLE_FLAGS, flags);
+        batch.add(Operation::AddTable, &flags.bytes(NFTA_TABLE_USERDATA, &user_data(comment)));
         batch.add(Operation::RemoveRules, &Attributes::new());
         batch
     }
@@ -233,19 +239,19 @@ impl Batch {
     }
 
     /// Adds a chain that only other chains use.
-    pub(crate) fn add_chain(&mut self, name: &str) {
-        self.add(Operation::AddChain, &Attributes::new().name(NFTA_CHAIN_NAME, name));
+    pub(crate) fn add_chain(&mut self, name: &str, comment: &str) {
+        self.add(Operation::AddChain, &chain(name, comment));
     }
 
     /// Adds a chain that the kernel calls. `kind` is `filter` or `nat`.
-    pub(crate) fn add_base_chain(&mut self, name: &str, kind: &str, hook: &Attributes) {
-        self.add(
-            Operation::AddChain,
-            &Attributes::new()
-                .name(NFTA_CHAIN_NAME, name)
-                .nested(NFTA_CHAIN_HOOK, hook)
-                .name(NFTA_CHAIN_TYPE, kind),
-        );
+    pub(crate) fn add_base_chain(&mut self, name: &str, kind: &str, hook: &Attributes, comment: &str) {
+        let chain = chain(name, comment).nested(NFTA_CHAIN_HOOK, hook).name(NFTA_CHAIN_TYPE, kind);
+        self.add(Operation::AddChain, &chain);
+    }
+
+    /// Adds a base chain of the kind `filter`.
+    pub(crate) fn add_filter_chain(&mut self, name: &str, hook: u32, priority: i32, comment: &str) {
+        self.add_base_chain(name, "filter", &self.hook(hook, priority), comment);
     }
 
     /// The `hook` of a base chain. That of a spare table comes second: it is changed later, so its rules can be outdated for a moment.
@@ -386,16 +392,34 @@ impl Batch {
 
     /// Adds a rule at the end of a chain.
     pub(crate) fn add_rule(&mut self, chain: &str, rule: &Rule) {
-        self.add(
-            Operation::AddRule,
-            &Attributes::new().name(NFTA_RULE_CHAIN, chain).nested(NFTA_RULE_EXPRESSIONS, rule.attributes()),
-        );
+        let mut added =
+            Attributes::new().name(NFTA_RULE_CHAIN, chain).nested(NFTA_RULE_EXPRESSIONS, &rule.expressions);
+        if let Some(comment) = rule.comment {
+            added = added.bytes(NFTA_RULE_USERDATA, &user_data(comment));
+        }
+        self.add(Operation::AddRule, &added);
+    }
+
+    /// Adds rules at the end of a chain.
+    pub(crate) fn add_rules(&mut self, chain: &str, rules: &[Rule]) {
+        for rule in rules {
+            self.add_rule(chain, rule);
+        }
     }
 
     /// The batch as one request.
     pub(crate) fn encode(&self) -> Vec<u8> {
         encode_together(std::slice::from_ref(self))
     }
+}
+
+fn chain(name: &str, comment: &str) -> Attributes {
+    Attributes::new().name(NFTA_CHAIN_NAME, name).bytes(NFTA_CHAIN_USERDATA, &user_data(comment))
+}
+
+/// A comment as nft(8) stores it: the kind 0, the length, and the text with a final zero.
+fn user_data(comment: &str) -> Vec<u8> {
+    [&[0, comment.len() as u8 + 1], comment.as_bytes(), &[0]].concat()
 }
 
 /// Batches of different families as one request, which the kernel carries out completely or not at all. That is faster than several

@@ -144,7 +144,10 @@ const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 1 << 4;
 
 /// A rule. Each method adds expressions at its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Rule(Attributes);
+pub(crate) struct Rule {
+    pub(super) expressions: Attributes,
+    pub(super) comment: Option<&'static str>,
+}
 
 impl Rule {
     pub(crate) fn new() -> Self {
@@ -568,7 +571,19 @@ impl Rule {
         self.expression("dynset", &update)
     }
 
-    pub(crate) fn verdict(self, verdict: Verdict<'_>) -> Self {
+    pub(crate) fn accept(self) -> Self {
+        self.verdict(Verdict::Accept)
+    }
+
+    pub(crate) fn drop(self) -> Self {
+        self.verdict(Verdict::Drop)
+    }
+
+    pub(crate) fn jump(self, chain: &str) -> Self {
+        self.verdict(Verdict::Jump(chain))
+    }
+
+    fn verdict(self, verdict: Verdict<'_>) -> Self {
         self.expression(
             "immediate",
             &Attributes::new()
@@ -577,9 +592,9 @@ impl Rule {
         )
     }
 
-    /// The expressions as the payload of an attribute.
-    pub(crate) fn attributes(&self) -> &Attributes {
-        &self.0
+    /// Sets the reason for a rule that would surprise an operator. nft(8) shows it, and reads up to 127 bytes.
+    pub(crate) fn because(self, comment: &'static str) -> Self {
+        Self { comment: Some(comment), ..self }
     }
 
     fn compare(self, value: &[u8]) -> Self {
@@ -595,10 +610,8 @@ impl Rule {
     }
 
     fn expression(self, name: &str, data: &Attributes) -> Self {
-        Self(self.0.nested(
-            NFTA_LIST_ELEM,
-            &Attributes::new().name(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data),
-        ))
+        let expression = Attributes::new().name(NFTA_EXPR_NAME, name).nested(NFTA_EXPR_DATA, data);
+        Self { expressions: self.expressions.nested(NFTA_LIST_ELEM, &expression), ..self }
     }
 }
 

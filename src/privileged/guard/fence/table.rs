@@ -77,11 +77,15 @@ pub(in crate::guard) struct Table {
 impl Table {
     /// Replaces the table. The number of a VIP is its index.
     pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
-        let mut batch = Batch::replacement(FAMILY, &self.name);
+        let mut batch = Batch::replacement(
+            FAMILY,
+            &self.name,
+            "the fence: blocks a held VIP if chinthe hangs, to prevent split brain",
+        );
         add_sets(&mut batch);
-        for chain in ["beacons", "outgoing", "incoming"] {
-            batch.add_chain(chain);
-        }
+        batch.add_chain("beacons", "each heartbeat of the daemon keeps its held VIPs open");
+        batch.add_chain("outgoing", "heartbeats, packets from a VIP, and ARP or ND packets that claim one");
+        batch.add_chain("incoming", "packets to a VIP");
         for (number, vip) in (0..).zip(vips) {
             for open in [number, number | EXTENSION] {
                 batch.add_rule("beacons", &renew_open(number, open, vip.interface, self.timing.fence()));
@@ -93,7 +97,7 @@ impl Table {
         }
         batch.change_elements(Operation::AddElements, "vips4", &jumps(vips, IpAddr::is_ipv4, "vip"));
         batch.change_elements(Operation::AddElements, "vips6", &jumps(vips, IpAddr::is_ipv6, "vip"));
-        batch.add_rule("outgoing", &beacon().verdict(Verdict::Jump("beacons")));
+        batch.add_rule("outgoing", &beacon().jump("beacons"));
         for version in Version::ALL {
             let source = version.source(version.netdev_packet());
             batch.add_rule("outgoing", &source.verdict_of(&version.named("vips")));
@@ -210,19 +214,22 @@ fn add_sets(batch: &mut Batch) {
 fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
     let if_held = |rule: Rule| rule.load_key(number).in_set("held");
-    batch.add_chain(&packets);
+    batch.add_chain(&packets, "drop if held, but not open");
     let if_closed = if_held(Rule::new()).not_in_set("open").load_key(number | EXTENSION).not_in_set("open");
-    batch.add_rule(&packets, &if_closed.verdict(Verdict::Drop));
-    batch.add_chain(&claims);
-    batch.add_rule(&claims, &Rule::new().verdict(Verdict::Jump(&packets)));
+    batch.add_rule(
+        &packets,
+        &if_closed.drop().because("the mark expressions are constants: the VIP's number"),
+    );
+    batch.add_chain(&claims, "only with the MAC address of the VIP's interface");
+    batch.add_rule(&claims, &Rule::new().jump(&packets));
     if vip.addresses.iter().any(IpAddr::is_ipv4) {
         let for_another_mac = arp().bytes_are_not(Header::Network, 8, &vip.mac.0);
-        batch.add_rule(&claims, &if_held(for_another_mac).verdict(Verdict::Drop));
+        batch.add_rule(&claims, &if_held(for_another_mac).drop());
     }
     if vip.addresses.iter().any(IpAddr::is_ipv6) {
         let with_mac = advertisement().bytes_are(Header::Transport, 24, &TARGET_LINK_ADDRESS);
         let for_another_mac = with_mac.bytes_are_not(Header::Transport, 26, &vip.mac.0);
-        batch.add_rule(&claims, &if_held(for_another_mac).verdict(Verdict::Drop));
+        batch.add_rule(&claims, &if_held(for_another_mac).drop());
     }
 }
 
@@ -254,8 +261,9 @@ fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
 fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], target: &str) {
     let names = interfaces.iter().fold(Attributes::new(), |all, name| all.name(NFTA_DEVICE_NAME, name));
-    batch.add_base_chain(chain, "filter", &batch.hook(hook, 0).nested(NFTA_HOOK_DEVS, &names));
-    batch.add_rule(chain, &Rule::new().verdict(Verdict::Jump(target)));
+    let hook = batch.hook(hook, 0).nested(NFTA_HOOK_DEVS, &names);
+    batch.add_base_chain(chain, "filter", &hook, "all interfaces");
+    batch.add_rule(chain, &Rule::new().jump(target));
 }
 
 /// Reads the kernel's reply to [`Table::dump_open`].

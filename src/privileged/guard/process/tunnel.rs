@@ -14,7 +14,7 @@ use crate::guard::address::{Batch, Kernel};
 use crate::guard::clock::now;
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
-use crate::netlink::rule::{Header, Meta, Rule, Verdict, interface_name};
+use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Version, octets};
 use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Time;
@@ -150,28 +150,37 @@ impl Tunnel {
 /// Admits only packets from a peer to this node's own address, with a packet for a VIP inside. A stranger can forge a
 /// peer's address, and often reaches the VIP but not the node. Also asks clients for segments that fit the tunnel.
 fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> nf_tables::Batch {
-    let mut batch = nf_tables::Batch::rewrite(Family::Inet, name);
-    batch.add_chain("outer");
-    batch.add_chain("inner");
-    batch.add_base_chain("input", "filter", &batch.hook(INPUT, PRIORITY));
-    batch.add_base_chain("prerouting", "filter", &batch.hook(PREROUTING, PRIORITY));
-    batch.add_base_chain("output", "filter", &batch.hook(OUTPUT, PRIORITY));
+    let mut batch = nf_tables::Batch::rewrite(
+        Family::Inet,
+        name,
+        "announce = route: protects the VXLAN tunnel between the nodes",
+    );
+    batch.add_chain("outer", "only from another node to this node's own address");
+    batch.add_chain("inner", "only packets for a VIP, and IPv6 probes of a VIP");
+    batch.add_filter_chain("input", INPUT, PRIORITY, "packets to the tunnel's port");
+    batch.add_filter_chain("prerouting", PREROUTING, PRIORITY, "packets out of the tunnel");
+    batch.add_filter_chain(
+        "output",
+        OUTPUT,
+        PRIORITY,
+        "MSS clamping: clients' segments have to fit the tunnel",
+    );
     let to_port =
         Rule::new().protocol_is(Transport::Udp.number()).destination_port_is(chinthe_wire::tunnel::PORT);
-    batch.add_rule("input", &to_port.verdict(Verdict::Jump("outer")));
+    batch.add_rule("input", &to_port.jump("outer"));
     let from_tunnel = Rule::new().meta_is(Meta::InputInterface, &interface_name(TUNNEL));
-    batch.add_rule("prerouting", &from_tunnel.verdict(Verdict::Jump("inner")));
+    batch.add_rule("prerouting", &from_tunnel.jump("inner"));
 
     let own = Version::of(node);
     batch.add_fixed_set(&own.named("peers"), own.address, own.elements(peers.iter().copied()));
     let to_node = own.packet().bytes_are(Header::Network, own.destination_offset, &octets(node));
-    batch.add_rule("outer", &own.source(to_node).in_set(&own.named("peers")).verdict(Verdict::Accept));
-    batch.add_rule("outer", &Rule::new().verdict(Verdict::Drop));
+    batch.add_rule("outer", &own.source(to_node).in_set(&own.named("peers")).accept());
+    batch.add_rule("outer", &Rule::new().drop());
 
     for version in Version::ALL {
         let set = version.named("vips");
         batch.add_fixed_set(&set, version.address, version.elements(vips.iter().copied()));
-        batch.add_rule("inner", &version.destination(version.packet()).in_set(&set).verdict(Verdict::Accept));
+        batch.add_rule("inner", &version.destination(version.packet()).in_set(&set).accept());
 
         let size = SEGMENT_SIZE - 20 * (u16::from(!version.is_ipv4()) + u16::from(node.is_ipv6()));
         let from_vip = version.source(version.packet()).in_set(&set);
@@ -180,12 +189,9 @@ fn table(name: &TableName, node: IpAddr, peers: &[IpAddr], vips: &[IpAddr]) -> n
     let ipv6 = Version::IPV6;
     let on_link = ipv6.destination(ipv6.packet()).at_least(&FIRST_LINK_LOCAL.octets()).protocol_is(ipv6.icmp);
     for kind in PROBE_TYPES {
-        batch.add_rule(
-            "inner",
-            &on_link.clone().bytes_are(Header::Transport, 0, &[kind]).verdict(Verdict::Accept),
-        );
+        batch.add_rule("inner", &on_link.clone().bytes_are(Header::Transport, 0, &[kind]).accept());
     }
     // Also beacons: the fence needs them to leave, but their source is not the address of a node.
-    batch.add_rule("inner", &Rule::new().verdict(Verdict::Drop));
+    batch.add_rule("inner", &Rule::new().drop());
     batch
 }
