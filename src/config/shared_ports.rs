@@ -21,7 +21,7 @@ pub const MAX_SHARED_PORTS: usize = 500;
 const FIRST_PORT: u16 = 61_000;
 
 /// A VIP's address with a port that the proxy serves without a socket there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SharedPort {
     /// What clients speak.
     pub transport: Transport,

@@ -16,7 +16,7 @@ pub const TUNNEL: &str = "chinthe0";
 pub const MAX_SPREAD_PORTS: usize = 256;
 
 /// Consecutive ports at which the proxy serves VIPs with `active = "all"`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SpreadPorts {
     /// TCP or UDP.
     pub transport: Transport,

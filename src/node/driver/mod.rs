@@ -933,10 +933,13 @@ impl Driver {
             // Its rules stay until the new forwarder replaces them.
             self.services.forwarding.inherit_sockets(&mut sockets);
             self.launcher.kill(Role::Forwarder)?;
-            self.update_services();
         }
         self.launcher.upgrade()?;
         self.launcher.keep_files(files);
+        if has_forwarder {
+            // Only now, because the launcher's channel to a forwarder does not outlast its upgrade.
+            self.update_services();
+        }
         Event::NodeUpgraded { node: &self.node.identity.name, from: &state.version, to: VERSION }.emit();
         if let Some((changed, by)) = &state.reloaded {
             self.report.metrics.reloaded(true);

@@ -180,6 +180,10 @@ impl Forwarding {
         now: Time,
     ) {
         self.supervise_stop(launcher, now);
+        if self.forwarder.is_none() {
+            // The next one would refuse them.
+            self.remove_retired();
+        }
         if !self.has_rules() {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;

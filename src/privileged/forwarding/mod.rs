@@ -14,12 +14,14 @@
 //! | `replica`, `stream` | the replication of each connection to all other nodes, in the daemon's sealed datagrams |
 //! | `reconciler`, `expected` | the decisions: which conntrack entries to add, renew or remove, and when |
 //! | `conntrack` | dumps, events and changes of conntrack entries (ctnetlink) |
+//! | `limits` | the comparison of the daemon's orders with the launcher's configuration |
 //! | `process`, `reporter` | the loop that connects these parts, and its reports to the daemon |
 //!
 //! If the forwarder dies, the kernel continues to forward, and the next forwarder begins with a conntrack dump.
 
 mod conntrack;
 mod expected;
+mod limits;
 mod process;
 mod protocol;
 mod reconciler;
@@ -40,19 +42,17 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
-use self::protocol::Order;
-
 pub use self::settings::{conntrack_setting, has_flowtables, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
 pub use self::protocol::{Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing};
 
-// For the simulator.
+// For the simulator and the tests.
 pub use self::conntrack::{Entry, EntryState};
-pub use self::protocol::{Change, Connection, Key, Message};
+pub use self::protocol::{Change, Connection, Key, Message, Order};
 pub use self::replica::{KernelChange, Replica};
 
-/// Runs the forwarder process: `chinthe forwarder`, whose standard input is the channel to the daemon.
+/// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.
 pub fn main() -> ExitCode {
     run_as(Role::Forwarder, process::main)
 }

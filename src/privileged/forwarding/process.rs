@@ -11,11 +11,13 @@ use rustix::thread::CapabilitySet;
 use crate::launcher::channel::{Channel, Received, decode, poll_for};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
+use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use crate::netlink::drops;
 use chinthe_wire::random;
 
 use super::conntrack::{Conntrack, MAX_CHANGES};
-use super::protocol::{DesiredState, Order};
+use super::limits::Limits;
+use super::protocol::{DesiredState, Missing, Order};
 use super::reconciler::Reconciler;
 use super::reporter::Reporter;
 use super::rules::Rules;
@@ -32,12 +34,15 @@ const LONG_SLEEP: Duration = Duration::from_millis(100);
 const BACKLOG_PER_ROUND: usize = 1000;
 
 /// Runs the process until the daemon closes `socket`.
-pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
+pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Result<()> {
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
         log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
     }
     let process = ForwarderProcess {
         channel: Channel::new(socket),
+        launcher,
+        scope,
+        refusal: None,
         conntrack: Conntrack::open()?,
         rules: Rules::open()?,
         reconciler: Reconciler::new(Instant::now()),
@@ -49,6 +54,11 @@ pub(super) fn main(socket: OwnedFd) -> io::Result<()> {
 
 struct ForwarderProcess {
     channel: Channel,
+    /// Brings the scope of each reload.
+    launcher: Channel,
+    scope: Scope,
+    /// Why the latest desired state is not in force.
+    refusal: Option<Missing>,
     conntrack: Conntrack,
     rules: Rules,
     reconciler: Reconciler,
@@ -73,7 +83,8 @@ impl ForwarderProcess {
                 self.conntrack.resize_event_buffer();
             }
             self.change_kernel(BACKLOG_PER_ROUND)?;
-            self.reporter.send(&self.channel, &mut self.reconciler, self.rules.missing(), Instant::now());
+            let missing = self.refusal.as_ref().or(self.rules.missing());
+            self.reporter.send(&self.channel, &mut self.reconciler, missing, Instant::now());
             if self.reconciler.is_comparison_due(Instant::now()) {
                 self.compare()?;
             }
@@ -122,6 +133,8 @@ impl ForwarderProcess {
         loop {
             match self.channel.receive()? {
                 Received::Messages(orders, mut attached) => {
+                    // The launcher has sent a reload's scope before the daemon has got the files.
+                    self.scope.update(&mut self.launcher)?;
                     for order in orders {
                         self.carry_out(order, attached.take())?;
                     }
@@ -140,7 +153,7 @@ impl ForwarderProcess {
             Order::Deliver { from, message } => {
                 // A node with another version can send something else.
                 for message in decode(&message).unwrap_or_default() {
-                    self.reconciler.replica.handle_message(from, message, Instant::now());
+                    self.reconciler.handle_message(from, message, &self.scope, Instant::now());
                 }
             }
         }
@@ -148,12 +161,18 @@ impl ForwarderProcess {
     }
 
     fn set_desired(&mut self, desired: DesiredState) -> io::Result<()> {
+        let own_addresses = own_addresses();
+        let checked = Limits { scope: &self.scope, own_addresses: &own_addresses }.check(&desired);
+        self.refusal = checked.err().map(|reason| Missing { reason, hint: OUT_OF_SCOPE.into() });
+        if self.refusal.is_some() {
+            return Ok(());
+        }
         if desired.frontends != self.reconciler.desired().frontends || !self.rules.are_installed() {
             self.rules.install(&desired);
             self.conntrack.resize_event_buffer();
         }
         self.reconciler.replica.set_peers(&desired.peers, || u64::from_ne_bytes(random()));
-        if self.reconciler.set_desired(desired, own_addresses(), Instant::now()) {
+        if self.reconciler.set_desired(desired, own_addresses, Instant::now()) {
             // Before the next order: another node may ask for all connections.
             self.compare()?;
         }

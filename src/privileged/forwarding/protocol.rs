@@ -58,16 +58,19 @@ impl Frontend {
 
 /// A message from the daemon.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Order {
+pub enum Order {
+    /// Replace the desired state.
     SetDesiredState(DesiredState),
     /// A message of another node's forwarder.
     Deliver {
+        /// The node's own address.
         from: IpAddr,
+        /// Encoded [`Message`]s.
         message: Vec<u8>,
     },
     /// Remove the rules and end. The VIPs have left this node.
     Stop,
-    /// The socket of the [`SpareOwner`](crate::netlink::SpareOwner) is attached.
+    /// The socket of the [`SpareOwner`](crate::guard::SpareOwner) is attached.
     UseSpareOwner,
 }
 

@@ -7,9 +7,12 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::launcher::scope::Scope;
+
 use super::conntrack::{ConntrackEntry, Entry, EntryState};
 use super::expected::{Expected, Repair};
-use super::protocol::{Connection, DesiredState};
+use super::limits::Limits;
+use super::protocol::{Change, Connection, DesiredState, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry
@@ -107,6 +110,19 @@ impl Reconciler {
         }
         (self.desired, self.own_addresses) = (desired, own_addresses);
         has_other_frontends
+    }
+
+    /// Handles a message of another node's forwarder. The daemon could have forged it, so new connections count only
+    /// within the `scope`.
+    pub(super) fn handle_message(&mut self, from: IpAddr, mut message: Message, scope: &Scope, now: Instant) {
+        if let Message::Changes { changes, .. } = &mut message {
+            let limits = Limits { scope, own_addresses: &self.own_addresses };
+            changes.retain(|change| match change {
+                Change::Open(connection) => self.replica.has(connection) || limits.allows(connection),
+                _ => true,
+            });
+        }
+        self.replica.handle_message(from, message, now);
     }
 
     /// Handles a conntrack event that this process has not caused.

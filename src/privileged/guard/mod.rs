@@ -53,9 +53,9 @@ pub use self::protocol::{GuardConfig, Order};
 /// How long the daemon waits for the guard's answer during its own start.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs the guard process: `chinthe guard`, whose standard input is the channel to the daemon.
+/// Runs the guard process: `chinthe guard`, which only the launcher starts.
 pub fn main() -> ExitCode {
-    run_as(Role::Guard, process::main)
+    run_as(Role::Guard, |socket, scope, _| process::main(socket, scope))
 }
 
 /// The daemon's handle on its guard process.

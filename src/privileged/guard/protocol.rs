@@ -7,9 +7,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use chinthe_config::{Route, SharedPort, SpreadPorts};
+use crate::launcher::scope::{Named, Scope};
+use chinthe_config::{Route, SharedPort, SpreadPorts, TUNNEL};
 use chinthe_core::guard::{GuardVip, Shares, VipOrder};
-use chinthe_core::timing::Timing;
+use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::seal::Sealer;
 
@@ -36,6 +37,29 @@ pub struct GuardConfig {
     pub timing: Timing,
     /// Seals the resignations that the guard sends when the daemon is dead.
     pub sealer: Sealer,
+}
+
+impl GuardConfig {
+    /// Fails unless the launcher's configuration names all that the guard would add to the kernel. Later orders refer
+    /// only to these VIPs. Former routes and addresses need no check: the guard removes only those of a guard.
+    pub(super) fn check(&self, scope: &Scope) -> Result<(), String> {
+        if self.timing.interval > SLOWEST.interval || self.timing.hang_timeout > SLOWEST.hang_timeout {
+            return Err("no configuration has such long leases".into());
+        }
+        for vip in &self.vips {
+            let tunnel = vip.is_routed.then_some(TUNNEL);
+            for interface in tunnel.into_iter().chain([vip.interface.as_str()]) {
+                scope.check([Named::Interface(interface.into())])?;
+                scope.check(
+                    vip.addresses.iter().map(|address| Named::VipOnInterface(*address, interface.into())),
+                )?;
+            }
+            scope.check(vip.subnets.iter().map(|(address, prefix)| Named::Subnet(*address, *prefix)))?;
+        }
+        scope.check(self.routes.iter().map(|(_, route)| Named::Route(*route)))?;
+        scope.check(self.shared_ports.iter().copied().map(Named::SharedPort))?;
+        scope.check(self.spread_ports.iter().copied().map(Named::SpreadPorts))
+    }
 }
 
 /// A message from the daemon.

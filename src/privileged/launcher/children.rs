@@ -52,6 +52,10 @@ impl Helpers {
         self.0.extract_if(.., |(_, known)| *known == child).count() > 0
     }
 
+    pub(super) fn count(&self, role: Role) -> usize {
+        self.0.iter().filter(|(has, _)| *has == role).count()
+    }
+
     pub(super) fn kill(&self, role: Role) {
         self.0.iter().filter(|(has, _)| *has == role).for_each(|(_, child)| child.signal(Signal::KILL));
     }

@@ -143,7 +143,10 @@ impl FileStore {
             self.candidates.remove(0);
         }
         self.candidates.push(Stored { files, config: OnceCell::new() });
-        &self.candidates[self.candidates.len() - 1].files
+        let stored = &self.candidates[self.candidates.len() - 1];
+        // Parsed now, because the start of a guard must not wait for that.
+        stored.config();
+        &stored.files
     }
 
     pub(super) fn working(&self) -> Option<&Files> {

@@ -10,6 +10,9 @@
 //! privileges: start a guard, listen on a port below 1024, and read the configuration. After a crash the next daemon
 //! gets the [`files`] with which the last one ran. When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
+//! The launcher treats the daemon as hostile. It does only what the configuration names, and passes that limit on to
+//! guard and forwarder as their [`scope`].
+//!
 //! For an upgrade it starts a new daemon beside the old one, and then becomes the new program itself, with the same process id.
 
 pub mod channel;
@@ -19,6 +22,7 @@ pub mod log;
 pub mod privileges;
 mod process;
 mod program;
+pub(crate) mod scope;
 mod signals;
 
 use std::fs;
@@ -35,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use self::channel::{Channel, Received, encode, send_packet};
 use self::files::{Files, FilesDigest, from_memory_file};
 use self::privileges::User;
+use self::scope::Scope;
 
 pub use self::process::main;
 pub use self::signals::Signals;
@@ -68,8 +73,8 @@ impl Role {
 
 /// What the daemon asks for. During an upgrade the launcher is an older version, so new requests and roles go at the end.
 #[derive(Debug, Serialize, Deserialize)]
-enum Request {
-    /// Start a process whose standard input is the attached socket.
+pub enum Request {
+    /// Start a guard or a forwarder, which takes its orders from the attached socket.
     Start(Role),
     /// Kill all processes with this role that still run.
     Kill(Role),
@@ -77,8 +82,11 @@ enum Request {
     Bind(SocketAddr),
     /// Answer with an error unless the installed program is the running one.
     CheckProgram,
-    /// Start a new daemon, which gets the attached socket in a first [`Reply`]. With `upgrade` it is the installed program.
-    StartNewDaemon { upgrade: bool },
+    /// Start a new daemon, which gets the attached socket in a first reply.
+    StartNewDaemon {
+        /// Start the installed binary instead of the running one.
+        upgrade: bool,
+    },
     /// From a new daemon: it is the daemon from now on.
     TakeOver,
     /// Become the program of the daemon.
@@ -101,7 +109,7 @@ fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
 
 /// The answer to a request: the number of the system's error, if there was one. An opened file is attached.
 #[derive(Debug, Serialize, Deserialize)]
-struct Reply(Result<(), i32>);
+pub struct Reply(pub Result<(), i32>);
 
 /// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for it, so the control loop must
 /// not call them. The others never block.
@@ -140,7 +148,7 @@ impl Launcher {
         Ok(Self { socket, replies: Mutex::new(Replies { channel, is_pending: false }), id })
     }
 
-    /// Starts a process whose standard input is `socket`. If that fails, the socket is closed.
+    /// Starts a guard or a forwarder that takes its orders from `socket`. If that fails, the socket is closed.
     pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.send(&Request::Start(role), Some(socket))
     }
@@ -248,20 +256,26 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
     die_with_launcher()
 }
 
-/// Runs the guard or the forwarder. `run` gets the channel to the daemon, which is the standard input.
+/// Runs the guard or the forwarder. The launcher sends it the daemon's socket and its scope on standard input. `run`
+/// gets that socket, the scope, and the channel on which further scopes arrive.
 ///
 /// The process goes on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
 /// systemd's watchdog sends `SIGABRT` to all processes; then guard and forwarder have to clean up. `abort` still works.
-pub(crate) fn run_as(role: Role, run: impl FnOnce(OwnedFd) -> io::Result<()>) -> ExitCode {
-    let name = role.command();
-    let outcome = match io::stdin().as_fd().try_clone_to_owned() {
-        Ok(socket) => {
-            ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
-            run(socket).map_err(|error| format!("the {name} process failed: {error}"))
-        }
-        Err(error) => Err(format!("the {name} has no connection to a daemon: {error}")),
+pub(crate) fn run_as(role: Role, run: impl FnOnce(OwnedFd, Scope, Channel) -> io::Result<()>) -> ExitCode {
+    ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
+    let start = || {
+        let mut launcher = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
+        let Received::Messages(_, Some(socket)) = launcher.receive::<Reply>()? else {
+            return Err(io::Error::other("it has no connection to a daemon"));
+        };
+        let mut scope = Scope::default();
+        scope.update(&mut launcher)?;
+        // The daemon waits for the end of this socket, so it has to outlast all that `run` has opened.
+        run(socket.try_clone()?, scope, launcher)
     };
-    outcome.map_err(log::error).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    let outcome =
+        start().map_err(|error| log::error(format!("the {} process failed: {error}", role.command())));
+    outcome.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 #[allow(unsafe_code)]

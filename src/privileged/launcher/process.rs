@@ -11,6 +11,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::{socket_domain, socket_protocol};
 use rustix::process::{Signal, WaitStatus};
 use socket2::{Domain, Socket, Type};
 use tokio::io::unix::AsyncFd;
@@ -21,6 +23,7 @@ use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
 use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
+use super::scope::Scope;
 use super::{Reply, Request, Role, Signals, ignore, log};
 use chinthe_wire::vrrp;
 
@@ -28,6 +31,8 @@ use chinthe_wire::vrrp;
 const SHORT_LIFE: Duration = Duration::from_secs(10);
 /// The pause before another daemon starts after one with a short life.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// So many guards can run at once, and as many forwarders. All but the last one are about to end.
+const MAX_HELPERS: usize = 8;
 
 /// Runs the daemon until it exits by itself or is stopped, and returns its exit status. It gets the arguments of this process, which is
 /// `chinthe run …`. `config` is the configuration file in them.
@@ -50,6 +55,8 @@ struct LauncherProcess {
     signals: Signals,
     child_ended: SignalStream,
     helpers: Helpers,
+    /// The channel on which the latest forwarder gets the scope of each reload. A guard is replaced instead.
+    forwarder: Option<Channel>,
     /// The program of the daemon.
     program: Program,
     installed: PathBuf,
@@ -107,6 +114,7 @@ impl LauncherProcess {
             signals,
             child_ended: signal(SignalKind::child())?,
             helpers: Helpers::default(),
+            forwarder: None,
             program: Program::Running,
             installed: installed_path()?,
             new_daemon: None,
@@ -178,7 +186,36 @@ impl LauncherProcess {
         }
     }
 
+    /// Starts a guard or a forwarder. A daemon would take its user from whatever is behind `socket`.
+    fn start_helper(&mut self, role: Role, socket: Option<OwnedFd>) -> io::Result<()> {
+        if !matches!(role, Role::Guard | Role::Forwarder) || self.helpers.count(role) >= MAX_HELPERS {
+            return Err(denied());
+        }
+        let (channel, input) = Channel::pair()?;
+        channel.send(&Reply(Ok(())), Some(only_unix(socket)?.as_fd()))?;
+        self.send_scope(&channel)?;
+        self.helpers.add(role, Child::start(&mut self.program.command(role.command(), input))?);
+        if role == Role::Forwarder {
+            self.forwarder = Some(channel);
+        }
+        Ok(())
+    }
+
+    fn send_scope(&self, helper: &Channel) -> io::Result<()> {
+        helper.send(&Reply(Ok(())), Some(to_memory_file(&Scope::of(self.files.configs()))?.as_fd()))
+    }
+
+    fn read_files(&mut self) -> io::Result<File> {
+        let files = to_memory_file(self.files.read(&self.config));
+        if let Some(forwarder) = &self.forwarder {
+            // Before the daemon can order anything new. Fails if the forwarder has ended.
+            let _ = self.send_scope(forwarder);
+        }
+        files
+    }
+
     fn start_new_daemon(&mut self, upgrade: bool, old_daemon: Option<OwnedFd>) -> io::Result<()> {
+        let old_daemon = Some(only_unix(old_daemon)?);
         self.helpers.kill(Role::NewDaemon);
         let program = upgrade.then(|| File::open(&self.installed)).transpose()?.map(Program::Opened);
         let daemon = Daemon::start(program.as_ref().unwrap_or(&self.program), old_daemon)?;
@@ -244,11 +281,9 @@ impl LauncherProcess {
     fn carry_out(&mut self, request: Request, attached: Option<OwnedFd>, channel: &Channel) {
         let result = match request {
             Request::Start(role) => {
-                match attached.map(|socket| Child::start(&mut self.program.command(role.command(), socket))) {
-                    Some(Ok(helper)) => self.helpers.add(role, helper),
-                    // The daemon notices that the socket is closed.
-                    Some(Err(error)) => log::error(format!("can't start a {}: {error}", role.command())),
-                    None => {}
+                // The daemon notices that the socket is closed.
+                if let Err(error) = self.start_helper(role, attached) {
+                    log::error(format!("can't start a {}: {error}", role.command()));
                 }
                 return;
             }
@@ -265,7 +300,7 @@ impl LauncherProcess {
             Request::CheckProgram => Err(io::ErrorKind::NotFound.into()),
             Request::Bind(address) => self.bind(attached, address).map(|()| None),
             Request::OpenVrrp(vip) => self.open_vrrp(&vip).map(|socket| Some(socket.into())),
-            Request::ReadFiles => to_memory_file(self.files.read(&self.config)).map(Some),
+            Request::ReadFiles => self.read_files().map(Some),
             Request::WorkingFiles => self.files.working().map(to_memory_file).transpose(),
         };
         let (reply, file) = match result {
@@ -277,14 +312,18 @@ impl LauncherProcess {
     }
 
     fn bind(&self, socket: Option<OwnedFd>, address: SocketAddr) -> io::Result<()> {
-        let mut services = self.files.configs().flat_map(|config| &config.services);
+        let socket = socket.ok_or_else(denied)?;
+        let protocol = socket_protocol(&socket)?.map(|protocol| protocol.as_raw().get());
+        let services = self.files.configs().flat_map(|config| &config.services);
+        let mut services = services.filter(|service| protocol == Some(service.transport.number().into()));
         if !services.any(|service| service.listeners.contains(&address)) {
             return Err(denied());
         }
-        let socket = socket.ok_or_else(denied)?;
-        // A node without the privilege has no VIP.
+        rustix::net::bind(&socket, &address)?;
+        // Only now: with this option the daemon could bind the socket to any machine's address. A node without the
+        // privilege has no VIP.
         let _ = super::make_transparent(socket.as_fd());
-        Ok(rustix::net::bind(&socket, &address)?)
+        Ok(())
     }
 
     /// The daemon gets a raw socket only while the configuration file has `vrrp` for the VIP.
@@ -317,6 +356,11 @@ fn inherit_files() -> Option<FileStore> {
     std::fs::read_link(format!("/proc/self/fd/{number}")).ok()?;
     // SAFETY: the descriptor is open, as the line above shows. The earlier program has left it for this function alone.
     from_memory_file(unsafe { File::from_raw_fd(number) }).ok()
+}
+
+/// A privileged process writes to the daemon's socket. If that were a netlink socket, the kernel would obey the bytes.
+fn only_unix(socket: Option<OwnedFd>) -> io::Result<OwnedFd> {
+    socket.filter(|socket| socket_domain(socket) == Ok(AddressFamily::UNIX)).ok_or_else(denied)
 }
 
 fn denied() -> io::Error {

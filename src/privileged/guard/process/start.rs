@@ -18,23 +18,31 @@ use crate::guard::shared_ports;
 use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::launcher::log;
 use crate::launcher::privileges::limit_capabilities;
-use chinthe_core::guard::{Guard, Part};
+use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
+use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
-pub(in crate::guard) fn main(socket: OwnedFd) -> io::Result<()> {
+pub(in crate::guard) fn main(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     // The guard also works without a real-time priority and locked memory.
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
     let _ = clock::lock_memory();
     if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW) {
         log::warn(format!("the guard keeps more privileges than it needs: {error}"));
     }
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(socket))
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(socket, scope))
 }
 
-async fn run(socket: OwnedFd) -> io::Result<()> {
+async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     let reporter = Reporter(Rc::new(Channel::new(socket.try_clone()?)));
     let mut orders = async_socket(Channel::new(socket))?;
     let Some((config, spare_owner)) = receive_config(&mut orders).await? else { return Ok(()) };
+    if let Err(error) = config.check(&scope) {
+        let error = format!("the guard refuses its order: {error}");
+        reporter.add(&Report::Refused { error, hint: OUT_OF_SCOPE.into() });
+        reporter.send();
+        return Ok(());
+    }
+    drop(scope);
     let (kernel, changes) = Kernel::open()?;
     let mut tables = Tables::open(config.instance, reporter.clone());
     let ports = &config.shared_ports;
