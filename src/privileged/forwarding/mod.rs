@@ -38,6 +38,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use rustix::thread::CapabilitySet;
+
 use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
@@ -54,7 +56,7 @@ pub use self::replica::{KernelChange, Replica};
 
 /// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.
 pub fn main() -> ExitCode {
-    run_as(Role::Forwarder, process::main)
+    run_as(Role::Forwarder, CapabilitySet::NET_ADMIN, process::main)
 }
 
 /// The fuzzing target: handles the bytes as messages of a peer, and as a conntrack entry.

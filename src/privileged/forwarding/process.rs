@@ -6,11 +6,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::thread::CapabilitySet;
 
 use crate::launcher::channel::{Channel, Received, decode, poll_for};
-use crate::launcher::log;
-use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use crate::netlink::drops;
 use chinthe_wire::random;
@@ -35,9 +32,6 @@ const BACKLOG_PER_ROUND: usize = 1000;
 
 /// Runs the process until the daemon closes `socket`.
 pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Result<()> {
-    if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN) {
-        log::warn(format!("the forwarder keeps more privileges than it needs: {error}"));
-    }
     let process = ForwarderProcess {
         channel: Channel::new(socket),
         launcher,

@@ -41,6 +41,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustix::thread::CapabilitySet;
+
 use crate::launcher::channel::{Channel, Received};
 use crate::launcher::{Launcher, Role, run_as};
 use chinthe_core::guard::Report;
@@ -55,7 +57,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the guard process: `chinthe guard`, which only the launcher starts.
 pub fn main() -> ExitCode {
-    run_as(Role::Guard, |socket, scope, _| process::main(socket, scope))
+    // The guard also works without a real-time priority and locked memory.
+    let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
+    let _ = clock::lock_memory();
+    let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
+    run_as(Role::Guard, capabilities, |socket, scope, _| process::main(socket, scope))
 }
 
 /// The daemon's handle on its guard process.

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   launcher ──┬── daemon      decides, checks, proxies, answers requests; after its start without privileges
-//!              ├── guard       puts VIPs on the network; CAP_NET_ADMIN and CAP_NET_RAW only
-//!              └── forwarder   for services with `forward = "kernel"`; CAP_NET_ADMIN only
+//!              ├── guard       puts VIPs on the network; not root; CAP_NET_ADMIN and CAP_NET_RAW
+//!              └── forwarder   for services with `forward = "kernel"`; not root; CAP_NET_ADMIN
 //! ```
 //!
 //! The launcher reads nothing from the network. It starts another daemon if one is killed, and does for the daemon what needs
@@ -23,6 +23,7 @@ pub mod privileges;
 mod process;
 mod program;
 pub(crate) mod scope;
+mod seccomp;
 mod signals;
 
 use std::fs;
@@ -34,6 +35,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
 use self::channel::{Channel, Received, encode, send_packet};
@@ -256,18 +258,25 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
     die_with_launcher()
 }
 
-/// Runs the guard or the forwarder. The launcher sends it the daemon's socket and its scope on standard input. `run`
-/// gets that socket, the scope, and the channel on which further scopes arrive.
+/// Runs the guard or the forwarder with these `capabilities`. The launcher sends its user, the daemon's socket and its
+/// scope on standard input. `run` gets that socket, the scope, and the channel on which further scopes arrive.
 ///
 /// The process goes on after a signal to its whole group: the daemon first hands its VIPs over, and then closes the channel.
 /// systemd's watchdog sends `SIGABRT` to all processes; then guard and forwarder have to clean up. `abort` still works.
-pub(crate) fn run_as(role: Role, run: impl FnOnce(OwnedFd, Scope, Channel) -> io::Result<()>) -> ExitCode {
+pub(crate) fn run_as(
+    role: Role,
+    capabilities: CapabilitySet,
+    run: impl FnOnce(OwnedFd, Scope, Channel) -> io::Result<()>,
+) -> ExitCode {
     ignore(&[libc::SIGABRT, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR2, libc::SIGPIPE]);
     let start = || {
         let mut launcher = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
-        let Received::Messages(_, Some(socket)) = launcher.receive::<Reply>()? else {
+        let Received::Messages(mut ids, Some(socket)) = launcher.receive()? else {
             return Err(io::Error::other("it has no connection to a daemon"));
         };
+        if let Err(error) = privileges::confine(ids.pop().flatten(), capabilities) {
+            log::warn(format!("the {} keeps more privileges than it needs: {error}", role.command()));
+        }
         let mut scope = Scope::default();
         scope.update(&mut launcher)?;
         // The daemon waits for the end of this socket, so it has to outlast all that `run` has opened.

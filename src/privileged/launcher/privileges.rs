@@ -1,6 +1,5 @@
-//! The end of privileges: user, capabilities and system calls of threads that talk to the network.
+//! The end of privileges: the user and the capabilities of daemon, guard and forwarder.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -10,50 +9,17 @@ use nix::unistd::{Group, User as SystemUser, getgrouplist};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{
     CapabilitySet, CapabilitySets, capabilities, clear_ambient_capability_set,
-    remove_capability_from_bounding_set, set_capabilities, set_no_new_privs, set_thread_groups,
-    set_thread_res_gid, set_thread_res_uid,
+    remove_capability_from_bounding_set, set_capabilities, set_keep_capabilities, set_no_new_privs,
+    set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 
+use super::seccomp;
 use chinthe_config::files::is_mapped;
 
 /// The users of a daemon that root has started, if the configuration names none. The first one that exists is used.
 const USERS: [&str; 2] = ["chinthe", "nobody"];
-
-/// The system calls that no thread needs after the start. An attacker could use them to attack the kernel or other processes.
-const REFUSED_CALLS: [i64; 31] = [
-    libc::SYS_acct,
-    libc::SYS_add_key,
-    libc::SYS_bpf,
-    libc::SYS_chroot,
-    libc::SYS_clock_settime,
-    libc::SYS_delete_module,
-    libc::SYS_finit_module,
-    libc::SYS_fsopen,
-    libc::SYS_init_module,
-    libc::SYS_io_uring_setup,
-    libc::SYS_kexec_load,
-    libc::SYS_keyctl,
-    libc::SYS_mount,
-    libc::SYS_move_mount,
-    libc::SYS_open_by_handle_at,
-    libc::SYS_open_tree,
-    libc::SYS_perf_event_open,
-    libc::SYS_pivot_root,
-    libc::SYS_process_vm_readv,
-    libc::SYS_process_vm_writev,
-    libc::SYS_ptrace,
-    libc::SYS_quotactl,
-    libc::SYS_reboot,
-    libc::SYS_request_key,
-    libc::SYS_setns,
-    libc::SYS_settimeofday,
-    libc::SYS_swapoff,
-    libc::SYS_swapon,
-    libc::SYS_umount2,
-    libc::SYS_unshare,
-    libc::SYS_userfaultfd,
-];
+/// The id of the user `nobody` and of its group on most hosts. The kernel uses it, too.
+const NOBODY: u32 = 65_534;
 
 /// The user that the daemon becomes after its start. `None` if root has not started it: then it keeps its user.
 #[derive(Debug, Clone, Default)]
@@ -142,7 +108,7 @@ impl User {
     /// Takes all privileges from the calling thread and from those that it starts later.
     pub fn drop_privileges(&self) -> io::Result<()> {
         keep_capabilities(CapabilitySet::empty(), || self.change())?;
-        seccompiler::apply_filter(&refuse_calls()?).map_err(io::Error::other)
+        seccomp::restrict_daemon()
     }
 
     /// Runs `action` in a thread without privileges. The threads that `action` starts have none either.
@@ -155,12 +121,7 @@ impl User {
     }
 
     fn change(&self) -> io::Result<()> {
-        if let Some(Ids { user, group, groups, .. }) = &self.0 {
-            set_thread_groups(groups)?;
-            set_thread_res_gid(*group, *group, *group)?;
-            set_thread_res_uid(*user, *user, *user)?;
-        }
-        Ok(())
+        self.0.as_ref().map_or(Ok(()), |ids| change_ids(ids.user, ids.group, &ids.groups))
     }
 }
 
@@ -170,12 +131,33 @@ pub fn can_change_network() -> bool {
         .is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW))
 }
 
-/// Takes all capabilities except `kept` from the calling thread and from those that it starts later. They can't get others
-/// back, not even with a program that belongs to root.
-pub(crate) fn limit_capabilities(kept: CapabilitySet) -> io::Result<()> {
-    keep_capabilities(kept, || Ok(()))
+/// The ids of user and group for guard and forwarder. `None` if they keep those of the launcher, which is not the host's
+/// root. The option `user` doesn't count, because it may name root.
+pub(super) fn helper_ids() -> Option<(u32, u32)> {
+    User::find(None).map_or(is_mapped(NOBODY).then_some((NOBODY, NOBODY)), |user| user.ids())
 }
 
+/// Confines the only thread of a guard or a forwarder: it gets the user and the group of `ids`, only the capabilities
+/// `kept`, and a seccomp filter. If one step fails, the others still apply.
+pub(super) fn confine(ids: Option<(u32, u32)>, kept: CapabilitySet) -> io::Result<()> {
+    let change_user = || {
+        let Some((user, group)) = ids else { return Ok(()) };
+        set_keep_capabilities(true)?;
+        change_ids(Uid::from_raw(user), Gid::from_raw(group), &[])
+    };
+    let limited = keep_capabilities(kept, change_user)
+        .or_else(|error| keep_capabilities(kept, || Ok(())).and(Err(error)));
+    limited.and(seccomp::restrict_helper())
+}
+
+fn change_ids(user: Uid, group: Gid, groups: &[Gid]) -> io::Result<()> {
+    set_thread_groups(groups)?;
+    set_thread_res_gid(group, group, group)?;
+    Ok(set_thread_res_uid(user, user, user)?)
+}
+
+/// Takes all capabilities except `kept` from the calling thread and from those that it starts later. They can't get
+/// others back, not even with a program that belongs to root.
 fn keep_capabilities(kept: CapabilitySet, change_user: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let now = capabilities(None)?;
     if now.effective.contains(CapabilitySet::SETPCAP) {
@@ -191,14 +173,6 @@ fn keep_capabilities(kept: CapabilitySet, change_user: impl FnOnce() -> io::Resu
     let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
     set_capabilities(None, sets)?;
     Ok(set_no_new_privs(true)?)
-}
-
-fn refuse_calls() -> io::Result<BpfProgram> {
-    let rules: BTreeMap<i64, Vec<_>> = REFUSED_CALLS.into_iter().map(|call| (call, Vec::new())).collect();
-    let refused = SeccompAction::Errno(libc::EPERM as u32);
-    let architecture = std::env::consts::ARCH.try_into().map_err(io::Error::other)?;
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refused, architecture);
-    filter.and_then(TryInto::try_into).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use tokio::time::{Instant, timeout};
 use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
+use super::privileges::helper_ids;
 use super::program::{CHILDREN, FILES, Program, block_signals, installed_path};
 use super::scope::Scope;
 use super::{Reply, Request, Role, Signals, ignore, log};
@@ -55,6 +56,8 @@ struct LauncherProcess {
     signals: Signals,
     child_ended: SignalStream,
     helpers: Helpers,
+    /// The user and the group of guard and forwarder.
+    helper_ids: Option<(u32, u32)>,
     /// The channel on which the latest forwarder gets the scope of each reload. A guard is replaced instead.
     forwarder: Option<Channel>,
     /// The program of the daemon.
@@ -114,6 +117,7 @@ impl LauncherProcess {
             signals,
             child_ended: signal(SignalKind::child())?,
             helpers: Helpers::default(),
+            helper_ids: helper_ids(),
             forwarder: None,
             program: Program::Running,
             installed: installed_path()?,
@@ -192,7 +196,7 @@ impl LauncherProcess {
             return Err(denied());
         }
         let (channel, input) = Channel::pair()?;
-        channel.send(&Reply(Ok(())), Some(only_unix(socket)?.as_fd()))?;
+        channel.send(&self.helper_ids, Some(only_unix(socket)?.as_fd()))?;
         self.send_scope(&channel)?;
         self.helpers.add(role, Child::start(&mut self.program.command(role.command(), input))?);
         if role == Role::Forwarder {

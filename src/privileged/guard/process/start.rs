@@ -1,10 +1,9 @@
-//! The start of the guard process: it drops its privileges and opens its sockets.
+//! The start of the guard process: it checks its configuration and opens its sockets.
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
-use rustix::thread::CapabilitySet;
 use tokio::io::unix::AsyncFd;
 
 use super::{
@@ -12,23 +11,15 @@ use super::{
     Reporter, Routing, Spreading, Tables, Tunnel,
 };
 use crate::guard::address::Kernel;
-use crate::guard::clock::{self, now};
+use crate::guard::clock::now;
 use crate::guard::protocol::{GuardConfig, Order};
 use crate::guard::shared_ports;
 use crate::launcher::channel::{Channel, Received, async_socket};
-use crate::launcher::log;
-use crate::launcher::privileges::limit_capabilities;
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
 pub(in crate::guard) fn main(socket: OwnedFd, scope: Scope) -> io::Result<()> {
-    // The guard also works without a real-time priority and locked memory.
-    let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
-    let _ = clock::lock_memory();
-    if let Err(error) = limit_capabilities(CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW) {
-        log::warn(format!("the guard keeps more privileges than it needs: {error}"));
-    }
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(socket, scope))
 }
 
