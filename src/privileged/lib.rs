@@ -6,4 +6,3 @@ pub mod forwarding;
 pub mod guard;
 pub mod launcher;
 mod netlink;
-mod socket_filter;

@@ -22,6 +22,11 @@ impl Attributes {
         Self::default()
     }
 
+    /// Attributes that are numbers, each with its kind.
+    pub(crate) fn of(numbers: &[(u16, u32)]) -> Self {
+        numbers.iter().fold(Self::new(), |all, (kind, number)| all.number(*kind, *number))
+    }
+
     pub(crate) fn bytes(mut self, kind: u16, payload: &[u8]) -> Self {
         // All payloads are short. The kernel refuses an attribute with a wrong length.
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);

@@ -6,7 +6,6 @@ use rustix::net::netlink::NETFILTER;
 
 use super::nf_tables::{FORWARD, OUTPUT, PREROUTING, dump_chains, dump_rules};
 use super::rule::NF_DROP;
-#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
 use super::uapi::*;
 use super::{attributes, number, open_socket, request_first};
 
@@ -53,15 +52,9 @@ impl Chain {
         let is_filter = FAMILIES.contains(&family)
             && (PREROUTING..=OUTPUT).contains(&hook)
             && text(chain, NFTA_CHAIN_TYPE)? == "filter";
+        let (table, name) = (text(chain, NFTA_TABLE_NAME)?, text(chain, NFTA_CHAIN_NAME)?);
         let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
-        Some(Self {
-            family,
-            table: text(chain, NFTA_TABLE_NAME)?,
-            name: text(chain, NFTA_CHAIN_NAME)?,
-            hook,
-            drops_by_default,
-        })
-        .filter(|_| is_filter)
+        is_filter.then_some(Self { family, table, name, hook, drops_by_default })
     }
 
     fn text(&self) -> String {

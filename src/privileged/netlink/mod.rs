@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 
+use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR};
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{
@@ -29,6 +30,9 @@ use rustix::net::{
 pub(crate) use self::attributes::{Attributes, attributes, message, number};
 pub(crate) use self::version::Version;
 pub(crate) use chinthe_wire::octets;
+pub(crate) use rtnetlink::packet_core::{
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST,
+};
 
 /// The size of a socket's buffer for the kernel's replys and events.
 const SOCKET_BUFFER: usize = 1 << 20;
@@ -39,15 +43,6 @@ const MAX_PACKET: usize = 32 * 1024;
 
 /// The length of the netlink header.
 const HEADER: usize = 16;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-pub(crate) const NLM_F_REQUEST: u16 = 0x1;
-pub(crate) const NLM_F_ACK: u16 = 0x4;
-/// The kernel sends all elements, in several messages.
-pub(crate) const NLM_F_DUMP: u16 = 0x300;
-pub(crate) const NLM_F_EXCL: u16 = 0x200;
-pub(crate) const NLM_F_CREATE: u16 = 0x400;
-pub(crate) const NLM_F_APPEND: u16 = 0x800;
 
 /// The kernel's reply to a request, which can consist of several messages.
 #[derive(Debug, Default)]

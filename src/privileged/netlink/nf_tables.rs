@@ -18,8 +18,7 @@ use rustix::net::netlink::NETFILTER;
 use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
-use super::rule::{Rule, Verdict, value};
-#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
+use super::rule::{Rule, jump_to, value};
 use super::uapi::*;
 use super::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket, read_events,
@@ -41,7 +40,7 @@ const NFT_TABLE_F_OWNER: u32 = 0x2;
 /// The set is a part of one rule, and never changes.
 const NFT_SET_ANONYMOUS_CONSTANT: u32 = 0x3;
 /// The elements of the set have a value.
-pub(crate) const NFT_SET_MAP: u32 = 0x8;
+const NFT_SET_MAP: u32 = 0x8;
 /// The elements of the set expire.
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
 /// Rules add elements to the set.
@@ -262,16 +261,10 @@ impl Batch {
 
     /// Adds a flowtable for packets that arrive on these interfaces. Chains with a priority below 100 come before it.
     pub(crate) fn add_flowtable(&mut self, name: &str, interfaces: &BTreeSet<String>) {
-        let devices =
-            interfaces.iter().fold(Attributes::new(), |all, interface| all.name(NFTA_DEVICE_NAME, interface));
-        let hook = Attributes::new()
-            .number(NFTA_FLOWTABLE_HOOK_NUM, INGRESS)
-            .number(NFTA_FLOWTABLE_HOOK_PRIORITY, 100)
-            .nested(NFTA_FLOWTABLE_HOOK_DEVS, &devices);
-        self.add(
-            Operation::AddFlowtable,
-            &Attributes::new().name(NFTA_FLOWTABLE_NAME, name).nested(NFTA_FLOWTABLE_HOOK, &hook),
-        );
+        let hook = Attributes::of(&[(NFTA_FLOWTABLE_HOOK_NUM, INGRESS), (NFTA_FLOWTABLE_HOOK_PRIORITY, 100)]);
+        let hook = hook.nested(NFTA_FLOWTABLE_HOOK_DEVS, &devices(interfaces));
+        let flowtable = Attributes::new().name(NFTA_FLOWTABLE_NAME, name).nested(NFTA_FLOWTABLE_HOOK, &hook);
+        self.add(Operation::AddFlowtable, &flowtable);
     }
 
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and length. An existing one is emptied.
@@ -282,17 +275,10 @@ impl Batch {
 
     /// Like [`add_set`](Self::add_set), but an existing one keeps its elements.
     pub(crate) fn keep_set(&mut self, name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) {
-        let flags = if value.is_some() { flags | NFT_SET_MAP } else { flags };
-        let mut set = Attributes::new()
-            .name(NFTA_SET_NAME, name)
-            .number(NFTA_SET_FLAGS, flags)
-            .number(NFTA_SET_KEY_TYPE, key.0)
-            .number(NFTA_SET_KEY_LEN, key.1);
-        if let Some((kind, length)) = value {
-            set = set.number(NFTA_SET_DATA_TYPE, kind).number(NFTA_SET_DATA_LEN, length);
-        }
-        let number = self.next_set_number();
-        self.add(Operation::AddSet, &set.number(NFTA_SET_ID, number));
+        self.add(
+            Operation::AddSet,
+            &set(name, flags, key, value).number(NFTA_SET_ID, self.next_set_number()),
+        );
     }
 
     /// Adds a set whose elements stay. It replaces those of an existing one.
@@ -344,21 +330,15 @@ impl Batch {
             note.extend([&[1, 4][..], &HOST_ORDER.to_ne_bytes()].concat());
         }
         let number = self.next_set_number();
-        let name = Attributes::new().name(NFTA_SET_NAME, ANONYMOUS_MAP);
-        let set = name.clone().number(NFTA_SET_FLAGS, NFT_SET_ANONYMOUS_CONSTANT | NFT_SET_MAP);
-        let set = set
-            .number(NFTA_SET_KEY_TYPE, kind)
-            .number(NFTA_SET_KEY_LEN, length)
-            .number(NFTA_SET_DATA_TYPE, value.0)
-            .number(NFTA_SET_DATA_LEN, value.1);
         let size = Attributes::new().number(NFTA_SET_DESC_SIZE, elements.len() as u32);
-        self.add(
-            Operation::AddSet,
-            &set.nested(NFTA_SET_DESC, &size).number(NFTA_SET_ID, number).bytes(NFTA_SET_USERDATA, &note),
-        );
+        let map = set(ANONYMOUS_MAP, NFT_SET_ANONYMOUS_CONSTANT, (kind, length), Some(value));
+        let map =
+            map.nested(NFTA_SET_DESC, &size).number(NFTA_SET_ID, number).bytes(NFTA_SET_USERDATA, &note);
+        self.add(Operation::AddSet, &map);
+        let map = Attributes::new().name(NFTA_SET_ELEM_LIST_SET, ANONYMOUS_MAP);
         self.change_elements_of(
             Operation::AddElements,
-            &name.number(NFTA_SET_ELEM_LIST_SET_ID, number),
+            &map.number(NFTA_SET_ELEM_LIST_SET_ID, number),
             elements,
         );
         AnonymousMap(number)
@@ -413,6 +393,21 @@ impl Batch {
     }
 }
 
+/// A list of interfaces for a hook.
+pub(crate) fn devices<'a>(names: impl IntoIterator<Item = &'a String>) -> Attributes {
+    names.into_iter().fold(Attributes::new(), |all, name| all.name(NFTA_DEVICE_NAME, name))
+}
+
+/// The description of a set, or of a map if its elements have a value. Key and value are given by type and length.
+fn set(name: &str, flags: u32, key: (u32, u32), value: Option<(u32, u32)>) -> Attributes {
+    let set =
+        Attributes::of(&[(NFTA_SET_KEY_TYPE, key.0), (NFTA_SET_KEY_LEN, key.1)]).name(NFTA_SET_NAME, name);
+    let Some((kind, length)) = value else { return set.number(NFTA_SET_FLAGS, flags) };
+    set.number(NFTA_SET_FLAGS, flags | NFT_SET_MAP)
+        .number(NFTA_SET_DATA_TYPE, kind)
+        .number(NFTA_SET_DATA_LEN, length)
+}
+
 fn chain(name: &str, comment: &str) -> Attributes {
     Attributes::new().name(NFTA_CHAIN_NAME, name).bytes(NFTA_CHAIN_USERDATA, &user_data(comment))
 }
@@ -450,9 +445,9 @@ pub(crate) fn pair(key: &[u8], data: &[u8]) -> Attributes {
     element(key).nested(NFTA_SET_ELEM_DATA, &value(data))
 }
 
-/// An element of a map of [`VERDICTS`].
-pub(crate) fn verdict_for(key: &[u8], verdict: Verdict<'_>) -> Attributes {
-    element(key).nested(NFTA_SET_ELEM_DATA, &verdict.data())
+/// An element of a map of [`VERDICTS`] that jumps to a chain.
+pub(crate) fn jump_for(key: &[u8], chain: &str) -> Attributes {
+    element(key).nested(NFTA_SET_ELEM_DATA, &jump_to(chain))
 }
 
 /// A request for a dump of all elements of a set.

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
-#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
 use super::uapi::*;
 use super::{Attributes, Version, octets};
 
@@ -83,30 +82,6 @@ impl Ct {
 /// a few hundred.
 pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
 
-/// What happens to a packet that passes all comparisons of a rule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict<'a> {
-    Drop,
-    /// Skip the other rules of this table.
-    Accept,
-    /// Continue in this chain, and after it with the next rule.
-    Jump(&'a str),
-}
-
-impl Verdict<'_> {
-    /// The verdict as a value in a rule or in a map.
-    pub(super) fn data(self) -> Attributes {
-        let code = match self {
-            Self::Drop => Attributes::new().number(NFTA_VERDICT_CODE, NF_DROP),
-            Self::Accept => Attributes::new().number(NFTA_VERDICT_CODE, NF_ACCEPT),
-            Self::Jump(chain) => Attributes::new()
-                .number(NFTA_VERDICT_CODE, NFT_JUMP.cast_unsigned())
-                .name(NFTA_VERDICT_CHAIN, chain),
-        };
-        Attributes::new().nested(NFTA_DATA_VERDICT, &code)
-    }
-}
-
 /// The first register. Each holds four bytes; longer values use the following ones as well.
 const NFT_REG32_00: u32 = 8;
 const NFT_REG_VERDICT: u32 = 0;
@@ -117,7 +92,6 @@ const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
-const NFTA_FIB_F_SADDR: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
@@ -174,21 +148,14 @@ impl Rule {
 
     /// Copies a property of the packet into the register with this number.
     pub(crate) fn load_meta(self, what: Meta, register: u32) -> Self {
-        self.expression(
-            "meta",
-            &Attributes::new()
-                .number(NFTA_META_KEY, what as u32)
-                .number(NFTA_META_DREG, NFT_REG32_00 + register),
-        )
+        let load = [(NFTA_META_KEY, what as u32), (NFTA_META_DREG, NFT_REG32_00 + register)];
+        self.expression("meta", &Attributes::of(&load))
     }
 
     /// Sets [`UNKNOWN_CONNECTION`].
     pub(crate) fn mark_as_unknown(self) -> Self {
-        let marked = self.load_meta(Meta::Mark, 0).set_bits(UNKNOWN_CONNECTION);
-        marked.expression(
-            "meta",
-            &Attributes::new().number(NFTA_META_KEY, Meta::Mark as u32).number(NFTA_META_SREG, NFT_REG32_00),
-        )
+        let store = Attributes::of(&[(NFTA_META_KEY, Meta::Mark as u32), (NFTA_META_SREG, NFT_REG32_00)]);
+        self.load_meta(Meta::Mark, 0).set_bits(UNKNOWN_CONNECTION).expression("meta", &store)
     }
 
     /// Continues if [`UNKNOWN_CONNECTION`] is set.
@@ -244,8 +211,7 @@ impl Rule {
     /// Continues if the packet is for a connection with `IP_TRANSPARENT`, also a half-open or ended one. The expression `tproxy` looks for
     /// the connection first, and then for a listener at `unused_port` instead of the packet's port. `family` is that of [`Meta::Family`].
     pub(crate) fn only_to_transparent_connection(self, family: u32, unused_port: u16) -> Self {
-        let lookup =
-            Attributes::new().number(NFTA_TPROXY_FAMILY, family).number(NFTA_TPROXY_REG_PORT, NFT_REG32_00);
+        let lookup = Attributes::of(&[(NFTA_TPROXY_FAMILY, family), (NFTA_TPROXY_REG_PORT, NFT_REG32_00)]);
         self.only_tcp().load_bytes(&unused_port.to_be_bytes()).expression("tproxy", &lookup)
     }
 
@@ -275,10 +241,8 @@ impl Rule {
     }
 
     fn load_socket(self, key: u32) -> Self {
-        self.expression(
-            "socket",
-            &Attributes::new().number(NFTA_SOCKET_KEY, key).number(NFTA_SOCKET_DREG, NFT_REG32_00),
-        )
+        let load = Attributes::of(&[(NFTA_SOCKET_KEY, key), (NFTA_SOCKET_DREG, NFT_REG32_00)]);
+        self.expression("socket", &load)
     }
 
     /// Continues if the socket that has sent the packet, or that an earlier expression has found, belongs to a program or is half-open.
@@ -296,6 +260,7 @@ impl Rule {
         self.load_tcp_flags().has_none(&SYN)
     }
 
+    /// Continues if the packet is TCP, and loads its flags.
     fn load_tcp_flags(self) -> Self {
         self.only_tcp().load(Header::Transport, TCP_FLAGS, 1, 0)
     }
@@ -306,23 +271,19 @@ impl Rule {
 
     /// Lowers the maximum segment size that a TCP packet announces.
     pub(crate) fn limit_segment_size(self, size: u16) -> Self {
-        let option = Attributes::new()
-            .bytes(NFTA_EXTHDR_TYPE, &[SEGMENT_SIZE])
-            .number(NFTA_EXTHDR_OFFSET, 2)
-            .number(NFTA_EXTHDR_LEN, 2);
-        self.load_bytes(&size.to_be_bytes()).expression(
-            "exthdr",
-            &option.number(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT).number(NFTA_EXTHDR_SREG, NFT_REG32_00),
-        )
+        let option =
+            Attributes::of(&[(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT), (NFTA_EXTHDR_SREG, NFT_REG32_00)])
+                .bytes(NFTA_EXTHDR_TYPE, &[SEGMENT_SIZE])
+                .number(NFTA_EXTHDR_OFFSET, 2)
+                .number(NFTA_EXTHDR_LEN, 2);
+        self.load_bytes(&size.to_be_bytes()).expression("exthdr", &option)
     }
 
     /// Replaces `length` loaded bytes by their hash, a number below `count`.
     pub(crate) fn hash(self, length: u32, count: u32, seed: u32) -> Self {
-        let hash = Attributes::new()
-            .number(NFTA_HASH_SREG, NFT_REG32_00)
-            .number(NFTA_HASH_DREG, NFT_REG32_00)
-            .number(NFTA_HASH_LEN, length);
-        self.expression("hash", &hash.number(NFTA_HASH_MODULUS, count).number(NFTA_HASH_SEED, seed))
+        let registers = Attributes::of(&[(NFTA_HASH_SREG, NFT_REG32_00), (NFTA_HASH_DREG, NFT_REG32_00)]);
+        let hash = [(NFTA_HASH_LEN, length), (NFTA_HASH_MODULUS, count), (NFTA_HASH_SEED, seed)];
+        self.expression("hash", &registers.append(&Attributes::of(&hash)))
     }
 
     /// Sends the frame out of the interface with the loaded number.
@@ -333,12 +294,8 @@ impl Rule {
     /// Sends a copy of the packet, with the same addresses, to the machine with the loaded address, which has to be on a network of this one.
     /// `interface` is the register with the number of the interface to that network.
     pub(crate) fn dup_to_neighbour(self, interface: u32) -> Self {
-        self.expression(
-            "dup",
-            &Attributes::new()
-                .number(NFTA_DUP_SREG_ADDR, NFT_REG32_00)
-                .number(NFTA_DUP_SREG_DEV, NFT_REG32_00 + interface),
-        )
+        let next_hop = [(NFTA_DUP_SREG_ADDR, NFT_REG32_00), (NFTA_DUP_SREG_DEV, NFT_REG32_00 + interface)];
+        self.expression("dup", &Attributes::of(&next_hop))
     }
 
     /// Sends a copy of the packet, with the same addresses, along the route to the loaded address.
@@ -348,8 +305,7 @@ impl Rule {
 
     /// Copies a property of the conntrack entry into the registers from number `register` on.
     pub(crate) fn load_ct(self, what: Ct, register: u32) -> Self {
-        let load =
-            Attributes::new().number(NFTA_CT_DREG, NFT_REG32_00 + register).number(NFTA_CT_KEY, what as u32);
+        let load = Attributes::of(&[(NFTA_CT_DREG, NFT_REG32_00 + register), (NFTA_CT_KEY, what as u32)]);
         let load =
             if what.has_direction() { load.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]) } else { load };
         self.expression("ct", &load)
@@ -372,12 +328,10 @@ impl Rule {
 
     /// Continues if the loaded value is below `first` or above `last`.
     pub(crate) fn outside(self, first: &[u8], last: &[u8]) -> Self {
-        let range =
-            Attributes::new().number(NFTA_RANGE_SREG, NFT_REG32_00).number(NFTA_RANGE_OP, NFT_CMP_NEQ);
-        self.expression(
-            "range",
-            &range.nested(NFTA_RANGE_FROM_DATA, &value(first)).nested(NFTA_RANGE_TO_DATA, &value(last)),
-        )
+        let range = Attributes::of(&[(NFTA_RANGE_SREG, NFT_REG32_00), (NFTA_RANGE_OP, NFT_CMP_NEQ)])
+            .nested(NFTA_RANGE_FROM_DATA, &value(first))
+            .nested(NFTA_RANGE_TO_DATA, &value(last));
+        self.expression("range", &range)
     }
 
     /// Continues if at least one bit of the mask is set in the loaded value.
@@ -397,9 +351,7 @@ impl Rule {
 
     /// Replaces the loaded value by `(value & mask) ^ flip`.
     fn change_bits(self, mask: &[u8], flip: &[u8]) -> Self {
-        let change = Attributes::new()
-            .number(NFTA_BITWISE_SREG, NFT_REG32_00)
-            .number(NFTA_BITWISE_DREG, NFT_REG32_00)
+        let change = Attributes::of(&[(NFTA_BITWISE_SREG, NFT_REG32_00), (NFTA_BITWISE_DREG, NFT_REG32_00)])
             .number(NFTA_BITWISE_LEN, mask.len() as u32)
             .nested(NFTA_BITWISE_MASK, &value(mask))
             .nested(NFTA_BITWISE_XOR, &value(flip));
@@ -422,10 +374,7 @@ impl Rule {
     }
 
     fn set_ct(self, what: Ct) -> Self {
-        self.expression(
-            "ct",
-            &Attributes::new().number(NFTA_CT_KEY, what as u32).number(NFTA_CT_SREG, NFT_REG32_00),
-        )
+        self.expression("ct", &Attributes::of(&[(NFTA_CT_KEY, what as u32), (NFTA_CT_SREG, NFT_REG32_00)]))
     }
 
     /// Adds the connection to a flowtable, which forwards its packets until one has FIN or RST.
@@ -439,34 +388,23 @@ impl Rule {
     }
 
     fn load_counter(self, first: u32, count: u32) -> Self {
-        let counter = Attributes::new()
-            .number(NFTA_NG_DREG, NFT_REG32_00)
-            .number(NFTA_NG_MODULUS, count)
-            .number(NFTA_NG_TYPE, NFT_NG_INCREMENTAL)
-            .number(NFTA_NG_OFFSET, first);
-        self.expression("numgen", &counter)
+        let counter = Attributes::of(&[(NFTA_NG_DREG, NFT_REG32_00), (NFTA_NG_TYPE, NFT_NG_INCREMENTAL)]);
+        self.expression("numgen", &counter.number(NFTA_NG_OFFSET, first).number(NFTA_NG_MODULUS, count))
     }
 
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
-        self.compare_with_own(NFTA_FIB_F_DADDR, NFT_CMP_EQ)
-    }
-
-    /// Continues if the packet's sender is one of this machine's own addresses.
-    pub(crate) fn only_from_this_host(self) -> Self {
-        self.compare_with_own(NFTA_FIB_F_SADDR, NFT_CMP_EQ)
+        self.compare_destination(NFT_CMP_EQ)
     }
 
     /// Continues if the packet is for none of this machine's own addresses.
     pub(crate) fn only_to_another_host(self) -> Self {
-        self.compare_with_own(NFTA_FIB_F_DADDR, NFT_CMP_NEQ)
+        self.compare_destination(NFT_CMP_NEQ)
     }
 
-    fn compare_with_own(self, address: u32, comparison: u32) -> Self {
-        let load = Attributes::new()
-            .number(NFTA_FIB_DREG, NFT_REG32_00)
-            .number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE)
-            .number(NFTA_FIB_FLAGS, address);
+    fn compare_destination(self, comparison: u32) -> Self {
+        let kind = [(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE), (NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR)];
+        let load = Attributes::of(&kind).number(NFTA_FIB_DREG, NFT_REG32_00);
         self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
     }
 
@@ -486,11 +424,8 @@ impl Rule {
 
     /// DNAT to the loaded address and the port behind it.
     pub(crate) fn dnat(self, version: Version) -> Self {
-        self.expression(
-            "nat",
-            &nat(NFT_NAT_DNAT, version)
-                .number(NFTA_NAT_REG_PROTO_MIN, NFT_REG32_00 + version.next_register()),
-        )
+        let port = NFT_REG32_00 + version.next_register();
+        self.expression("nat", &nat(NFT_NAT_DNAT, version).number(NFTA_NAT_REG_PROTO_MIN, port))
     }
 
     /// Loads a number as a key of the type of marks. nft(8) has no syntax for a constant key, so this replaces all bits of a copy of
@@ -505,41 +440,28 @@ impl Rule {
     }
 
     fn load_bytes_at(self, bytes: &[u8], register: u32) -> Self {
-        self.expression(
-            "immediate",
-            &Attributes::new()
-                .number(NFTA_IMMEDIATE_DREG, NFT_REG32_00 + register)
-                .nested(NFTA_IMMEDIATE_DATA, &value(bytes)),
-        )
+        self.immediate(NFT_REG32_00 + register, &value(bytes))
     }
 
     /// Continues if the loaded value is in a map, and loads what the map has for it.
     pub(crate) fn look_up(self, map: &str) -> Self {
-        self.search(Attributes::new().name(NFTA_LOOKUP_SET, map), NFT_REG32_00, NFT_REG32_00)
+        self.search(named_set(map), NFT_REG32_00, NFT_REG32_00)
     }
 
     /// Looks the registers from number `register` on up in a map that is a part of this rule, and loads the result there.
     pub(crate) fn look_up_in(self, map: AnonymousMap, register: u32) -> Self {
         let register = NFT_REG32_00 + register;
-        self.search(
-            Attributes::new().name(NFTA_LOOKUP_SET, ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
-            register,
-            register,
-        )
+        self.search(named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0), register, register)
     }
 
     /// Follows the verdict that a map has for the loaded value, if there is one.
     pub(crate) fn verdict_of(self, map: &str) -> Self {
-        self.search(Attributes::new().name(NFTA_LOOKUP_SET, map), NFT_REG32_00, NFT_REG_VERDICT)
+        self.search(named_set(map), NFT_REG32_00, NFT_REG_VERDICT)
     }
 
     /// Follows the verdict for the loaded value in a map that is a part of this rule, if there is one.
     pub(crate) fn verdict_in(self, map: AnonymousMap) -> Self {
-        self.search(
-            Attributes::new().name(NFTA_LOOKUP_SET, ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0),
-            NFT_REG32_00,
-            NFT_REG_VERDICT,
-        )
+        self.search(named_set(ANONYMOUS_MAP).number(NFTA_LOOKUP_SET_ID, map.0), NFT_REG32_00, NFT_REG_VERDICT)
     }
 
     fn search(self, map: Attributes, key: u32, result: u32) -> Self {
@@ -548,17 +470,13 @@ impl Rule {
 
     /// Continues if the loaded value is in a set. Linux 6.1 refuses this for a map.
     pub(crate) fn in_set(self, set: &str) -> Self {
-        let lookup = Attributes::new().name(NFTA_LOOKUP_SET, set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
-        self.expression("lookup", &lookup)
+        self.expression("lookup", &named_set(set).number(NFTA_LOOKUP_SREG, NFT_REG32_00))
     }
 
     /// Continues if the loaded value is not in a set.
     pub(crate) fn not_in_set(self, set: &str) -> Self {
-        let lookup = Attributes::new()
-            .name(NFTA_LOOKUP_SET, set)
-            .number(NFTA_LOOKUP_SREG, NFT_REG32_00)
-            .number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
-        self.expression("lookup", &lookup)
+        let lookup = named_set(set).number(NFTA_LOOKUP_SREG, NFT_REG32_00);
+        self.expression("lookup", &lookup.number(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV))
     }
 
     /// Sets the remaining lifetime of the loaded value in a set.
@@ -571,25 +489,17 @@ impl Rule {
         self.expression("dynset", &update)
     }
 
+    /// Skips the other rules of this base chain. Other base chains, such as a firewall's, still apply.
     pub(crate) fn accept(self) -> Self {
-        self.verdict(Verdict::Accept)
+        self.immediate(NFT_REG_VERDICT, &verdict(NF_ACCEPT, &Attributes::new()))
     }
 
     pub(crate) fn drop(self) -> Self {
-        self.verdict(Verdict::Drop)
+        self.immediate(NFT_REG_VERDICT, &verdict(NF_DROP, &Attributes::new()))
     }
 
     pub(crate) fn jump(self, chain: &str) -> Self {
-        self.verdict(Verdict::Jump(chain))
-    }
-
-    fn verdict(self, verdict: Verdict<'_>) -> Self {
-        self.expression(
-            "immediate",
-            &Attributes::new()
-                .number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT)
-                .nested(NFTA_IMMEDIATE_DATA, &verdict.data()),
-        )
+        self.immediate(NFT_REG_VERDICT, &jump_to(chain))
     }
 
     /// Sets the reason for a rule that would surprise an operator. nft(8) shows it, and reads up to 127 bytes.
@@ -597,16 +507,18 @@ impl Rule {
         Self { comment: Some(comment), ..self }
     }
 
+    fn immediate(self, register: u32, data: &Attributes) -> Self {
+        let load = Attributes::new().number(NFTA_IMMEDIATE_DREG, register).nested(NFTA_IMMEDIATE_DATA, data);
+        self.expression("immediate", &load)
+    }
+
     fn compare(self, value: &[u8]) -> Self {
         self.compare_with(NFT_CMP_EQ, value)
     }
 
     fn compare_with(self, comparison: u32, bytes: &[u8]) -> Self {
-        let compare = Attributes::new()
-            .number(NFTA_CMP_SREG, NFT_REG32_00)
-            .number(NFTA_CMP_OP, comparison)
-            .nested(NFTA_CMP_DATA, &value(bytes));
-        self.expression("cmp", &compare)
+        let compare = Attributes::of(&[(NFTA_CMP_SREG, NFT_REG32_00), (NFTA_CMP_OP, comparison)]);
+        self.expression("cmp", &compare.nested(NFTA_CMP_DATA, &value(bytes)))
     }
 
     fn expression(self, name: &str, data: &Attributes) -> Self {
@@ -617,21 +529,30 @@ impl Rule {
 
 /// The position of some bytes in a packet.
 fn payload(header: Header, offset: u32, length: u32) -> Attributes {
-    Attributes::new()
-        .number(NFTA_PAYLOAD_BASE, header as u32)
-        .number(NFTA_PAYLOAD_OFFSET, offset)
-        .number(NFTA_PAYLOAD_LEN, length)
+    let position = Attributes::of(&[(NFTA_PAYLOAD_BASE, header as u32), (NFTA_PAYLOAD_OFFSET, offset)]);
+    position.number(NFTA_PAYLOAD_LEN, length)
 }
 
 /// NAT to the loaded address.
 fn nat(kind: u32, version: Version) -> Attributes {
-    Attributes::new()
-        .number(NFTA_NAT_TYPE, kind)
-        .number(NFTA_NAT_FAMILY, version.family.into())
-        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
+    let nat = Attributes::of(&[(NFTA_NAT_TYPE, kind), (NFTA_NAT_FAMILY, version.family.into())]);
+    nat.number(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00)
+}
+
+fn named_set(name: &str) -> Attributes {
+    Attributes::new().name(NFTA_LOOKUP_SET, name)
 }
 
 /// A constant in a rule or in a set.
 pub(super) fn value(bytes: &[u8]) -> Attributes {
     Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
+}
+
+/// The verdict that continues in a chain, and after it with the next rule.
+pub(super) fn jump_to(chain: &str) -> Attributes {
+    verdict(NFT_JUMP.cast_unsigned(), &Attributes::new().name(NFTA_VERDICT_CHAIN, chain))
+}
+
+fn verdict(code: u32, details: &Attributes) -> Attributes {
+    Attributes::new().nested(NFTA_DATA_VERDICT, &details.clone().number(NFTA_VERDICT_CODE, code))
 }

@@ -27,11 +27,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_MAP, NFT_SET_TIMEOUT, Operation,
-    TYPE_IPV4, TYPE_IPV6, TYPE_MARK, TableName, VERDICTS, element, verdict_for,
+    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, Operation, TYPE_MARK,
+    TableName, VERDICTS, devices, element, jump_for,
 };
-use crate::netlink::rule::{Header, Meta, Rule, Verdict};
-#[allow(clippy::wildcard_imports, reason = "the names are the kernel's")]
+use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::*;
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_core::Mac;
@@ -43,8 +42,6 @@ pub(super) const FAMILY: Family = Family::Netdev;
 
 /// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which is 256.
 const MAX_INTERFACES: usize = 250;
-/// The size of each set.
-const SET_SIZE: u32 = 65_536;
 
 /// The bit that makes the number of a VIP the number of its extension.
 const EXTENSION: u32 = 1 << 31;
@@ -82,7 +79,11 @@ impl Table {
             &self.name,
             "the fence: blocks a held VIP if chinthe hangs, to prevent split brain",
         );
-        add_sets(&mut batch);
+        for version in Version::ALL {
+            batch.keep_set(&version.named("vips"), 0, version.address, Some(VERDICTS));
+        }
+        batch.keep_set("held", NFT_SET_TIMEOUT, (TYPE_MARK, 4), None);
+        batch.keep_set("open", NFT_SET_TIMEOUT | NFT_SET_EVAL, (TYPE_MARK, 4), None);
         batch.add_chain("beacons", "each heartbeat of the daemon keeps its held VIPs open");
         batch.add_chain("outgoing", "heartbeats, packets from a VIP, and ARP or ND packets that claim one");
         batch.add_chain("incoming", "packets to a VIP");
@@ -188,28 +189,6 @@ impl Table {
     }
 }
 
-fn add_sets(batch: &mut Batch) {
-    let number = (TYPE_MARK, 4);
-    let sets = [
-        ("vips4", (TYPE_IPV4, 4), NFT_SET_MAP),
-        ("vips6", (TYPE_IPV6, 16), NFT_SET_MAP),
-        ("held", number, NFT_SET_TIMEOUT),
-        ("open", number, NFT_SET_TIMEOUT | NFT_SET_EVAL),
-    ];
-    for ((name, (kind, length), flags), id) in sets.into_iter().zip(1..) {
-        let size = Attributes::new().number(NFTA_SET_DESC_SIZE, SET_SIZE);
-        let mut set = Attributes::new()
-            .name(NFTA_SET_NAME, name)
-            .number(NFTA_SET_FLAGS, flags)
-            .number(NFTA_SET_KEY_TYPE, kind)
-            .number(NFTA_SET_KEY_LEN, length);
-        if flags & NFT_SET_MAP != 0 {
-            set = set.number(NFTA_SET_DATA_TYPE, VERDICTS.0);
-        }
-        batch.add(Operation::AddSet, &set.nested(NFTA_SET_DESC, &size).number(NFTA_SET_ID, id));
-    }
-}
-
 /// Adds the chains of a VIP: one for packets from and to it, and one for ARP and ND packets that claim it.
 fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     let (packets, claims) = (format!("vip{number}"), format!("claim{number}"));
@@ -239,9 +218,7 @@ fn jumps(vips: &[FencedVip], is_version: fn(&IpAddr) -> bool, chain: &str) -> Ve
         .iter()
         .enumerate()
         .flat_map(|(number, vip)| vip.addresses.iter().map(move |address| (number, address)));
-    let jump = |(number, address): (usize, &IpAddr)| {
-        verdict_for(&octets(*address), Verdict::Jump(&format!("{chain}{number}")))
-    };
+    let jump = |(number, address): (usize, &IpAddr)| jump_for(&octets(*address), &format!("{chain}{number}"));
     addresses.filter(|(_, address)| is_version(address)).map(jump).collect()
 }
 
@@ -260,8 +237,7 @@ fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
 
 /// Adds a chain that sees all packets of some interfaces, and passes them to the chain `target`.
 fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], target: &str) {
-    let names = interfaces.iter().fold(Attributes::new(), |all, name| all.name(NFTA_DEVICE_NAME, name));
-    let hook = batch.hook(hook, 0).nested(NFTA_HOOK_DEVS, &names);
+    let hook = batch.hook(hook, 0).nested(NFTA_HOOK_DEVS, &devices(interfaces));
     batch.add_base_chain(chain, "filter", &hook, "all interfaces");
     batch.add_rule(chain, &Rule::new().jump(target));
 }
