@@ -15,7 +15,7 @@ pub(super) mod tunnel;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -53,9 +53,6 @@ const PROTOCOL: u8 = 0xc7;
 /// How often, and after which pause, the kernel is asked whether a new IPv6 address receives packets.
 const ROUTE_QUERIES: u32 = 25;
 const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
-
-/// An address that no real network has, so that packets to it go to the default gateway: RFC 5737.
-const OTHER_NETWORK: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
 /// The changes that the kernel has refused, by address.
 pub(super) type Refusals = BTreeMap<IpAddr, io::Error>;
@@ -207,45 +204,13 @@ impl Kernel {
     pub(super) async fn await_local_route(&self, address: Ipv6Addr) {
         for _ in 0..ROUTE_QUERIES {
             let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).build();
-            if self.route(query).await.is_some_and(|route| route.header.kind == RouteType::Local) {
+            // Without a route the kernel reports an error.
+            let found = self.query::<RouteMessage>(RouteNetlinkMessage::GetRoute(query), NLM_F_ACK).await;
+            if found.unwrap_or_default().iter().any(|route| route.header.kind == RouteType::Local) {
                 return;
             }
             tokio::time::sleep(ROUTE_QUERY_PAUSE).await;
         }
-    }
-
-    /// The machines that the kernel knows behind these interfaces: its neighbour table, and the gateways. Without an answer
-    /// of the kernel there are none.
-    pub(super) async fn neighbours(self, interfaces: Vec<u32>) -> Vec<Neighbour> {
-        let known = self.all_neighbours().await.unwrap_or_default();
-        let mut neighbours: Vec<Neighbour> = known
-            .iter()
-            .filter_map(neighbour)
-            .filter(|known| interfaces.contains(&known.interface))
-            .collect();
-        for interface in interfaces {
-            let gateway = self.gateway(interface).await;
-            neighbours.extend(gateway.map(|address| Neighbour { interface, address, mac: None }));
-        }
-        neighbours
-    }
-
-    /// The gateway behind an interface towards other networks, if there is one.
-    async fn gateway(&self, interface: u32) -> Option<IpAddr> {
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(OTHER_NETWORK, 32)
-            .output_interface(interface)
-            .build();
-        tables::gateway(&self.route(route).await?.attributes)
-    }
-
-    /// The route that the kernel chooses for a destination. Without a route the kernel reports an error.
-    async fn route(&self, query: RouteMessage) -> Option<RouteMessage> {
-        self.query(RouteNetlinkMessage::GetRoute(query), NLM_F_ACK).await.ok()?.pop()
-    }
-
-    async fn all_neighbours(&self) -> io::Result<Vec<NeighbourMessage>> {
-        self.query(RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), NLM_F_DUMP).await
     }
 
     /// Removes the neighbours of an interface that have not answered. To be called when a cable is plugged in again.
@@ -256,7 +221,8 @@ impl Kernel {
             neighbour.header.ifindex == interface
                 && matches!(neighbour.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
         };
-        for neighbour in self.all_neighbours().await?.into_iter().filter(is_unresolved) {
+        let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+        for neighbour in self.query(request, NLM_F_DUMP).await?.into_iter().filter(is_unresolved) {
             let removal = encode(RouteNetlinkMessage::DelNeighbour(neighbour), NLM_F_ACK, 0);
             match self.queries.send(removal).wait().await?.accepted() {
                 // The kernel has removed it meanwhile.

@@ -31,7 +31,7 @@ pub(super) struct Neighbours {
     arp: AsyncFd<PacketSocket>,
     /// Receives all ARP packets. They are read from time to time, and don't wake the guard.
     all_arp: PacketSocket,
-    /// The sender's address in questions to neighbours. Unspecified if the interface has none.
+    /// The source address in requests to neighbours. Unspecified if the interface has none.
     own_ipv4: Ipv4Addr,
     own_ipv6: Ipv6Addr,
     /// `None` if the interface has no IPv6 VIP.

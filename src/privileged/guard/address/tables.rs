@@ -106,7 +106,7 @@ fn route(message: &RouteMessage) -> Route {
     route
 }
 
-pub(super) fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
+fn gateway(attributes: &[RouteAttribute]) -> Option<IpAddr> {
     attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(address) => ip(address),
         _ => None,

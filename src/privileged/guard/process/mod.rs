@@ -84,7 +84,7 @@ impl GuardProcess {
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
                 self.follow_interfaces(None).await;
             }
-            self.reachability.watch(&self.interfaces, &self.reporter);
+            self.reachability.watch(&self.interfaces, &mut self.routing, &self.reporter);
             self.routing.start_if_due(&self.interfaces);
             self.foreign.remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket).await;
             if self.tunnel.maintain(&self.interfaces, &mut self.tables).await {

@@ -11,12 +11,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use tokio::task::JoinHandle;
-
 use super::interfaces::Interfaces;
 use super::reporter::Reporter;
-use crate::guard::address;
+use super::routing::Routing;
 use crate::guard::clock::now;
 use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{Mac, Time};
@@ -31,7 +28,7 @@ const SILENT_ROUNDS: u32 = 10;
 /// After this many rounds without a packet, the rounds slow down again. The daemon has decided by then.
 const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
 /// The machine that the guard asks is replaced by another one after it has been silent for this many rounds.
-const PATIENCE: u32 = 2;
+const REPLACEMENT_ROUNDS: u32 = 2;
 /// How many machines the guard remembers for each interface.
 const MAX_KNOWN: usize = 16;
 
@@ -44,8 +41,6 @@ pub(super) struct ReachabilityWatch {
     nodes: BTreeSet<Mac>,
     /// When the current round ends.
     round_ends_at: Time,
-    /// Reads which machines the kernel knows. The kernel can take long while other programs lock its configuration.
-    exploration: Option<JoinHandle<Vec<address::Neighbour>>>,
 }
 
 impl ReachabilityWatch {
@@ -94,12 +89,11 @@ impl ReachabilityWatch {
     }
 
     /// Ends the current round if it is time, reports what has changed, and starts the next one.
-    pub(super) fn watch(&mut self, interfaces: &Interfaces, reporter: &Reporter) {
+    pub(super) fn watch(&mut self, interfaces: &Interfaces, routing: &mut Routing, reporter: &Reporter) {
         if now() < self.round_ends_at {
             return;
         }
-        self.take_explored(interfaces);
-        let (mut unexplored, mut is_any_unclear) = (Vec::new(), false);
+        let mut is_any_unclear = false;
         for (at, interface) in interfaces.all.iter().enumerate() {
             let Some(open) = &interface.open else { continue };
             for (address, mac) in open.neighbours.read_senders() {
@@ -111,6 +105,9 @@ impl ReachabilityWatch {
             if !open.link.up {
                 continue;
             }
+            if (1..=SILENT_ROUNDS).contains(&self.interface(at).silent) {
+                self.suggest_neighbours(at, interfaces, routing);
+            }
             let reachability = self.interface(at);
             if let Some(Answering(address)) = reachability.end_round() {
                 for vip in interfaces.vips_on(at) {
@@ -119,7 +116,7 @@ impl ReachabilityWatch {
                 }
             }
             if reachability.silent == 1 {
-                unexplored.push(interface.index());
+                routing.mark_outdated();
             }
             is_any_unclear |= reachability.is_unclear();
             for (address, mac) in reachability.to_ask() {
@@ -127,20 +124,15 @@ impl ReachabilityWatch {
                 let _ = open.neighbours.ask(address, mac);
             }
         }
-        if !unexplored.is_empty() {
-            self.exploration = Some(tokio::spawn(interfaces.kernel.clone().neighbours(unexplored)));
-        }
         self.round_ends_at = now() + if is_any_unclear { QUICK_ROUND } else { ROUND };
     }
 
-    /// Adds the machines that the kernel knows, if it has answered.
-    fn take_explored(&mut self, interfaces: &Interfaces) {
-        let Some(found) = self.exploration.as_mut().and_then(FutureExt::now_or_never) else { return };
-        self.exploration = None;
-        for address::Neighbour { interface, address, mac } in found.unwrap_or_default() {
-            let is_node = mac.is_some_and(|mac| self.nodes.contains(&mac));
-            let at = interfaces.all.iter().position(|known| known.index() == interface);
-            if let Some(at) = at.filter(|_| interfaces.vip_with(address).is_none() && !is_node) {
+    /// Adds the machines that the kernel knows on an interface: its neighbours, and the gateways.
+    fn suggest_neighbours(&mut self, at: usize, interfaces: &Interfaces, routing: &Routing) {
+        let index = interfaces.all[at].index();
+        let neighbours = routing.neighbours(index).map(|neighbour| (neighbour.address, neighbour.mac));
+        for (address, mac) in neighbours.chain(routing.gateways(index).map(|gateway| (gateway, None))) {
+            if interfaces.vip_with(address).is_none() && !mac.is_some_and(|mac| self.is_node(mac)) {
                 self.interface(at).suggest(address, mac);
             }
         }
@@ -218,7 +210,7 @@ impl Reachability {
         match self.known.iter().find(|neighbour| neighbour.heard) {
             Some(latest) => {
                 self.silent = 0;
-                if self.chosen.is_none() || self.chosen_silent >= PATIENCE {
+                if self.chosen.is_none() || self.chosen_silent >= REPLACEMENT_ROUNDS {
                     (self.chosen, self.chosen_silent) = (Some(latest.address), 0);
                 }
             }
