@@ -16,7 +16,7 @@ use chinthe_config::{Config, Forward, Service};
 use chinthe_core::watch::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
-    Count, DesiredState, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing,
+    Count, DesiredState, Forwarder, ForwarderReport, ForwarderState, Frontend, Missing, Order,
 };
 use chinthe_privileged::guard::SpareOwner;
 use chinthe_privileged::launcher::{Launcher, Role};
@@ -188,7 +188,8 @@ impl Forwarding {
             // First, so that the forwarder closes the last copy. That waits for the kernel.
             self.spare_owner = None;
             if let Some(forwarder) = self.forwarder.take() {
-                forwarder.begin_stop();
+                // Fails if the forwarder is dead.
+                let _ = forwarder.send(&Order::Stop);
                 self.stopping = Some((forwarder, now + STOP_TIMEOUT));
                 (self.sent, self.state) = (None, Self::initial_state());
             }
@@ -218,7 +219,7 @@ impl Forwarding {
         if let Some(forwarder) = self.forwarder.as_ref().filter(|_| self.sent.as_ref() != Some(&self.desired))
         {
             // If it is too slow now, it gets the next state.
-            if forwarder.set_desired_state(&self.desired).is_ok() {
+            if forwarder.send(&Order::SetDesiredState(self.desired.clone())).is_ok() {
                 self.sent = Some(self.desired.clone());
             }
         }
@@ -284,7 +285,7 @@ impl Forwarding {
     pub(crate) fn deliver(&self, from: IpAddr, message: Vec<u8>) {
         if let Some(forwarder) = &self.forwarder {
             // If it is too slow, the message is lost, and the other node repeats it.
-            let _ = forwarder.deliver(from, message);
+            let _ = forwarder.send(&Order::Deliver { from, message });
         }
     }
 

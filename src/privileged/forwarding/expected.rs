@@ -29,29 +29,25 @@ pub(super) enum Repair {
     Renew,
 }
 
-/// What the conntrack entries should be.
-#[derive(Clone, Copy)]
-pub(super) struct Expected<'a>(pub(super) &'a DesiredState);
-
-impl<'a> Expected<'a> {
+impl DesiredState {
     /// The frontends whose VIP this node holds. Only the holder ends connections: another node may not reach their
     /// backend.
-    pub(super) fn held_frontends(self) -> impl Iterator<Item = &'a Frontend> {
-        self.0.frontends.iter().filter(|frontend| self.0.held.contains(&frontend.address.ip()))
+    pub(super) fn held_frontends(&self) -> impl Iterator<Item = &Frontend> {
+        self.frontends.iter().filter(|frontend| self.held.contains(&frontend.address.ip()))
     }
 
-    fn held_frontend(self, address: SocketAddr) -> Option<&'a Frontend> {
-        let is_held = self.0.held.contains(&address.ip());
-        is_held.then(|| self.0.frontends.iter().find(|frontend| frontend.address == address))?
+    fn held_frontend(&self, address: SocketAddr) -> Option<&Frontend> {
+        let is_held = self.held.contains(&address.ip());
+        is_held.then(|| self.frontends.iter().find(|frontend| frontend.address == address))?
     }
 
     /// What an entry of a dump needs; `None` if it is right.
-    pub(super) fn repair(self, entry: &ConntrackEntry) -> Option<Repair> {
+    pub(super) fn repair(&self, entry: &ConntrackEntry) -> Option<Repair> {
         let (frontend, is_opening) =
-            (self.held_frontend(entry.key.frontend), entry.state == EntryState::Opening);
+            (&self.held_frontend(entry.key.frontend), entry.state == EntryState::Opening);
         if entry.forwarded().is_none() {
             // The entry is older than the rules. A connection that works continues.
-            return (is_opening && frontend?.usable_backends().next().is_some()).then_some(Repair::Remove);
+            return (is_opening && (*frontend)?.usable_backends().next().is_some()).then_some(Repair::Remove);
         }
         let Some(frontend) = frontend else {
             return entry.time_left.filter(|left| *left < MIN_TIME_LEFT).map(|_| Repair::Renew);
@@ -69,7 +65,7 @@ impl<'a> Expected<'a> {
 
     /// Whether a NAT rule of another program has got an entry that the forwarder's rules should have. No other node
     /// can continue such a connection.
-    pub(super) fn is_overridden(self, entry: &ConntrackEntry) -> bool {
+    pub(super) fn is_overridden(&self, entry: &ConntrackEntry) -> bool {
         entry.state == EntryState::Open
             && entry.has_dnat()
             && entry.forwarded().is_none()
@@ -130,8 +126,8 @@ mod tests {
             ("a masqueraded connection", masqueraded, None),
         ];
         for (name, entry, repair) in rows {
-            assert_eq!(Expected(&desired).repair(&entry), repair, "{name}");
-            assert_eq!(Expected(&desired).is_overridden(&entry), entry == masqueraded, "{name}");
+            assert_eq!(desired.repair(&entry), repair, "{name}");
+            assert_eq!(desired.is_overridden(&entry), entry == masqueraded, "{name}");
         }
     }
 }

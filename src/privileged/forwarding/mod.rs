@@ -47,11 +47,11 @@ use crate::netlink::SpareOwner;
 pub use self::settings::{conntrack_setting, has_flowtables, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
-pub use self::protocol::{Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing};
+pub use self::protocol::{Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order};
 
-// For the simulator and the tests.
+// For the simulator.
 pub use self::conntrack::{Entry, EntryState};
-pub use self::protocol::{Change, Connection, Key, Message, Order};
+pub use self::protocol::{Change, Connection, Key, Message};
 pub use self::replica::{KernelChange, Replica};
 
 /// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.
@@ -84,15 +84,9 @@ impl Forwarder {
         Ok(Self(channel))
     }
 
-    /// Replaces the desired state.
-    pub fn set_desired_state(&self, desired: &DesiredState) -> io::Result<()> {
-        self.0.add(&Order::SetDesiredState(desired.clone()))?;
-        self.0.flush()
-    }
-
-    /// Passes on a message of the forwarder on the node with this address.
-    pub fn deliver(&self, from: IpAddr, message: Vec<u8>) -> io::Result<()> {
-        self.0.add(&Order::Deliver { from, message })?;
+    /// Sends an order. Fails if the forwarder is dead, or has left too many orders unread.
+    pub fn send(&self, order: &Order) -> io::Result<()> {
+        self.0.add(order)?;
         self.0.flush()
     }
 
@@ -105,15 +99,10 @@ impl Forwarder {
         })
     }
 
-    /// Orders the forwarder to remove its rules and to end.
-    pub fn begin_stop(&self) {
-        // Fails if the forwarder is dead.
-        let _ = self.0.add(&Order::Stop).and_then(|()| self.0.flush());
-    }
-
     /// Waits until the forwarder has removed its rules and has ended.
     pub fn stop(self) {
-        self.begin_stop();
+        // Fails if the forwarder is dead.
+        let _ = self.send(&Order::Stop);
         self.0.finish();
     }
 }

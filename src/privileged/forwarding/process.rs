@@ -13,7 +13,7 @@ use crate::netlink::drops;
 use chinthe_wire::random;
 
 use super::conntrack::{Conntrack, MAX_CHANGES};
-use super::limits::Limits;
+use super::limits;
 use super::protocol::{DesiredState, Missing, Order};
 use super::reconciler::Reconciler;
 use super::reporter::Reporter;
@@ -73,11 +73,11 @@ impl ForwarderProcess {
                 return self.clean_up_after_lease();
             }
             self.read_events()?;
-            if self.rules.maintain(self.reconciler.desired()) {
+            if self.rules.maintain(&self.reconciler.desired) {
                 self.conntrack.resize_event_buffer();
             }
             self.change_kernel(BACKLOG_PER_ROUND)?;
-            let missing = self.refusal.as_ref().or(self.rules.missing());
+            let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
             self.reporter.send(&self.channel, &mut self.reconciler, missing, Instant::now());
             if self.reconciler.is_comparison_due(Instant::now()) {
                 self.compare()?;
@@ -92,9 +92,9 @@ impl ForwarderProcess {
     /// Removes the rules some time after the daemon's death. Until the VIPs have left this node, the kernel needs
     /// the rules: without them it would reset the connections. The next forwarder replaces them.
     fn clean_up_after_lease(mut self) -> io::Result<()> {
-        let end = Instant::now() + self.reconciler.desired().longest_lease;
+        let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            if self.rules.take_foreign_change(self.reconciler.desired()) {
+            if self.rules.take_foreign_change(&self.reconciler.desired) {
                 return Ok(());
             }
             poll_for(&mut [PollFd::new(&self.rules, PollFlags::IN)], left)?;
@@ -104,7 +104,7 @@ impl ForwarderProcess {
 
     /// Removes the rules and the connections from the kernel.
     fn clean_up(mut self) -> io::Result<()> {
-        self.rules.remove(self.reconciler.desired())?;
+        self.rules.remove(&self.reconciler.desired)?;
         self.reconciler.replica.remove_all();
         self.change_kernel(usize::MAX)
     }
@@ -155,18 +155,17 @@ impl ForwarderProcess {
     }
 
     fn set_desired(&mut self, desired: DesiredState) -> io::Result<()> {
-        let own_addresses = own_addresses();
-        let checked = Limits { scope: &self.scope, own_addresses: &own_addresses }.check(&desired);
-        self.refusal = checked.err().map(|reason| Missing { reason, hint: OUT_OF_SCOPE.into() });
+        let refusal = limits::check(&self.scope, &desired).err();
+        self.refusal = refusal.map(|reason| Missing { reason, hint: OUT_OF_SCOPE.into() });
         if self.refusal.is_some() {
             return Ok(());
         }
-        if desired.frontends != self.reconciler.desired().frontends || !self.rules.are_installed() {
+        if desired.frontends != self.reconciler.desired.frontends || !self.rules.are_installed {
             self.rules.install(&desired);
             self.conntrack.resize_event_buffer();
         }
         self.reconciler.replica.set_peers(&desired.peers, || u64::from_ne_bytes(random()));
-        if self.reconciler.set_desired(desired, own_addresses, Instant::now()) {
+        if self.reconciler.set_desired(desired, own_addresses(), Instant::now()) {
             // Before the next order: another node may ask for all connections.
             self.compare()?;
         }
@@ -175,9 +174,8 @@ impl ForwarderProcess {
 
     fn read_events(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        if self.conntrack.read_events(|entry| self.reconciler.handle_event(&entry, now))? {
-            self.reconciler.record_lost_events();
-        }
+        let has_lost = self.conntrack.read_events(|entry| self.reconciler.handle_event(&entry, now))?;
+        self.reconciler.findings.has_lost_events |= has_lost;
         Ok(())
     }
 
@@ -199,11 +197,10 @@ impl ForwarderProcess {
     /// the new holder. If the VIP returned before such a connection is replicated, the old entry would send its
     /// packets to the wrong backend.
     fn remove_closed_connections(&mut self) -> io::Result<()> {
-        if !self.conntrack.has_removals()
-            && self.reconciler.take_closed_connections()
-            && !self.conntrack.queue_closed(|connection| self.reconciler.is_held_elsewhere(connection))?
-        {
-            self.reconciler.record_closing_connections();
+        if !self.conntrack.has_removals() && std::mem::take(&mut self.reconciler.has_closed_connections) {
+            let are_all = self.conntrack.queue_closed(|closed| self.reconciler.is_held_elsewhere(closed))?;
+            // The others get another turn after the next comparison.
+            self.reconciler.findings.has_closing_connections |= !are_all;
         }
         self.conntrack.send_some_removals()
     }
@@ -216,7 +213,7 @@ impl ForwarderProcess {
                 // The client may have begun a newer connection, which must stay.
                 self.read_events()?;
                 let refused = self.conntrack.apply(&self.reconciler.replace_entries(&refused))?;
-                self.reconciler.record_port_conflicts(refused);
+                self.reconciler.port_conflicts.extend(refused);
             }
         }
         if self.reconciler.are_port_conflicts_due(count == usize::MAX, Instant::now()) {
@@ -224,7 +221,7 @@ impl ForwarderProcess {
             for changes in self.reconciler.resolve_port_conflicts(Instant::now()).chunks(MAX_CHANGES) {
                 // A packet can begin another entry between the removal and the addition.
                 let refused = self.conntrack.apply(changes.as_flattened())?;
-                self.reconciler.record_port_conflicts(refused);
+                self.reconciler.port_conflicts.extend(refused);
             }
         }
         Ok(())

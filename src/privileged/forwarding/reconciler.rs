@@ -1,7 +1,7 @@
 //! The forwarder's decisions about conntrack entries. This module has no socket and no clock.
 //!
 //! Conntrack events keep the [`Replica`] up to date. They can be lost, and they don't show everything, so from time
-//! to time a *comparison* checks a dump of all entries against the replica and the [`Expected`] entries.
+//! to time a *comparison* checks a dump of all entries against the replica and the [`expected`](super::expected) entries.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use crate::launcher::scope::Scope;
 
 use super::conntrack::{ConntrackEntry, Entry, EntryState};
-use super::expected::{Expected, Repair};
-use super::limits::Limits;
+use super::expected::Repair;
+use super::limits;
 use super::protocol::{Change, Connection, DesiredState, Message};
 use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 
@@ -28,32 +28,34 @@ const CONFLICT_INTERVAL: Duration = Duration::from_millis(50);
 /// The connections, what the daemon asks for, and what follows from both.
 pub(super) struct Reconciler {
     pub(super) replica: Replica,
-    desired: DesiredState,
+    /// Changed only by [`set_desired`](Self::set_desired).
+    pub(super) desired: DesiredState,
     /// The addresses of this host at the last order or comparison.
     own_addresses: BTreeSet<IpAddr>,
     compare_at: Instant,
     /// The time of the next comparison if the findings are urgent.
     urgent_compare_at: Instant,
-    findings: Findings,
+    pub(super) findings: Findings,
     /// The overridden frontend at the last comparison.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold any more.
-    has_closed_connections: bool,
-    /// The connections that the kernel has refused because another entry has their source port.
-    port_conflicts: Vec<Connection>,
+    pub(super) has_closed_connections: bool,
+    /// The connections that the kernel has refused twice. Another client has got the source port, or a backend's packet
+    /// has begun an entry before the rules existed.
+    pub(super) port_conflicts: Vec<Connection>,
     /// When to resolve them, even if there is a backlog.
     resolve_at: Instant,
 }
 
 /// What the kernel has shown since the last comparison.
 #[derive(Default)]
-struct Findings {
+pub(super) struct Findings {
     /// There were too many events, and some are lost.
-    has_lost_events: bool,
+    pub(super) has_lost_events: bool,
     /// Another program has deleted the entry of an open connection.
     has_deletions: bool,
     /// A connection through another node's VIP was still waiting for its last acknowledgement.
-    has_closing_connections: bool,
+    pub(super) has_closing_connections: bool,
     /// See [`ForwarderState::overridden`](super::ForwarderState::overridden).
     overridden: Option<SocketAddr>,
 }
@@ -82,10 +84,6 @@ impl Reconciler {
         }
     }
 
-    pub(super) fn desired(&self) -> &DesiredState {
-        &self.desired
-    }
-
     /// A frontend with connections that a rule of another program has translated.
     pub(super) fn overridden(&self) -> Option<SocketAddr> {
         self.findings.overridden.or(self.overridden)
@@ -105,7 +103,7 @@ impl Reconciler {
         if !self.desired.held.is_subset(&desired.held) {
             // The entries are replicas now, but have the timeouts of their last packets. More are on their way.
             (self.has_closed_connections, self.compare_at) = (true, now + RESYNC_DELAY);
-        } else if !Expected(&desired).held_frontends().eq(Expected(&self.desired).held_frontends()) {
+        } else if !desired.held_frontends().eq(self.desired.held_frontends()) {
             self.compare_at = now;
         }
         (self.desired, self.own_addresses) = (desired, own_addresses);
@@ -116,9 +114,8 @@ impl Reconciler {
     /// within the `scope`.
     pub(super) fn handle_message(&mut self, from: IpAddr, mut message: Message, scope: &Scope, now: Instant) {
         if let Message::Changes { changes, .. } = &mut message {
-            let limits = Limits { scope, own_addresses: &self.own_addresses };
             changes.retain(|change| match change {
-                Change::Open(connection) => self.replica.has(connection) || limits.allows(connection),
+                Change::Open(connection) => self.replica.has(connection) || limits::allows(scope, connection),
                 _ => true,
             });
         }
@@ -131,7 +128,7 @@ impl Reconciler {
             return;
         }
         let Some(entry) = event.forwarded() else {
-            if Expected(&self.desired).is_overridden(event) {
+            if self.desired.is_overridden(event) {
                 self.findings.overridden = Some(event.key.frontend);
             }
             return;
@@ -141,10 +138,6 @@ impl Reconciler {
         self.has_closed_connections |=
             entry.state == EntryState::Ended && self.is_held_elsewhere(&entry.connection);
         self.replica.handle_entry(&entry, now);
-    }
-
-    pub(super) fn record_lost_events(&mut self) {
-        self.findings.has_lost_events = true;
     }
 
     /// Whether the entry is from a mid-stream pickup, and that of the right connection will probably replace it.
@@ -176,12 +169,11 @@ impl Reconciler {
         dump.retain(|entry| !self.is_wrong_pickup(entry));
         let forwarded: Vec<Entry> = dump.iter().filter_map(ConntrackEntry::forwarded).collect();
         let missing = self.replica.handle_dump(&forwarded, began);
-        let expected = Expected(&self.desired);
         for entry in dump.iter().filter(|entry| entry.state != EntryState::Ended) {
-            if expected.is_overridden(entry) {
+            if self.desired.is_overridden(entry) {
                 findings.overridden = Some(entry.key.frontend);
             }
-            match expected.repair(entry) {
+            match self.desired.repair(entry) {
                 Some(Repair::Remove) => self.replica.end(entry.key),
                 Some(Repair::Renew) => self.replica.renew(entry.key),
                 None => {}
@@ -212,16 +204,6 @@ impl Reconciler {
         self.compare_at = began + (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
     }
 
-    /// Whether the kernel may have entries of closed connections that are [held elsewhere](Self::is_held_elsewhere).
-    pub(super) fn take_closed_connections(&mut self) -> bool {
-        std::mem::take(&mut self.has_closed_connections)
-    }
-
-    /// Some of those entries had to stay. They get another turn after the next comparison.
-    pub(super) fn record_closing_connections(&mut self) {
-        self.findings.has_closing_connections = true;
-    }
-
     /// Whether the connection is to one of the services, and this node does not hold its VIP.
     pub(super) fn is_held_elsewhere(&self, connection: &Connection) -> bool {
         !self.desired.held.contains(&connection.frontend.ip())
@@ -249,12 +231,6 @@ impl Reconciler {
         let open = refused.iter().filter(|connection| self.replica.has(connection));
         open.flat_map(|connection| [KernelChange::Remove(connection.key()), KernelChange::Add(*connection)])
             .collect()
-    }
-
-    /// The kernel has refused these connections again. Another client has got the source port, or a backend's packet
-    /// has begun an entry before the rules existed.
-    pub(super) fn record_port_conflicts(&mut self, refused: Vec<Connection>) {
-        self.port_conflicts.extend(refused);
     }
 
     /// `is_forced`: the caller needs all entries in the kernel now.
@@ -340,7 +316,7 @@ mod tests {
         assert!(reconciler.is_comparison_due(now + SECOND));
 
         let (mut reconciler, now) = started(true, &[]);
-        reconciler.record_lost_events();
+        reconciler.findings.has_lost_events = true;
         assert!(reconciler.is_comparison_due(now + SECOND));
     }
 
@@ -386,7 +362,7 @@ mod tests {
         let (local, remote) = (connection(21), connection(1));
         let (mut reconciler, now) = started(true, &[local, remote]);
         reconciler.set_desired(desired(false), own_addresses(), now);
-        assert!(reconciler.take_closed_connections() && reconciler.is_comparison_due(now + RESYNC_DELAY));
+        assert!(reconciler.has_closed_connections && reconciler.is_comparison_due(now + RESYNC_DELAY));
         compare(&mut reconciler, &[local, remote], now);
         assert_eq!(
             reconciler.take_changes(usize::MAX),
@@ -402,7 +378,7 @@ mod tests {
         let (mut reconciler, now) = started(true, &[older]);
         reconciler.handle_event(&ConntrackEntry::of(newer), now + SECOND);
         assert_eq!(reconciler.replace_entries(&[older, ended]), [Remove(older.key()), Add(older)]);
-        reconciler.record_port_conflicts(vec![older, newer, ended]);
+        reconciler.port_conflicts = vec![older, newer, ended];
         assert!(reconciler.are_port_conflicts_due(true, now));
         let expected = [Remove(newer.reply_key()), Remove(newer.key()), Add(newer)];
         assert_eq!(reconciler.resolve_port_conflicts(now), [expected]);

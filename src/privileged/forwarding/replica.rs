@@ -94,13 +94,11 @@ struct Known {
     began: Option<Instant>,
     /// The other nodes don't have it yet.
     is_young: bool,
-    /// When this node has learned of it.
-    stored_at: Instant,
 }
 
 impl Known {
-    fn new(connection: Connection, began: Option<Instant>, now: Instant) -> Self {
-        Self { connection, began, is_young: false, stored_at: now }
+    fn new(connection: Connection, began: Option<Instant>) -> Self {
+        Self { connection, began, is_young: false }
     }
 
     /// Whether this node's kernel has established the connection so recently that a bulk sync of that time may lack it.
@@ -182,7 +180,7 @@ impl Replica {
         match state {
             EntryState::Opening => {}
             EntryState::Open => {
-                self.begin(Known { is_young: is_held, ..Known::new(connection, Some(now), now) }, true);
+                self.begin(Known { connection, began: Some(now), is_young: is_held }, true);
             }
             // The kernel has picked up a packet that came before the replica.
             _ if !self.has(&connection) => {}
@@ -213,7 +211,7 @@ impl Replica {
         for Entry { connection, .. } in open() {
             // On a node without the VIP, an earlier forwarder has added the entry.
             let began = self.held.contains(&connection.frontend.ip()).then_some(now);
-            self.begin(Known::new(*connection, began, now), had_dump && began.is_some());
+            self.begin(Known::new(*connection, began), had_dump && began.is_some());
         }
         let dumped: HashSet<Key> = open().map(|entry| entry.connection.key()).collect();
         self.open.iter().filter(|(key, _)| !dumped.contains(key)).map(|(_, known)| known.connection).collect()
@@ -240,7 +238,7 @@ impl Replica {
         let ports: HashSet<Key> = connections.iter().map(Connection::reply_key).collect();
         let mut all: Vec<&Known> =
             self.open.values().filter(|known| ports.contains(&known.connection.reply_key())).collect();
-        all.sort_unstable_by_key(|known| (known.began, known.stored_at, known.connection));
+        all.sort_unstable_by_key(|known| (known.began, known.connection));
         all.iter().map(|known| (known.connection.reply_key(), known.connection.key())).collect()
     }
 
@@ -282,22 +280,23 @@ impl Replica {
 
     /// Handles a message of another node's forwarder.
     pub fn handle_message(&mut self, from: IpAddr, message: Message, now: Instant) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
         match message {
-            Message::Start { stream } => self.start_stream(from, stream),
+            Message::Start { stream } => {
+                if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream != stream) {
+                    peer.outgoing = Some(Outgoing::new(stream, bulk_sync(&self.held, &self.open)));
+                    // The peer has probably started again. It sends no connection until this node asks for a new stream.
+                    peer.incoming.confirm_now();
+                }
+            }
             Message::Next { stream, number } => {
-                let Some(peer) = self.peers.get_mut(&from) else { return };
-                match peer.outgoing.as_mut().filter(|outgoing| outgoing.stream() == stream) {
+                match peer.outgoing.as_mut().filter(|own| own.stream == stream) {
                     Some(outgoing) => self.progress += u64::from(outgoing.confirm(number, now)),
                     None => self.replies.push((from, Message::Unknown { stream })),
                 }
             }
-            Message::Unknown { stream } => {
-                if let Some(peer) = self.peers.get_mut(&from) {
-                    peer.incoming.restart(stream);
-                }
-            }
+            Message::Unknown { stream } => peer.incoming.restart(stream),
             Message::Changes { stream, number, changes } => {
-                let Some(peer) = self.peers.get_mut(&from) else { return };
                 let changes = peer.incoming.receive(stream, number, changes);
                 self.progress += u64::from(!peer.is_complete && !changes.is_empty());
                 for change in changes {
@@ -307,17 +306,7 @@ impl Replica {
         }
     }
 
-    /// Begins a stream to a peer with a bulk sync.
-    fn start_stream(&mut self, to: IpAddr, stream: u64) {
-        let Some(peer) = self.peers.get_mut(&to) else { return };
-        if peer.outgoing.as_ref().is_none_or(|outgoing| outgoing.stream() != stream) {
-            peer.outgoing = Some(Outgoing::new(stream, bulk_sync(&self.held, &self.open)));
-            // The peer has probably started again. It sends no connection until this node has asked for a new stream.
-            peer.incoming.confirm_now();
-        }
-    }
-
-    /// Whether this node or a peer that has sent its connections holds the VIP with this address. The holder's dump counts.
+    /// Whether this node or a peer that has sent its connections holds the VIP with this address. The holder's connections count.
     fn is_known_by_holder(&self, vip: IpAddr) -> bool {
         self.held.contains(&vip) && !self.lacks_connections
             || self.peers.values().any(|peer| peer.is_complete && peer.held.contains(&vip))
@@ -339,7 +328,7 @@ impl Replica {
                 });
                 // The connection may have ended while the peer's forwarder did not run.
                 if bulk_sync.is_some() && !peer.held.contains(&vip) && self.is_known_by_holder(vip) {
-                    return self.recover(connection, now);
+                    return self.recover(connection);
                 }
                 let is_held = self.held.contains(&vip);
                 let stays = |known: &Known| {
@@ -347,7 +336,7 @@ impl Replica {
                         || bulk_sync.or(is_held.then_some(now)).is_some_and(|at| known.is_newer_than(at))
                 };
                 if !self.open.get(&key).is_some_and(stays) {
-                    self.insert(Known::new(connection, None, now));
+                    self.insert(Known::new(connection, None));
                     self.kernel_changes.push(KernelChange::Add(connection));
                     if is_held && bulk_sync.is_none() {
                         // This node's last bulk sync may have removed the connection from a third node.
@@ -383,11 +372,11 @@ impl Replica {
     }
 
     /// Adds a connection that was lost in this holder's kernel before the forwarder started.
-    fn recover(&mut self, connection: Connection, now: Instant) {
+    fn recover(&mut self, connection: Connection) {
         let key = connection.key();
         let is_lost = self.recovery.as_ref().is_some_and(|recovery| !recovery.ended.contains(&key));
         if is_lost && self.held.contains(&key.frontend.ip()) && !self.open.contains_key(&key) {
-            self.insert(Known::new(connection, None, now));
+            self.insert(Known::new(connection, None));
             self.kernel_changes.push(KernelChange::Add(connection));
             // This node's bulk sync may have removed it from the other nodes.
             self.send_to_peers(&Change::Open(connection));
@@ -413,9 +402,7 @@ impl Replica {
                 messages.extend(outgoing.due(now).into_iter().map(|message| (*address, message)));
             }
             // The peer gets a bulk sync instead.
-            if peer.outgoing.as_ref().is_some_and(Outgoing::is_too_long) {
-                peer.outgoing = None;
-            }
+            peer.outgoing.take_if(|outgoing| outgoing.is_too_long());
         }
         messages
     }

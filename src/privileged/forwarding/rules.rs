@@ -33,9 +33,9 @@ pub(super) struct Rules {
     /// `None` until the kernel was asked.
     has_flowtables: Option<bool>,
     check_at: Instant,
-    are_installed: bool,
+    pub(super) are_installed: bool,
     /// Why the kernel does not forward; `None` if it does.
-    missing: Option<Missing>,
+    pub(super) missing: Option<Missing>,
 }
 
 impl Rules {
@@ -57,15 +57,6 @@ impl Rules {
 
     pub(super) fn use_spare_owner(&mut self, socket: Option<OwnedFd>) {
         self.spare_owner = socket.and_then(|socket| adopt_socket(socket).ok());
-    }
-
-    pub(super) fn are_installed(&self) -> bool {
-        self.are_installed
-    }
-
-    /// Why the kernel does not forward; `None` if it does.
-    pub(super) fn missing(&self) -> Option<&Missing> {
-        self.missing.as_ref()
     }
 
     /// Replaces the rules.

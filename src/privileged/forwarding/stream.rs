@@ -34,7 +34,7 @@ const MAX_WAITING: usize = 1_000_000;
 
 /// The sender's end.
 pub(super) struct Outgoing {
-    stream: u64,
+    pub(super) stream: u64,
     /// The number of the next new message.
     next: u64,
     waiting: VecDeque<Change>,
@@ -61,10 +61,6 @@ impl Outgoing {
             repeated_at: None,
             delay: Duration::ZERO,
         }
-    }
-
-    pub(super) fn stream(&self) -> u64 {
-        self.stream
     }
 
     pub(super) fn add(&mut self, change: Change) {
