@@ -98,9 +98,7 @@ impl Conntrack {
     pub(super) fn open() -> io::Result<Self> {
         let (requests, events) =
             (open_socket(Some(NETFILTER), 0)?, open_socket(Some(NETFILTER), EVENT_GROUPS)?);
-        let conntrack = Self { port: port(&requests)?, requests, events, removals: Vec::new() };
-        conntrack.resize_event_buffer();
-        Ok(conntrack)
+        Ok(Self { port: port(&requests)?, requests, events, removals: Vec::new() })
     }
 
     /// Follows `nf_conntrack_max`. It exists only once the kernel has loaded conntrack, and operators raise it when

@@ -73,9 +73,7 @@ impl ForwarderProcess {
                 return self.clean_up_after_lease();
             }
             self.read_events()?;
-            if self.rules.maintain(&self.reconciler.desired) {
-                self.conntrack.resize_event_buffer();
-            }
+            self.rules.maintain(&self.reconciler.desired);
             self.change_kernel(BACKLOG_PER_ROUND)?;
             let missing = self.refusal.as_ref().or(self.rules.missing.as_ref());
             self.reporter.send(&self.channel, &mut self.reconciler, missing, Instant::now());
@@ -162,7 +160,6 @@ impl ForwarderProcess {
         }
         if desired.frontends != self.reconciler.desired.frontends || !self.rules.are_installed {
             self.rules.install(&desired);
-            self.conntrack.resize_event_buffer();
         }
         self.reconciler.replica.set_peers(&desired.peers, || u64::from_ne_bytes(random()));
         if self.reconciler.set_desired(desired, own_addresses(), Instant::now()) {
@@ -182,6 +179,7 @@ impl ForwarderProcess {
     /// Compares a conntrack dump with the open connections and the desired state, and repairs the difference.
     fn compare(&mut self) -> io::Result<()> {
         let began = Instant::now();
+        self.conntrack.resize_event_buffer();
         self.read_events()?;
         // The dump must not lack the entries of the backlog, which would count as expired.
         self.change_kernel(usize::MAX)?;
@@ -216,9 +214,9 @@ impl ForwarderProcess {
                 self.reconciler.port_conflicts.extend(refused);
             }
         }
-        if self.reconciler.are_port_conflicts_due(count == usize::MAX, Instant::now()) {
+        if !self.reconciler.port_conflicts.is_empty() && !self.reconciler.replica.has_backlog() {
             self.read_events()?;
-            for changes in self.reconciler.resolve_port_conflicts(Instant::now()).chunks(MAX_CHANGES) {
+            for changes in self.reconciler.resolve_port_conflicts().chunks(MAX_CHANGES) {
                 // A packet can begin another entry between the removal and the addition.
                 let refused = self.conntrack.apply(changes.as_flattened())?;
                 self.reconciler.port_conflicts.extend(refused);

@@ -22,8 +22,6 @@ const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration
 const COMPARE_SHARE: u32 = 100;
 /// The share of the time for comparisons after conntrack events, which other programs can cause at any rate.
 const URGENT_COMPARE_SHARE: u32 = 5;
-/// The time between two resolutions of port conflicts while there is a backlog. Each one reads all connections.
-const CONFLICT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The connections, what the daemon asks for, and what follows from both.
 pub(super) struct Reconciler {
@@ -43,8 +41,6 @@ pub(super) struct Reconciler {
     /// The connections that the kernel has refused twice. Another client has got the source port, or a backend's packet
     /// has begun an entry before the rules existed.
     pub(super) port_conflicts: Vec<Connection>,
-    /// When to resolve them, even if there is a backlog.
-    resolve_at: Instant,
 }
 
 /// What the kernel has shown since the last comparison.
@@ -80,7 +76,6 @@ impl Reconciler {
             overridden: None,
             has_closed_connections: false,
             port_conflicts: Vec::new(),
-            resolve_at: now,
         }
     }
 
@@ -233,15 +228,8 @@ impl Reconciler {
             .collect()
     }
 
-    /// `is_forced`: the caller needs all entries in the kernel now.
-    pub(super) fn are_port_conflicts_due(&self, is_forced: bool, now: Instant) -> bool {
-        !self.port_conflicts.is_empty()
-            && (is_forced || !self.replica.has_backlog() || now >= self.resolve_at)
-    }
-
-    /// The changes that give each source port to the connection that may use it.
-    pub(super) fn resolve_port_conflicts(&mut self, now: Instant) -> Vec<[KernelChange; 3]> {
-        self.resolve_at = now + CONFLICT_INTERVAL;
+    /// The changes that give each source port to the connection that may use it. This reads all connections.
+    pub(super) fn resolve_port_conflicts(&mut self) -> Vec<[KernelChange; 3]> {
         let mut conflicts = std::mem::take(&mut self.port_conflicts);
         let owners = self.replica.port_owners(&conflicts);
         conflicts.retain(|connection| {
@@ -379,9 +367,8 @@ mod tests {
         reconciler.handle_event(&ConntrackEntry::of(newer), now + SECOND);
         assert_eq!(reconciler.replace_entries(&[older, ended]), [Remove(older.key()), Add(older)]);
         reconciler.port_conflicts = vec![older, newer, ended];
-        assert!(reconciler.are_port_conflicts_due(true, now));
         let expected = [Remove(newer.reply_key()), Remove(newer.key()), Add(newer)];
-        assert_eq!(reconciler.resolve_port_conflicts(now), [expected]);
-        assert!(!reconciler.are_port_conflicts_due(true, now));
+        assert_eq!(reconciler.resolve_port_conflicts(), [expected]);
+        assert_eq!(reconciler.port_conflicts, []);
     }
 }

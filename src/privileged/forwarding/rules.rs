@@ -10,7 +10,7 @@ use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
 use crate::netlink::{adopt_socket, open_socket, port, request};
 
 use super::protocol::{DesiredState, Missing};
-use super::settings::{has_flowtables, missing_setting};
+use super::settings::missing_setting;
 use super::table::{self, FAMILY};
 
 /// The time between two checks whether the kernel still forwards, and between two attempts to install missing rules.
@@ -30,8 +30,6 @@ pub(super) struct Rules {
     is_spare_due: bool,
     /// The flowtable is added at the next check and not with the rules, because the kernel may have to load modules for it.
     is_flowtable_due: bool,
-    /// `None` until the kernel was asked.
-    has_flowtables: Option<bool>,
     check_at: Instant,
     pub(super) are_installed: bool,
     /// Why the kernel does not forward; `None` if it does.
@@ -48,7 +46,6 @@ impl Rules {
             spare_owner: None,
             is_spare_due: false,
             is_flowtable_due: false,
-            has_flowtables: None,
             check_at: Instant::now(),
             are_installed: false,
             missing: Some(Missing::starting()),
@@ -74,12 +71,11 @@ impl Rules {
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused them.
-    /// Returns whether it was time for the periodic check.
-    pub(super) fn maintain(&mut self, desired: &DesiredState) -> bool {
+    pub(super) fn maintain(&mut self, desired: &DesiredState) {
         let was_changed = self.take_foreign_change(desired);
         // Before the first order, the name of the table and its content are unknown.
         if desired.frontends.is_empty() {
-            return false;
+            return;
         }
         let is_due = Instant::now() >= self.check_at;
         if was_changed || (is_due && !self.are_installed) {
@@ -91,7 +87,6 @@ impl Rules {
         if self.is_spare_due {
             self.install_spare(desired);
         }
-        is_due
     }
 
     /// Reads the kernel's events. Returns whether another process has changed the table since the last call.
@@ -112,9 +107,7 @@ impl Rules {
     }
 
     fn install_flowtable(&mut self, desired: &DesiredState) {
-        if std::mem::take(&mut self.is_flowtable_due)
-            && *self.has_flowtables.get_or_insert_with(|| has_flowtables().unwrap_or(false))
-        {
+        if std::mem::take(&mut self.is_flowtable_due) {
             // If the kernel refuses this, it forwards all packets in the ordinary way.
             let flowtable = table::add_flowtable(&table_name(desired), &desired.interfaces);
             let _ = request(&self.requests, &flowtable.encode());
