@@ -39,15 +39,15 @@ const ECHO_PORT: u16 = 9001;
 const BLOCK: usize = 32 * 1024;
 
 /// A lab with the client behind a router, and the VIP's addresses.
-struct Cluster {
-    lab: Lab,
-    vip: [IpAddr; 2],
+pub(crate) struct Cluster {
+    pub(crate) lab: Lab,
+    pub(crate) vip: [IpAddr; 2],
     is_routed: bool,
 }
 
 impl Cluster {
     /// Starts everything except the daemons. `options` are lines of the VIP. `None` if the routing daemon is missing.
-    fn prepare(
+    pub(crate) fn prepare(
         sandbox: Sandbox,
         nodes: usize,
         speaker: Option<Speaker>,
@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Starts a cluster in which all nodes serve.
-    fn start(sandbox: Sandbox, speaker: Option<Speaker>) -> Result<Option<Self>, Box<dyn Error>> {
+    pub(crate) fn start(sandbox: Sandbox, speaker: Option<Speaker>) -> Result<Option<Self>, Box<dyn Error>> {
         let Some(cluster) = Self::prepare(sandbox, 3, speaker, 1500, "active = 'all'")? else {
             return Ok(None);
         };
@@ -80,8 +80,18 @@ impl Cluster {
         Ok(Some(cluster))
     }
 
-    fn node(&self, number: usize) -> &Node {
+    pub(crate) fn node(&self, number: usize) -> &Node {
         &self.lab.nodes()[number - 1]
+    }
+
+    /// A node's own IPv4 and IPv6 address on the network through which clients reach it.
+    pub(crate) fn addresses(&self, number: usize) -> [IpAddr; 2] {
+        let machine = self.node(number).machine();
+        if self.is_routed {
+            [[10, 0, number as u8, 2].into(), [0xfd00, number as u16, 0, 0, 0, 0, 0, 2].into()]
+        } else {
+            [machine.address().into(), machine.ipv6().into()]
+        }
     }
 
     fn targets(&self, port: u16) -> [SocketAddr; 2] {
@@ -89,12 +99,12 @@ impl Cluster {
     }
 
     /// Runs a command of chinthe on a node.
-    fn tell(&self, number: usize, words: &str) -> Result<String, chinthe_lab::LabError> {
+    pub(crate) fn tell(&self, number: usize, words: &str) -> Result<String, chinthe_lab::LabError> {
         self.node(number).command().args(words.split(' ')).succeed()
     }
 
     /// Waits until these nodes, and a router, give new connections to exactly these nodes.
-    fn await_shares(&self, nodes: &[usize]) -> Outcome {
+    pub(crate) fn await_shares(&self, nodes: &[usize]) -> Outcome {
         let names: Vec<String> = nodes.iter().map(|number| format!("ha{number}")).collect();
         let agrees = |number: &usize| {
             let status = self.node(*number).status().unwrap_or_default();
@@ -104,14 +114,14 @@ impl Cluster {
         if self.is_routed { racks::await_routes(&self.lab, nodes) } else { Ok(()) }
     }
 
-    fn await_holder(&self, number: usize) -> Outcome {
+    pub(crate) fn await_holder(&self, number: usize) -> Outcome {
         let node = self.node(number);
         Ok(self
             .lab
             .wait_for("the holder", PATIENCE, || scene::holder(node).as_deref() == Some(node.name()))?)
     }
 
-    fn await_well(&self) -> Outcome {
+    pub(crate) fn await_well(&self) -> Outcome {
         let is_well = |node: &Node| node.command().arg("status").succeed().is_ok();
         if self.lab.wait_for("all to be well", PATIENCE, || self.lab.nodes().iter().all(is_well)).is_err() {
             self.lab.nodes().iter().try_for_each(|node| node.command().arg("status").succeed().map(drop))?;
@@ -131,7 +141,7 @@ impl Cluster {
     }
 
     /// Opens connections to the echo service, over IPv4 and IPv6 in turn.
-    fn connect(&self, count: usize) -> Result<Vec<TcpStream>, Box<dyn Error>> {
+    pub(crate) fn connect(&self, count: usize) -> Result<Vec<TcpStream>, Box<dyn Error>> {
         let targets = self.targets(ECHO_PORT);
         let connect = |target| TcpStream::connect_timeout(target, PATIENCE);
         let open: Vec<TcpStream> =

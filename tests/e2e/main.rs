@@ -31,12 +31,14 @@ mod failover;
 mod fence;
 mod firewall;
 mod foreign;
+mod forged;
 mod full_rate;
 mod groups;
 mod guard;
 mod handover;
 mod harness;
 mod host;
+mod hostile_daemon;
 mod import;
 mod interfaces;
 mod ipv6;
@@ -73,6 +75,7 @@ mod reload_vips;
 mod restart;
 mod routes;
 mod routing;
+mod rulesets;
 mod same_checks;
 mod scene;
 mod secrets;
@@ -138,6 +141,9 @@ fn main() -> ExitCode {
             administration::TESTS,
             admin_access::TESTS,
             privileges::TESTS,
+            hostile_daemon::TESTS,
+            forged::TESTS,
+            rulesets::TESTS,
             accidents::TESTS,
             restart::TESTS,
             reload_vips::TESTS,

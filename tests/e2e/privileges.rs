@@ -55,13 +55,16 @@ fn only_two_have_some(sandbox: Sandbox) -> Outcome {
     assert!(fields(daemon, "CapPrm")?.len() > 5, "the daemon has its threads");
     assert!(capabilities(daemon)?.iter().all(|set| *set == 0), "the daemon has capabilities");
     assert!(capabilities(guard)?.iter().all(|set| set & !GUARD_CAPABILITIES == 0), "the guard has too many");
-    for process in [daemon, guard] {
-        assert!(fields(process, "NoNewPrivs")?.iter().all(|value| value == "1"));
-    }
-    assert!(fields(daemon, "Seccomp")?.iter().all(|value| value == "2"));
+    [daemon, guard].into_iter().try_for_each(assert_confined)
+}
+
+/// The process can't gain privileges, has a seccomp filter, and is not the host's root.
+fn assert_confined(process: Pid) -> Outcome {
+    assert!(fields(process, "NoNewPrivs")?.iter().all(|value| value == "1"));
+    assert!(fields(process, "Seccomp")?.iter().all(|value| value == "2"));
     // In a user namespace there is only root.
     if fs::read_to_string("/proc/self/uid_map")?.contains("4294967295") {
-        assert!(fields(daemon, "Uid")?.iter().all(|ids| !ids.split('\t').any(|id| id == "0")), "it is root");
+        assert!(fields(process, "Uid")?.iter().all(|ids| !ids.split('\t').any(|id| id == "0")), "it is root");
     }
     Ok(())
 }
@@ -70,7 +73,10 @@ fn the_forwarder_has_one(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
     let forwarder = scene.node("ha1")?.forwarder()?;
     assert!(capabilities(forwarder)?.iter().all(|set| set & !NET_ADMIN == 0), "it has too many");
-    assert!(fields(forwarder, "NoNewPrivs")?.iter().all(|value| value == "1"));
+    assert_confined(forwarder)?;
+    let raw_sockets =
+        scene.node("ha1")?.machine().command("ss").args(["--raw", "--packet", "-ap"]).succeed()?;
+    assert!(!raw_sockets.contains(&format!("pid={forwarder},")), "{raw_sockets}");
     // The kernel continues without it, and another one starts.
     let began = Instant::now();
     kill_process(forwarder, Signal::KILL)?;
