@@ -16,6 +16,7 @@ use crate::scene::{self, FAILOVER, PATIENCE, POST, Scene, is_ready};
 pub(crate) const TESTS: &[Test] = &[
     Test::inside("privileges::only_launcher_and_guard_have_some_after_the_start", only_two_have_some),
     Test::inside("privileges::the_forwarder_can_only_administer_the_network", the_forwarder_has_one),
+    Test::inside("privileges::no_process_of_the_same_user_opens_the_daemons_memory", memory_is_closed),
     Test::inside("privileges::a_reload_reads_files_and_opens_ports_that_only_root_may", reload_as_root_would),
     Test::inside("privileges::root_follows_no_link_of_the_daemons_user", no_link_is_followed),
     Test::inside("privileges::no_port_is_free_during_an_upgrade_or_a_reload", no_port_is_free),
@@ -86,6 +87,18 @@ fn the_forwarder_has_one(sandbox: Sandbox) -> Outcome {
     scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
     assert_eq!(scene.client.tally(began).failed(), 0);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
+    Ok(())
+}
+
+/// As with the systemd unit, the daemon keeps the user that it starts with.
+fn memory_is_closed(sandbox: Sandbox) -> Outcome {
+    let config = ConfigSource::Text(format!("user = 'root'\n{POST}"));
+    let scene = Scene::of(scene::post(sandbox).nodes(1).config(config))?;
+    let ha1 = scene.node("ha1")?;
+    let mut reader = ha1.machine().command("setpriv");
+    reader.args(["--bounding-set=-all", "--inh-caps=-all", "head", "--bytes=0"]);
+    let refusal = reader.arg(format!("/proc/{}/mem", ha1.daemon()?)).env("LC_ALL", "C").exit_with(&[1])?;
+    assert!(refusal.contains("Permission denied"), "{refusal}");
     Ok(())
 }
 

@@ -34,7 +34,9 @@ use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{
+    DumpableBehavior, Pid, Signal, getppid, set_dumpable_behavior, set_parent_process_death_signal,
+};
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
@@ -135,6 +137,9 @@ impl Launcher {
     /// A daemon that replaces another one also gets its connection to that one.
     pub fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
         die_with_launcher()?;
+        // Soon some threads have no capabilities while others still have them. The kernel checks ptrace access for
+        // each thread, so an old daemon with the same user could write to their common memory.
+        set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
         let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?);
         // The launcher may have died before the line above.
         let old_daemon = match channel.receive::<Reply>()? {
