@@ -352,15 +352,16 @@ fn forwarder(sandbox: Sandbox) -> Outcome {
         },
         _ => None,
     })?;
-    let connections =
-        (5000..).zip(unnamed.into_iter().chain([(service, web1)])).map(|(port, (frontend, backend))| {
-            Change::Open(Connection {
-                client: ([10, 0, 0, 1], port).into(),
-                frontend,
-                backend,
-                source_port: port,
-            })
-        });
+    // Another machine can be a former backend, but this host can't.
+    let replicas = unnamed[..3].iter().copied().chain([(service, (own, SSH).into()), (service, web1)]);
+    let connections = (5000..).zip(replicas).map(|(port, (frontend, backend))| {
+        Change::Open(Connection {
+            client: ([10, 0, 0, 1], port).into(),
+            frontend,
+            backend,
+            source_port: port,
+        })
+    });
     let changes =
         [Change::Held([VIP.into(), own, FOREIGN].into()), Change::Begin].into_iter().chain(connections);
     let message =
@@ -370,7 +371,7 @@ fn forwarder(sandbox: Sandbox) -> Outcome {
     }
     let entries =
         || attacker.node().machine().command("conntrack").args(["-L", "--src", "10.0.0.1"]).succeed();
-    let has_named = || entries().is_ok_and(|entries| entries.contains("sport=5005"));
+    let has_named = || entries().is_ok_and(|entries| entries.contains("sport=5004"));
     attacker.lab.wait_for("the entry that the file allows", PATIENCE, has_named)?;
     attacker.assert_untouched()?;
     forwarder.send(&forwarding::Order::Stop, None)?;

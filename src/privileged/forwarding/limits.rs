@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::launcher::scope::{Named, Scope};
-use crate::netlink::Version;
+use crate::netlink::{Version, rule::FIRST_SOURCE_PORT};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_core::timing::SLOWEST;
 
@@ -28,11 +28,14 @@ pub(super) fn check(scope: &Scope, desired: &DesiredState) -> Result<(), String>
     Ok(())
 }
 
-/// Whether this node's own rules could have forwarded a peer's connection.
+/// Whether a peer's connection may get a conntrack entry. Its backend can be any other machine: a reload may have
+/// removed it before this node started.
 pub(super) fn allows(scope: &Scope, connection: &Connection) -> bool {
-    let Connection { client, frontend, backend, .. } = *connection;
+    let Connection { client, frontend, backend, source_port } = *connection;
     [client, backend].iter().all(|end| end.is_ipv4() == frontend.is_ipv4())
-        && has_backend(scope, frontend, backend)
+        && source_port >= FIRST_SOURCE_PORT
+        && has_at(scope, frontend, Named::Forwarded)
+        && (has_backend(scope, frontend, backend) || !ThisHost.is_local(backend.ip()))
 }
 
 /// Only the daemon resolves names. So any other machine can be such a backend, but this host can't.
@@ -63,18 +66,19 @@ mod tests {
             [[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:82']\nbackend = [{ name = 'a', address = '192.0.2.11:8080' }]\n";
         let (config, _) = chinthe_config::parse(text, "F").expect("it is valid");
         let scope = Scope::of([&config].into_iter());
-        for (frontend, backend, is_allowed) in [
-            ("192.0.2.69:80", "192.0.2.11:8080", true),
-            ("192.0.2.69:80", "198.51.100.12:8080", false),
-            ("192.0.2.69:80", "192.0.2.11:22", false),
-            ("192.0.2.69:80", "198.51.100.12:8081", false),
-            ("192.0.2.21:80", "192.0.2.11:8080", false),
-            ("192.0.2.69:22", "192.0.2.11:8080", false),
-            ("192.0.2.69:82", "192.0.2.11:8080", false),
-            ("192.0.2.69:81", "198.51.100.12:8081", true),
-            ("192.0.2.69:81", "198.51.100.12:22", false),
-            ("192.0.2.69:81", "0.0.0.0:8081", false),
-            ("192.0.2.69:81", "127.0.0.2:8081", false),
+        // Whether the daemon may order it, and whether a peer's open connection may have it.
+        for (frontend, backend, expected) in [
+            ("192.0.2.69:80", "192.0.2.11:8080", [true, true]),
+            ("192.0.2.69:80", "198.51.100.12:8080", [false, true]),
+            ("192.0.2.69:80", "192.0.2.11:22", [false, true]),
+            ("192.0.2.69:80", "198.51.100.12:8081", [false, true]),
+            ("192.0.2.21:80", "192.0.2.11:8080", [false, false]),
+            ("192.0.2.69:22", "192.0.2.11:8080", [false, false]),
+            ("192.0.2.69:82", "192.0.2.11:8080", [false, false]),
+            ("192.0.2.69:81", "198.51.100.12:8081", [true, true]),
+            ("192.0.2.69:81", "198.51.100.12:22", [false, true]),
+            ("192.0.2.69:81", "0.0.0.0:8081", [false, false]),
+            ("192.0.2.69:81", "127.0.0.2:8081", [false, false]),
         ] {
             let [frontend, backend] = [frontend, backend].map(|text| text.parse().expect("an address"));
             let desired =
@@ -82,7 +86,8 @@ mod tests {
             let connection =
                 Connection { client: ([192, 0, 2, 1], 5000).into(), frontend, backend, source_port: 5000 };
             let results = [check(&scope, &desired).is_ok(), allows(&scope, &connection)];
-            assert_eq!(results, [is_allowed; 2], "{frontend} to {backend}");
+            assert_eq!(results, expected, "{frontend} to {backend}");
+            assert!(!allows(&scope, &Connection { source_port: 443, ..connection }));
         }
     }
 }
