@@ -198,7 +198,7 @@ impl ForwarderProcess {
         if !self.conntrack.has_removals() && std::mem::take(&mut self.reconciler.has_closed_connections) {
             let are_all = self.conntrack.queue_closed(|closed| self.reconciler.is_held_elsewhere(closed))?;
             // The others get another turn after the next comparison.
-            self.reconciler.findings.has_closing_connections |= !are_all;
+            self.reconciler.findings.has_unfinished_closes |= !are_all;
         }
         self.conntrack.send_some_removals()
     }

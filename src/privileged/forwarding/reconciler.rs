@@ -2,6 +2,8 @@
 //!
 //! Conntrack events keep the [`Replica`] up to date. They can be lost, and they don't show everything, so from time
 //! to time a *comparison* checks a dump of all entries against the replica and the [`expected`](super::expected) entries.
+//!
+//! The *backlog* is the work that the replica spreads over several rounds, such as the entries of a flush.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,10 +20,10 @@ use super::replica::{KernelChange, RESYNC_DELAY, Replica};
 /// The shortest and the longest time between two comparisons without a cause. The kernel keeps a half-closed entry
 /// for 60 s.
 const COMPARE_INTERVAL: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(20));
-/// Within these limits, the process compares for one of so many parts of its time.
-const COMPARE_SHARE: u32 = 100;
-/// The share of the time for comparisons after conntrack events, which other programs can cause at any rate.
-const URGENT_COMPARE_SHARE: u32 = 5;
+/// Within these limits, the time between two comparisons is so many times the duration of the last one.
+const COMPARE_FACTOR: u32 = 100;
+/// The same factor for comparisons after conntrack events, which other programs can cause at any rate.
+const URGENT_COMPARE_FACTOR: u32 = 5;
 
 /// The connections, what the daemon asks for, and what follows from both.
 pub(super) struct Reconciler {
@@ -51,7 +53,7 @@ pub(super) struct Findings {
     /// Another program has deleted the entry of an open connection.
     has_deletions: bool,
     /// A connection through another node's VIP was still waiting for its last acknowledgement.
-    pub(super) has_closing_connections: bool,
+    pub(super) has_unfinished_closes: bool,
     /// See [`ForwarderState::overridden`](super::ForwarderState::overridden).
     overridden: Option<SocketAddr>,
 }
@@ -187,16 +189,17 @@ impl Reconciler {
     /// Handles the missing entries whose events are lost, and schedules the next comparison.
     pub(super) fn finish_comparison(&mut self, comparison: Comparison, now: Instant) {
         let Comparison { began, findings, missing } = comparison;
+        // The event of a missing entry is lost. During a flush it was probably deleted, too, and so it is added again.
         let has_deletions = findings.has_deletions || self.findings.has_deletions;
         let state = if has_deletions { EntryState::Deleted } else { EntryState::Expired };
         for connection in missing {
             self.replica.handle_entry(&Entry { connection, state }, began);
         }
         self.overridden = findings.overridden;
-        self.has_closed_connections |= findings.has_closing_connections;
+        self.has_closed_connections |= findings.has_unfinished_closes;
         let time = now.duration_since(began);
-        self.urgent_compare_at = began + time * URGENT_COMPARE_SHARE;
-        self.compare_at = began + (time * COMPARE_SHARE).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
+        self.urgent_compare_at = began + time * URGENT_COMPARE_FACTOR;
+        self.compare_at = began + (time * COMPARE_FACTOR).clamp(COMPARE_INTERVAL.0, COMPARE_INTERVAL.1);
     }
 
     /// Whether the connection is to one of the services, and this node does not hold its VIP.
