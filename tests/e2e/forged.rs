@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use chinthe_lab::{Node, Sandbox};
+use rustix::process::{Signal, kill_process};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::all_nodes::Cluster;
@@ -307,6 +308,10 @@ fn tunnel(sandbox: Sandbox) -> Outcome {
     let mac = mac.map(|byte| u8::from_str_radix(byte, 16)).collect::<Result<Vec<_>, _>>()?;
     // The reverse path filter would hide a fault of the rules.
     crate::host::set(ha1.machine(), "ipv4/conf/all/rp_filter", "0")?;
+
+    // As during a reload of the firewall, before the guard has noticed it.
+    kill_process(ha1.guard()?, Signal::STOP)?;
+    ha1.machine().command("nft").arg("delete table inet chinthe_tunnel").succeed()?;
 
     // The outer and the inner destination. The last two are the tunnel's purpose.
     let [vip, vip6] = cluster.vip;

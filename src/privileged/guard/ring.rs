@@ -53,7 +53,7 @@ use crate::netlink::nf_tables::{
     TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
-use crate::netlink::{Reply, Version, adopt_socket, octets, request};
+use crate::netlink::{Reply, Version, octets, request};
 use chinthe_config::Transport;
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
@@ -220,12 +220,12 @@ pub(super) struct MoveRules {
 
 impl MoveRules {
     /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
-    pub(super) fn open(table: TableName, lifetime: Duration, spare_owner: Option<OwnedFd>) -> Self {
+    pub(super) fn open(table: TableName, lifetime: Duration, spare_owner: Option<Arc<OwnedFd>>) -> Self {
         let requests = Requests::start("moves", Some(NETFILTER));
         Self {
             table,
             lifetime,
-            spare_owner: spare_owner.and_then(|socket| adopt_socket(socket).ok()).map(Arc::new),
+            spare_owner,
             installed: None,
             renewals: Vec::new(),
             dumps: Vec::new(),

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
@@ -38,7 +39,7 @@ pub(super) struct Firewall {
 
 impl Firewall {
     /// Opens the connections to the kernel. Nothing is changed yet.
-    pub(super) fn open(config: &GuardConfig, spare_owner: Option<OwnedFd>, reporter: Reporter) -> Self {
+    pub(super) fn open(config: &GuardConfig, spare_owner: Option<Arc<OwnedFd>>, reporter: Reporter) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,

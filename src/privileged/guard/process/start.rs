@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use tokio::io::unix::AsyncFd;
 
@@ -16,6 +17,7 @@ use crate::guard::protocol::{GuardConfig, Order};
 use crate::guard::shared_ports;
 use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
+use crate::netlink::adopt_socket;
 use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
@@ -41,7 +43,8 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         Part::SharedPorts,
         (!ports.is_empty()).then(|| shared_ports::table(&tables.name(Part::SharedPorts), ports)),
     );
-    let tunnel = Tunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
+    let spare_owner = spare_owner.and_then(|socket| adopt_socket(socket).ok()).map(Arc::new);
+    let tunnel = Tunnel::open(&config, &kernel, &mut tables, spare_owner.clone(), reporter.clone()).await;
     let interfaces = Interfaces::open(&config, kernel, reporter.clone()).await;
     let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else { return Ok(()) };
     let inherits_holds = config.vips.iter().any(|vip| vip.inherited.hold.is_some());

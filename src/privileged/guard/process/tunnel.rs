@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::interfaces::Interfaces;
@@ -15,7 +17,7 @@ use crate::guard::clock::now;
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
-use crate::netlink::{Version, octets};
+use crate::netlink::{Version, octets, request};
 use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Time;
 use chinthe_core::guard::{Part, Report};
@@ -35,6 +37,8 @@ const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 /// The tunnel, if a VIP needs it.
 pub(super) struct Tunnel {
     reporter: Reporter,
+    /// The socket for the spare table, which protects the tunnel during a reload of the firewall.
+    spare_owner: Option<Arc<OwnedFd>>,
     /// The addresses of the VIPs with a route.
     vips: Vec<IpAddr>,
     /// The other nodes. `None` until the daemon has sent them. Meanwhile those of an earlier guard stay.
@@ -51,24 +55,24 @@ impl Tunnel {
         config: &GuardConfig,
         kernel: &Kernel,
         tables: &mut Tables,
+        spare_owner: Option<Arc<OwnedFd>>,
         reporter: Reporter,
     ) -> Self {
         let routed = config.vips.iter().filter(|vip| vip.is_routed);
         let vips: Vec<IpAddr> = routed.flat_map(|vip| vip.addresses.iter().copied()).collect();
-        let mut tunnel = Self { reporter, vips, peers: None, installed: Default::default(), retry_at: None };
-        if tunnel.vips.is_empty() {
-            tables.set(Part::TunnelRules, None);
-        }
-        if tunnel.vips.is_empty() && config.former_addresses.is_empty() {
-            return tunnel;
-        }
+        let mut tunnel =
+            Self { reporter, spare_owner, vips, peers: None, installed: Default::default(), retry_at: None };
         let link = tunnel.reporter.wait_for(kernel.link(TUNNEL)).await.ok().flatten();
-        let (is_own, mut batch) =
-            (link.is_some_and(|link| link.mac == tunnel_mac(config.address)), Batch::default());
-        if tunnel.vips.is_empty() && is_own {
-            tunnel::remove(&mut batch);
-        } else if !tunnel.vips.is_empty() && !is_own {
+        let is_own = link.as_ref().is_some_and(|link| link.mac == tunnel_mac(config.address));
+        let mut batch = Batch::default();
+        if !tunnel.vips.is_empty() && !is_own {
             tunnel.replace(config.address, tables, &mut batch);
+        } else if tunnel.vips.is_empty() && is_own && !config.former_addresses.is_empty() {
+            tunnel::remove(&mut batch);
+        }
+        // An interface that stays keeps its rules.
+        if tunnel.vips.is_empty() && (link.is_none() || !batch.is_empty()) {
+            tunnel.set_rules(None, tables);
         }
         tunnel.apply(batch, kernel).await;
         tunnel
@@ -82,7 +86,7 @@ impl Tunnel {
     ) {
         self.peers = Some(peers.filter(|peer| *peer != node && peer.is_ipv4() == node.is_ipv4()).collect());
         if !self.vips.is_empty() {
-            self.install_rules(node, tables);
+            self.set_rules(Some(node), tables);
         }
     }
 
@@ -124,15 +128,24 @@ impl Tunnel {
     }
 
     fn replace(&self, node: IpAddr, tables: &mut Tables, batch: &mut Batch) {
-        self.install_rules(node, tables);
+        self.set_rules(Some(node), tables);
         tunnel::remove(batch);
         tunnel::create(batch, node);
         tunnel::start(batch);
     }
 
-    fn install_rules(&self, node: IpAddr, tables: &mut Tables) {
+    /// Writes the table and its spare table for the node's address, or removes them.
+    fn set_rules(&self, node: Option<IpAddr>, tables: &mut Tables) {
         let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
-        tables.set(Part::TunnelRules, Some(table(&tables.name(Part::TunnelRules), node, &peers, &self.vips)));
+        let content = |name: &TableName| node.map(|node| table(name, node, &peers, &self.vips));
+        let name = tables.name(Part::TunnelRules);
+        tables.set(Part::TunnelRules, content(&name));
+        if let Some(owner) = self.spare_owner.clone() {
+            let removal = || nf_tables::Batch::removal(Family::Inet, &name.spare());
+            let spare = content(&name.spare()).unwrap_or_else(removal).encode();
+            // The tunnel works without it, and an old kernel refuses it.
+            tables.requests.run(move |_| request(&owner, &spare));
+        }
     }
 
     /// Returns whether the kernel has accepted the changes.
