@@ -16,7 +16,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::all_nodes::Cluster;
 use crate::harness::{Outcome, Test, is_installed};
 use crate::program::Program;
-use crate::racks::Speaker;
+use crate::racks::{Speaker, on_hub};
 use crate::scene::{self, PATIENCE};
 
 #[rustfmt::skip]
@@ -25,6 +25,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("forged::nothing_passes_the_firewall_or_multiplies_while_a_node_drains", while_draining).alone().within(LONG),
     Test::inside("forged::nothing_passes_the_firewall_or_multiplies_with_active_all", |s| on_all_nodes(s, None)).alone().within(LONG),
     Test::inside("forged::nothing_passes_the_firewall_or_multiplies_with_a_routed_vip", |s| on_all_nodes(s, Some(Speaker::Bird))).alone().within(LONG),
+    Test::inside("forged::the_ring_takes_no_forged_source_from_another_network", other_network),
     Test::inside("forged::the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside", tunnel),
 ];
 
@@ -296,6 +297,42 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
     eprintln!("{} packets; at most {} steps: {packet:?}", sent.len(), most / 2);
     assert!(most / 2 <= ring + 2, "{packet:?} has made {} steps", most / 2);
     assert!(ring == 0 || most / 2 >= ring, "no packet has gone round the ring");
+    Ok(())
+}
+
+/// A firewall may drop all packets from one interface. Through the ring they would arrive on another one.
+fn other_network(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = start(sandbox, None, "active = 'all'")? else { return Ok(()) };
+    cluster.await_shares(&[1, 2, 3])?;
+    let addresses = |host| {
+        format!(
+            "ip address add 10.7.0.{host}/24 dev side; ip address add fd07::{host}/64 dev side nodad; ip link set side up"
+        )
+    };
+    let (ha1, stranger) = (cluster.node(1), Stranger::new()?);
+    on_hub(&format!(
+        "ip link add side type veth peer name side netns {}; {}",
+        ha1.launcher()?,
+        addresses(1)
+    ))?;
+    ha1.machine().command("sh").args(["-ec", &addresses(2)]).succeed()?;
+    let on_other_nodes = Capture::on_interfaces(&cluster.lab.nodes()[1..])?;
+    let versions = [["10.0.100.77", "10.7.0.1", "10.7.0.2"], ["fd00:100::77", "fd07::1", "fd07::2"]];
+    for (destination, [forged, real, node]) in cluster.vip.into_iter().zip(versions) {
+        let kind = Kind::Tcp { flags: ACK, ports: (40_000, SERVICE) };
+        let packet = |source: &str, number| {
+            source.parse().map(|source| Packet { source, destination, ttl: 64, kind }.encode(number))
+        };
+        let (packets, node) = ([packet(forged, 0)?, packet(real, 1)?], node.parse()?);
+        // A real client of that network keeps its connections.
+        let mut seen = BTreeSet::new();
+        cluster.lab.wait_for("the packet with the real source", PATIENCE, || {
+            packets.iter().for_each(|packet| stranger.send(packet, node).expect("the link is up"));
+            seen.extend(on_other_nodes.read());
+            seen.contains(&1)
+        })?;
+        assert_eq!(seen, [1].into(), "{destination}");
+    }
     Ok(())
 }
 

@@ -54,7 +54,7 @@ use crate::netlink::nf_tables::{
 };
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Reply, Version, octets, request};
-use chinthe_config::Transport;
+use chinthe_config::{TUNNEL, Transport};
 use chinthe_core::Mac;
 use chinthe_core::guard::Ring;
 use chinthe_wire::{path_check, spread_check};
@@ -399,6 +399,11 @@ fn to(version: Version, set: &str) -> Rule {
     version.destination(Rule::new()).in_set(set)
 }
 
+/// Loads the packet's destination and input interface, as in the set `places`.
+fn place(version: Version, rule: Rule) -> Rule {
+    version.destination(rule).load_meta(Meta::InputInterface, version.next_register())
+}
+
 /// Continues `rule` for a packet that is on its way round the ring.
 fn has_steps_left(version: Version, rule: Rule) -> Rule {
     version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
@@ -476,10 +481,7 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
     batch.add_rule("forwarded", &unknown.because("the table inet chinthe has set the mark"));
 
     // The ring's packets arrive on the VIP's interface. Those from other networks pass: this node may be their router.
-    let on_its_interface = version
-        .destination(Rule::new())
-        .load_meta(Meta::InputInterface, version.next_register())
-        .in_set("places");
+    let on_its_interface = place(version, Rule::new()).in_set("places");
     let from_client = version.ttl(in_ring.clone()).outside(&TTL_RANGE.0, &TTL_RANGE.1);
     batch.add_filter_chain("late", PREROUTING, AFTER_DNAT, "after DNAT: packets that no service has taken");
     let rules = [
@@ -571,6 +573,7 @@ fn add_sets(
     add("passed_on", |moved| moved.ring.next.is_some());
     add("doubted", |moved| moved.ring.is_in_doubt);
     add("hidden", |moved| moved.is_hidden);
+    add("on_link", |moved| moved.interface_name != interface_name(TUNNEL));
     let (kind, length) = version.address;
     let places =
         addresses.iter().map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
@@ -589,6 +592,9 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
     batch.add_chain("copy", "send a copy to the next node of the ring; the TTL counts the steps");
     let broadcast = Rule::new().load_meta(Meta::PacketType, 0).differs_from(&[libc::PACKET_HOST]);
     batch.add_rule("copy", &broadcast.drop().because("each node would start a circle"));
+    // The next node gets the copy on the VIP's interface, where its firewall may admit more.
+    let forged = place(version, to(version, "on_link")).not_in_set("places").only_without_reverse_path();
+    batch.add_rule("copy", &forged.drop().because("a forged source from another network"));
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
         let name = format!("ring{number}");
         let to_vip = || to(version, &name);

@@ -92,6 +92,9 @@ const NFT_CMP_EQ: u32 = 0;
 const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
+const NFTA_FIB_F_SADDR: u32 = 1;
+const NFTA_FIB_F_IIF: u32 = 1 << 3;
+const NFT_FIB_RESULT_OIF: u32 = 1;
 const NFTA_FIB_F_DADDR: u32 = 2;
 const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
 /// The type of this machine's own addresses.
@@ -394,18 +397,22 @@ impl Rule {
 
     /// Continues if the packet is for one of this machine's own addresses.
     pub(crate) fn only_to_this_host(self) -> Self {
-        self.compare_destination(NFT_CMP_EQ)
+        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR).compare(&RTN_LOCAL.to_ne_bytes())
     }
 
     /// Continues if the packet is for none of this machine's own addresses.
     pub(crate) fn only_to_another_host(self) -> Self {
-        self.compare_destination(NFT_CMP_NEQ)
+        self.load_route(NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR).differs_from(&RTN_LOCAL.to_ne_bytes())
     }
 
-    fn compare_destination(self, comparison: u32) -> Self {
-        let kind = [(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE), (NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR)];
-        let load = Attributes::of(&kind).number(NFTA_FIB_DREG, NFT_REG32_00);
-        self.expression("fib", &load).compare_with(comparison, &RTN_LOCAL.to_ne_bytes())
+    /// Continues if no route to the packet's source leads through its input interface (RFC 3704 section 2.2).
+    pub(crate) fn only_without_reverse_path(self) -> Self {
+        self.load_route(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF).compare(&[0; 4])
+    }
+
+    fn load_route(self, result: u32, flags: u32) -> Self {
+        let load = [(NFTA_FIB_RESULT, result), (NFTA_FIB_FLAGS, flags), (NFTA_FIB_DREG, NFT_REG32_00)];
+        self.expression("fib", &Attributes::of(&load))
     }
 
     /// SNAT to the loaded address. The port stays if it is
