@@ -33,15 +33,28 @@ fn listing(node: &Node) -> String {
     let mut tables: Vec<&str> = text.split_terminator("\n}\n").collect();
     tables.retain(|table| table.split(' ').nth(2).is_some_and(|name| name.starts_with("chinthe")));
     tables.sort_unstable();
-    let normalize = |table: &str| {
-        let length = if table.contains("_spare ") { 1 } else { usize::MAX };
-        // Not all kernels have flowtables.
-        let parts =
-            table.split("\n\n").filter(|part| !part.contains("flowtable") && !part.contains("flow add"));
-        let lines = parts.take(length).flat_map(str::lines).filter(|line| line.trim() != "size 65535");
-        lines.map(|line| without_host_details(line) + "\n").collect::<String>() + "}\n"
-    };
     tables.into_iter().map(normalize).collect()
+}
+
+fn normalize(table: &str) -> String {
+    // The head, and then each set and each chain.
+    let mut blocks = vec![String::new()];
+    for line in table.lines().filter(|line| !["", "size 65535"].contains(&line.trim())) {
+        if line.starts_with('\t') && line.ends_with(" {") {
+            blocks.push(String::new());
+        }
+        let last = blocks.len() - 1;
+        blocks[last] += &(without_host_details(line) + "\n");
+    }
+    if table.contains("_spare ") {
+        blocks.truncate(1);
+    }
+    // Not all kernels have flowtables. The order of the sets depends on earlier states of the table.
+    blocks.retain(|block| !block.contains("flowtable") && !block.contains("flow add"));
+    blocks[1..].sort_by_key(|block| {
+        if block.starts_with("\tchain") { (1, String::new()) } else { (0, block.clone()) }
+    });
+    blocks.concat() + "}\n"
 }
 
 /// Shortens the list of all interfaces, the maps with their indexes, and the buckets of `active = "all"`.
