@@ -334,3 +334,16 @@ fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_
     assert!(String::from_utf8_lossy(&output.stderr).contains("standard output"), "{output:?}");
     assert_eq!(exit_status(&output), 2);
 }
+
+#[test]
+fn the_report_of_an_import_ends_with_numbered_tasks_and_has_notes_only_on_request() {
+    let report = |more: &[&str]| {
+        let output = run(&[&["import", "--haproxy", "tests/fixtures/post/haproxy.cfg"], more].concat());
+        assert_eq!(exit_status(&output), 0, "{output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    let (short, verbose) = (report(&[]), report(&["--verbose"]));
+    let starts: Vec<&str> = short.lines().filter_map(|line| line.split(':').next()).collect();
+    assert_eq!(starts, ["Before you start chinthe", "1. to do", "2. to do"], "{short}");
+    assert!(verbose.starts_with("note: ") && verbose.ends_with(&short), "{verbose}");
+}

@@ -57,8 +57,8 @@ Examples:
     Doctor(HostArguments),
     /// Convert configuration files of keepalived and haproxy
     #[command(after_help = "\
-A report on standard error lists all lines that were repaired or left out.
-Exit status: 0 everything was converted, 1 parts were left out, 2 nothing was written.
+A report on standard error lists the repaired lines, and ends with what you have to do or decide.
+Exit status: 0 everything was converted, 1 parts were left out or need a decision, 2 nothing was written.
 
 Examples:
   chinthe import --keepalived ha1.conf ha2.conf --output chinthe.toml
@@ -269,6 +269,9 @@ pub(super) struct ImportArguments {
     /// Write the configuration to this new file instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(super) output: Option<PathBuf>,
+    /// Also report the lines that need no action
+    #[arg(long)]
+    pub(super) verbose: bool,
 }
 
 #[derive(Debug, Args)]

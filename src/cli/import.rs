@@ -9,7 +9,7 @@ use super::arguments::ImportArguments;
 use super::output::{fail, print_error, print_if_open};
 use chinthe_config::Failure;
 use chinthe_config::identity::{Host as _, ThisHost};
-use chinthe_import as import;
+use chinthe_import::{self as import, Severity};
 
 /// The exit status if nothing was written.
 const NOTHING_WRITTEN: u8 = 2;
@@ -19,7 +19,7 @@ pub(super) fn run(arguments: &ImportArguments) -> ExitCode {
         Ok(imported) => imported,
         Err(failure) => return fail(NOTHING_WRITTEN, failure),
     };
-    print_report(&imported.report);
+    print_report(&imported.report, arguments.verbose);
     ExitCode::from(u8::from(!imported.is_complete()))
 }
 
@@ -29,7 +29,7 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let haproxy = read_all(&arguments.haproxy)?;
     let imported =
         import::import(&keepalived, &haproxy, import::Host::this(&ThisHost.hostname())).map_err(|error| {
-            print_report(&error.report);
+            print_report(&error.report, arguments.verbose);
             error.failure
         })?;
     if let Some(path) = &arguments.output {
@@ -48,11 +48,19 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
 }
 
 /// The most important lines come last, because a terminal still shows them then.
-fn print_report(lines: &[import::ReportLine]) {
-    let mut lines: Vec<_> = lines.iter().collect();
+fn print_report(lines: &[import::ReportLine], is_verbose: bool) {
+    let mut lines: Vec<_> =
+        lines.iter().filter(|line| is_verbose || line.severity != Severity::Note).collect();
     lines.sort_by_key(|line| line.severity);
-    for line in lines {
+    let (remarks, tasks) = lines.split_at(lines.partition_point(|line| line.severity < Severity::ToDo));
+    for line in remarks {
         print_error(&format!("{line}\n"));
+    }
+    if !tasks.is_empty() {
+        print_error("Before you start chinthe:\n");
+    }
+    for (line, number) in tasks.iter().zip(1..) {
+        print_error(&format!("{number}. {line}\n"));
     }
 }
 

@@ -62,9 +62,9 @@ pub(super) fn combine(
         vips.first().and_then(|vip| vip.addresses.first()).is_some_and(|first| !first.contains(':'));
     if seeds.is_empty() && is_ipv4 {
         let text = "no node's address is known: nodes in the VIP's subnet find each other by multicast; add them to `seeds`, so that a missing one is reported";
-        reports[0].note(0, text);
+        reports[0].for_operator(0, text);
     } else if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
-        let severity = if vips.is_empty() { Severity::Note } else { Severity::LeftOut };
+        let severity = if vips.is_empty() { Severity::ToDo } else { Severity::LeftOut };
         reports[0].add(0, severity, "no node's address is known: add the nodes to `seeds`");
     }
     let mut members: Vec<(String, IpAddr)> = Vec::new();
@@ -120,15 +120,15 @@ fn node_names(
             continue;
         }
         let line = nodes[index].router_id.as_ref().map_or(0, |(_, line)| *line);
-        let text = match address {
-            Some(address) => {
-                format!("this node is called `{name}`, on the machine with the address {address}")
-            }
-            None => format!(
+        if let Some(address) = address {
+            let text = format!("this node is called `{name}`, on the machine with the address {address}");
+            reports[index].note(line, text);
+        } else {
+            let text = format!(
                 "this node is called `{name}`, which must be its hostname; otherwise start chinthe with `--node {name}`, or rename it in the new file"
-            ),
-        };
-        reports[index].note(line, text);
+            );
+            reports[index].for_operator(line, text);
+        }
     }
     names
 }

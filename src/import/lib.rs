@@ -45,7 +45,7 @@ pub struct Imported {
 impl Imported {
     /// Whether everything that had an effect was carried over.
     pub fn is_complete(&self) -> bool {
-        self.report.iter().all(|line| !matches!(line.severity, Severity::LeftOut | Severity::Decide))
+        self.report.iter().all(|line| line.severity < Severity::LeftOut)
     }
 }
 

@@ -34,11 +34,14 @@ pub enum Severity {
     Note,
     /// The line contained a mistake, which the new configuration does not have.
     Repaired,
+    /// The new configuration is complete, but the operator has to do or verify something outside of it.
+    #[strum(to_string = "to do")]
+    ToDo,
     /// The line had an effect and was not carried over.
     #[strum(to_string = "left out")]
     LeftOut,
-    /// The line protected something, and chinthe can't do the same. The service is written with `enabled = false`, until an
-    /// operator decides.
+    /// The files don't show what is right, so the operator has to decide. If the line protected a service, that
+    /// service is written with `enabled = false`.
     Decide,
 }
 
@@ -61,6 +64,10 @@ impl Report {
 
     pub(super) fn repaired(&mut self, line: usize, text: impl Into<String>) {
         self.add(line, Severity::Repaired, text);
+    }
+
+    pub(super) fn for_operator(&mut self, line: usize, text: impl Into<String>) {
+        self.add(line, Severity::ToDo, text);
     }
 
     pub(super) fn left_out(&mut self, line: usize, text: impl Into<String>) {

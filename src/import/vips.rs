@@ -248,7 +248,7 @@ impl<'a> VipMerger<'a> {
             None => {
                 let text = "runs as the daemon's user; make sure that it works without root";
                 let reported = obstacle(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
-                (script.clone(), reported.or(Some((Severity::Note, text))))
+                (script.clone(), reported.or(Some((Severity::ToDo, text))))
             }
         };
         if let Some((severity, text)) = remark {

@@ -43,8 +43,11 @@ impl Command {
             let reason = "it needs root or another user, but runs as the daemon's user";
             line.remark(Severity::LeftOut, reason, report);
         } else {
-            let reason = format!("runs as the daemon's user, without {}", MISSING.join(" and "));
-            line.remark(Severity::Note, &reason, report);
+            let reason = format!(
+                "make sure that it works as the daemon's user, and without {}",
+                MISSING.join(" and ")
+            );
+            line.remark(Severity::ToDo, &reason, report);
         }
         // A `backend` has no listener.
         let listener = service.listen.first().filter(|_| service.origin == back.title());

@@ -30,9 +30,7 @@ impl<'w> Target<'w> {
 
     /// Whether the lines stay on the machine, where chinthe's own log is.
     fn is_local(&self) -> bool {
-        ["/", "unix@", "fd@", "stdout", "stderr", "global"]
-            .iter()
-            .any(|start| self.address.starts_with(start))
+        ["/", "unix@", "fd@", "stdout", "stderr"].iter().any(|start| self.address.starts_with(start))
     }
 }
 
@@ -55,9 +53,19 @@ pub(super) fn is_log_server(words: &[&str]) -> bool {
 /// Reports the log servers that get other lines than from haproxy. `globals` has the one that is used.
 pub(super) fn report_differences(sections: &[Section], globals: &Options, report: &mut Report) {
     let used = globals.clone().take(key::LOG);
-    for line in sections.iter().flat_map(|section| &section.lines).filter(|line| line.word(0) == "log") {
+    let lines = sections.iter().flat_map(|section| section.lines.iter().map(move |line| (section, line)));
+    let lines = lines.filter(|(_, line)| line.word(0) == "log");
+    let is_global_used = lines.clone().any(|(_, line)| line.word(1) == "global");
+    for (section, line) in lines.filter(|(_, line)| line.word(1) != "global") {
         let words: Vec<&str> = line.after(1).collect();
-        let Some(target) = Target::read(&words).filter(|target| !target.is_local()) else { continue };
+        let Some(target) = Target::read(&words) else { continue };
+        if target.is_local() {
+            if is_global_used || section.header.word(0) != "global" {
+                let reason = "connections are no longer logged there; `log = \"tcplog\"` in a service writes them to chinthe's own log";
+                line.remark(Severity::ToDo, reason, report);
+            }
+            continue;
+        }
         let is_usual =
             |parameter: &[&str; 2]| matches!(parameter, ["len", _] | ["format", "rfc3164" | "rfc5424"]);
         let mut own = Options::default();

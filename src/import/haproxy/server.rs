@@ -138,7 +138,7 @@ pub(super) fn read(
     let name = if line.word(0) == "dispatch" { "dispatch" } else { line.word(1) };
     let owner = format!("server {name}");
     if parameters.has("disabled") {
-        report.note(
+        report.for_operator(
             line.number,
             format!("{owner}: not carried over, because it is `disabled`: add it when it is back"),
         );

@@ -179,7 +179,11 @@ fn routes<'p, 's>(
 fn report_without_backend(front: &Proxy<'_>, report: &mut Report) {
     let (line, title) = (front.header().number, front.title());
     if front.has("stats") || front.lines(report).iter().any(|line| line.word(2) == "prometheus-exporter") {
-        report.note(line, format!("{title}: chinthe has its own status page and metrics"));
+        let text = "its port is closed; use chinthe's status page and `/metrics` at `admin.listen`";
+        report.for_operator(line, format!("{title}: {text}"));
+    } else if front.has("monitor-uri") {
+        let text = "its `monitor-uri` is gone; point its clients to chinthe's `/readyz` or `/active`";
+        report.left_out(line, format!("{title}: {text}"));
     } else {
         report.left_out(line, format!("{title}: it has no server and no backend"));
     }
@@ -258,7 +262,7 @@ fn service(
     }
     if has_log_server && service.options.get(key::SERVICE_LOG).is_none() {
         service.options.set_text(key::SERVICE_LOG, "connections");
-        report.note(
+        report.for_operator(
             service.line,
             format!("{}: the log server gets each connection in chinthe's format", service.origin),
         );

@@ -108,9 +108,8 @@ impl Variables<'_> {
                 if let Some(value) = value.filter(|value| word.text.len() + value.len() <= LONGEST_WORD) {
                     word.text.push_str(&value);
                     if !self.of_file.contains_key(name) {
-                        let text =
-                            "replaced by its value in the environment of this import, or by its default";
-                        report.note(line.number, format!("`${{{name}}}`: {text}"));
+                        let text = "replaced by its value in the environment of this import, or by its default; verify the value";
+                        report.for_operator(line.number, format!("`${{{name}}}`: {text}"));
                     }
                 } else {
                     word.text.extend(["${", part, "}"]);

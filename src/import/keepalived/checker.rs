@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::super::line::{Line, Unconverted};
 use super::super::options::Options;
 use super::super::patterns::from_pcre;
-use super::super::report::Severity::{Decide, Note};
+use super::super::report::Severity::{Decide, ToDo};
 use super::super::report::{Report, contains};
 use super::super::services::Service;
 use super::super::toml_text::{list, step, step_with};
@@ -108,7 +108,7 @@ impl<'s> Checker<'s> {
                 let line = self.find("misc_path").ok_or(block)?;
                 self.options
                     .set(key::SERVICE_CHECK_COMMAND, list(script::read_reported_command(line, report)));
-                line.remark(Note, "runs as the daemon's user, not as root", report);
+                line.remark(ToDo, "runs as the daemon's user; make sure that it works without root", report);
                 "exec"
             }
             _ => "tcp",

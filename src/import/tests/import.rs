@@ -129,7 +129,7 @@ fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
 #[test]
 fn haproxy_cfg_alone_makes_services_without_seeds() {
     let imported = import_texts("", HAPROXY).expect("the file has a service");
-    assert_reported(&imported, "note: haproxy.cfg: no node's address is known: add the nodes to `seeds`");
+    assert_reported(&imported, "to do: haproxy.cfg: no node's address is known: add the nodes to `seeds`");
     let config = config(&imported);
     assert!(config.vips.is_empty() && config.cluster.seeds.is_empty());
     assert_eq!(config.services[0].backends.len(), 2);
@@ -157,7 +157,7 @@ fn a_node_without_a_name_has_the_hostname_and_the_report_says_what_depends_on_it
     assert_eq!(config(&imported).vips[0].priority.on("this-host"), Some(&150));
     assert_reported(
         &imported,
-        "note: /etc/keepalived/keepalived.conf: this node is called `this-host`, which must be its hostname; otherwise start chinthe with `--node this-host`, or rename it in the new file",
+        "to do: /etc/keepalived/keepalived.conf: this node is called `this-host`, which must be its hostname; otherwise start chinthe with `--node this-host`, or rename it in the new file",
     );
 }
 
@@ -736,7 +736,7 @@ fn http_becomes_tcp_and_the_report_says_so() {
     assert_eq!(remarks(&imported, Severity::LeftOut), expected);
     assert_reported(
         &imported,
-        "note: haproxy.cfg:12: listen stats: chinthe has its own status page and metrics",
+        "to do: haproxy.cfg:12: listen stats: its port is closed; use chinthe's status page and `/metrics` at `admin.listen`",
     );
     only_service(&imported);
 }
@@ -1375,6 +1375,25 @@ fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
         let reported = remarks(&imported.expect("it has a VIP"), Severity::LeftOut);
         assert_eq!(reported.len(), usize::from(expected.is_some()), "{mode:o} {text}: {reported:?}");
         assert!(expected.is_none_or(|text| reported[0].contains(text)), "{mode:o} {text}: {reported:?}");
+    }
+}
+
+#[test]
+fn a_local_log_of_connections_that_stops_is_a_task_for_the_operator() {
+    for (lines, expected) in [
+        ("log /dev/log local0", 1),
+        ("log global\nglobal\n log /dev/log local0\n log /dev/log local1 notice", 1),
+        // No proxy logs its connections.
+        ("global\n log /dev/log local0", 0),
+    ] {
+        let imported = listen(&format!(" server s 10.0.0.3:80\n {lines}"));
+        let tasks = remarks(&imported, Severity::ToDo);
+        assert_eq!(
+            tasks.iter().filter(|task| task.contains("no longer logged")).count(),
+            expected,
+            "{lines}"
+        );
+        assert!(imported.is_complete(), "{lines}");
     }
 }
 

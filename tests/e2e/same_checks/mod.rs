@@ -150,8 +150,11 @@ impl Stage {
         }
         let imported =
             chinthe_import::import(&[], &[("haproxy.cfg".into(), file.clone())], Host::this("ha1"))?;
-        let differences: Vec<_> =
-            imported.report.iter().filter(|line| line.severity > Severity::Note).collect();
+        let differences: Vec<_> = imported
+            .report
+            .iter()
+            .filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo))
+            .collect();
         assert!(differences.is_empty(), "{differences:#?}");
         fs::write(self.folder.join("haproxy.cfg"), file)?;
         let mut haproxy = self.lab.machine("ha2")?.command("haproxy");
@@ -382,7 +385,7 @@ fn keepalived(sandbox: Sandbox) -> Outcome {
         }
         let imported = chinthe_import::import(&[("keepalived.conf".into(), file.clone())], &[], Host::this("ha1"))?;
         // This differs for every virtual server, and doesn't concern its checks.
-        let differences = imported.report.iter().filter(|line| line.severity > Severity::Note && !line.text.contains("the node's address"));
+        let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !line.text.contains("the node's address"));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);
         let folder = &stage.folder;
         write(&folder.join("keepalived.conf"), &file, 0o644)?;
