@@ -263,7 +263,7 @@ pub(super) struct ImportArguments {
     /// keepalived's configuration files, of one node or of all nodes
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub(super) keepalived: Vec<PathBuf>,
-    /// haproxy's configuration files
+    /// haproxy's configuration files or directories, in the order of its `-f` options
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub(super) haproxy: Vec<PathBuf>,
     /// Write the configuration to this new file instead of standard output

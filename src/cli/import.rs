@@ -26,7 +26,8 @@ pub(super) fn run(arguments: &ImportArguments) -> ExitCode {
 /// Converts the files, and writes the result to `--output` or to standard output.
 fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
     let keepalived = read_all(&arguments.keepalived)?;
-    let haproxy = read_all(&arguments.haproxy)?;
+    let haproxy: Vec<PathBuf> = arguments.haproxy.iter().flat_map(|path| haproxy_files(path)).collect();
+    let haproxy = read_all(&haproxy)?;
     let imported =
         import::import(&keepalived, &haproxy, import::Host::this(&ThisHost.hostname())).map_err(|error| {
             print_report(&error.report, arguments.verbose);
@@ -62,6 +63,17 @@ fn print_report(lines: &[import::ReportLine], is_verbose: bool) {
     for (line, number) in tasks.iter().zip(1..) {
         print_error(&format!("{number}. {line}\n"));
     }
+}
+
+/// The files that `haproxy -f` reads: of a directory, the visible `*.cfg` in the order of their names.
+fn haproxy_files(path: &Path) -> Vec<PathBuf> {
+    // Reading it as a file reports the error.
+    let Ok(entries) = fs::read_dir(path) else { return vec![path.to_owned()] };
+    let visible = entries.flatten().filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let mut files: Vec<PathBuf> = visible.map(|entry| entry.path()).collect();
+    files.retain(|file| file.extension().is_some_and(|ending| ending == "cfg") && !file.is_dir());
+    files.sort();
+    files
 }
 
 /// The name and the text of each file.
@@ -148,6 +160,15 @@ mod tests {
         }
         assert_eq!(fs::read_to_string(&path).expect("the file exists"), "new");
         assert_eq!(folder.files(), 2);
+    }
+
+    #[test]
+    fn a_directory_stands_for_the_files_that_haproxy_reads_in_it() {
+        let folder = Folder::new("directory");
+        for name in ["b.cfg", "10.cfg", "a.cfg", ".hidden.cfg", "a.cfg.bak"] {
+            fs::write(folder.0.join(name), "").expect("it can be written");
+        }
+        assert_eq!(haproxy_files(&folder.0), ["10.cfg", "a.cfg", "b.cfg"].map(|name| folder.0.join(name)));
     }
 
     #[test]

@@ -17,8 +17,6 @@ use super::words::valid_name;
 /// The content of the new configuration.
 #[derive(Debug)]
 pub(super) struct Cluster {
-    /// Names of the imported files, without folders.
-    pub(super) sources: Vec<String>,
     pub(super) name: String,
     pub(super) seeds: Vec<IpAddr>,
     pub(super) nodes: Vec<(String, IpAddr)>,
@@ -36,7 +34,6 @@ pub(super) fn combine(
     host: Host<'_>,
     reports: &mut [Report],
 ) -> Cluster {
-    let sources = reports.iter().map(|report| file_name(&report.path).to_owned()).collect();
     let mut services: Vec<Service> = nodes.iter().flat_map(|node| node.services.clone()).collect();
     let mut globals = Options::default();
     for (more, options) in proxies {
@@ -78,14 +75,14 @@ pub(super) fn combine(
         }
     }
     let name = services.first().map_or("chinthe".to_owned(), |service| service.name.clone());
-    Cluster { sources, name, seeds, nodes: members, globals, checks, vips, services }
+    Cluster { name, seeds, nodes: members, globals, checks, vips, services }
 }
 
 fn peers(nodes: &[Node]) -> impl Iterator<Item = IpAddr> {
     nodes.iter().flat_map(|node| &node.instances).flat_map(|instance| &instance.peers).copied()
 }
 
-fn file_name(path: &str) -> &str {
+pub(super) fn file_name(path: &str) -> &str {
     Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path)
 }
 
@@ -100,7 +97,7 @@ fn node_names(
     hostname: &str,
     reports: &mut [Report],
 ) -> Vec<String> {
-    let paths = || reports[..nodes.len()].iter().map(|report| report.path.as_str());
+    let paths = || reports[..nodes.len()].iter().map(|report| report.locate(0).0);
     let by_file: Vec<String> = paths().map(name_from_file).collect();
     let by_folder: Vec<String> = paths().filter_map(name_from_folder).collect();
     let by_number: Vec<String> = (1..=nodes.len()).map(|number| format!("node{number}")).collect();

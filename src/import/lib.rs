@@ -72,6 +72,9 @@ pub fn check_keywords() -> [Vec<String>; 2] {
 }
 
 /// Converts the files of one or several nodes. Each file is a name and its text.
+///
+/// Each file of keepalived is that of one node. Those of haproxy are one configuration, as with `haproxy -f`,
+/// until a proxy occurs again: that begins the configuration of another node.
 pub fn import<'n>(
     keepalived: &[(String, String)],
     haproxy: &[(String, String)],
@@ -91,23 +94,28 @@ pub fn import<'n>(
         return Err(failure.into());
     }
     let (mut reports, mut nodes, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
-    for (file, (path, text)) in files().enumerate() {
-        let mut report = Report { file, path: path.clone(), ..Report::default() };
-        if file < keepalived.len() {
-            nodes.push(keepalived::read(text, &mut report));
-        } else {
-            proxies.push(haproxy::read(text, host, &mut report));
+    for file in keepalived.chunks(1) {
+        let mut report = Report::new(reports.len(), file);
+        nodes.push(keepalived::read(&file[0].1, &mut report));
+        reports.push(report);
+    }
+    for (files, repeated) in haproxy::split_by_node(haproxy) {
+        let mut report = Report::new(reports.len(), files);
+        if let Some(section) = repeated {
+            let text = format!("read as the configuration of another node, because `{section}` occurs again");
+            report.for_operator(0, text);
         }
+        proxies.push(haproxy::read(files, host, &mut report));
         reports.push(report);
     }
     let cluster = cluster::combine(&nodes, proxies, host, &mut reports);
-    let report = reports.into_iter().flat_map(|report| report.lines).collect();
+    let report = reports.iter().flat_map(|report| &report.lines).cloned().collect();
     if cluster.vips.is_empty() && cluster.services.is_empty() {
         let message =
             "nothing to import: the files contain neither a virtual IP nor a TCP service with a backend";
         return Err(ImportError { failure: Failure::new(message, NAME_FILES), report });
     }
-    let toml = toml_text::write(&cluster);
+    let toml = toml_text::write(&cluster, &reports);
     if let Err(problems) = config::parse(&toml, "the result") {
         let message = format!("the files do not make a valid configuration:\n{problems}");
         return Err(ImportError { failure: Failure::new(message, NAME_FILES), report });

@@ -45,21 +45,40 @@ pub enum Severity {
     Decide,
 }
 
-/// Collects the remarks on one file.
+/// Collects the remarks on one keepalived.conf, or on the files of one haproxy. Line numbers continue from
+/// one file to the next.
 #[derive(Debug, Default)]
 pub(super) struct Report {
-    /// The position of the file among all imported ones.
+    /// The position of this report among all reports.
     pub(super) file: usize,
-    pub(super) path: String,
+    /// The path of each file, and the number of lines in the files before it.
+    pub(super) paths: Vec<(String, usize)>,
     /// A set, because several services can inherit a line.
     pub(super) lines: BTreeSet<ReportLine>,
 }
 
 impl Report {
+    /// A report on `files`, each a path and its text.
+    pub(super) fn new(file: usize, files: &[(String, String)]) -> Self {
+        let (mut paths, mut before) = (Vec::new(), 0);
+        for (path, text) in files {
+            paths.push((path.clone(), before));
+            before += text.lines().count();
+        }
+        Self { file, paths, lines: BTreeSet::new() }
+    }
+
+    /// The path of the file that has `line`, and the line's number in that file. 0 is the first file.
+    pub(super) fn locate(&self, line: usize) -> (&str, usize) {
+        let file = self.paths.iter().rfind(|(_, before)| *before < line).or(self.paths.first());
+        file.map_or(("", line), |(path, before)| (path, line - before))
+    }
+
     pub(super) fn add(&mut self, line: usize, severity: Severity, text: impl Into<String>) {
         // Control characters of an imported file must not reach the terminal.
         let text = text.into().replace(char::is_control, "\u{fffd}");
-        self.lines.insert(ReportLine { file: self.path.clone(), line, severity, text });
+        let (file, line) = self.locate(line);
+        self.lines.insert(ReportLine { file: file.to_owned(), line, severity, text });
     }
 
     pub(super) fn repaired(&mut self, line: usize, text: impl Into<String>) {

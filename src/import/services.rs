@@ -16,7 +16,7 @@ const ADMIN_PORT: u16 = 7781;
 pub(super) struct Service {
     /// Name of the `frontend` or `listen` section, or a made-up one.
     pub(super) name: String,
-    /// Index of the file in the report.
+    /// Position of the report on its files.
     pub(super) file: usize,
     /// Line of the section.
     pub(super) line: usize,

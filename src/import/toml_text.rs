@@ -6,15 +6,17 @@ use std::time::Duration;
 use chinthe_config::options::{self as key, Kind, Setting};
 use chinthe_config::{MAX_RANGE_PORTS, duration_text};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, file_name};
 use super::keepalived::{Instance, Script, without_prefix};
 use super::options::Options;
+use super::report::Report;
 use super::services::Service;
 use super::vips::{Track, Vip};
 
-pub(super) fn write(cluster: &Cluster) -> String {
+pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     let mut out = Lines(String::new());
-    let sources: Vec<String> = cluster.sources.iter().map(|source| without_control(source)).collect();
+    let paths = reports.iter().flat_map(|report| &report.paths);
+    let sources: Vec<String> = paths.map(|(path, _)| without_control(file_name(path))).collect();
     out.line(format_args!("# Imported by `chinthe import` from {}.", sources.join(", ")));
     out.line("# Use the same file on every node. Check it with `chinthe check`.");
     out.line("[cluster]");
@@ -42,7 +44,7 @@ pub(super) fn write(cluster: &Cluster) -> String {
     }
     let mut range_ports = 0;
     for service in &cluster.services {
-        write_service(&mut out, service, &cluster.sources[service.file], &mut range_ports);
+        write_service(&mut out, service, &reports[service.file], &mut range_ports);
     }
     out.0
 }
@@ -140,21 +142,22 @@ fn vrrp_table(vip: &Vip) -> Option<String> {
     Some(format!("{{ {} }}", cells.join(", ")))
 }
 
-fn write_service(out: &mut Lines, service: &Service, source: &str, range_ports: &mut usize) {
+fn write_service(out: &mut Lines, service: &Service, report: &Report, range_ports: &mut usize) {
     out.line("");
     out.line(format_args!("# {}", without_control(&service.origin)));
     let mut options = service.options.clone();
     if !service.decisions.is_empty() {
-        let source = without_control(source);
-        out.line(format_args!("# Not enabled, because chinthe can't do what these lines of {source} do:"));
-        let mut decisions = &service.decisions[..];
-        while let Some((first, others)) = decisions.split_first() {
-            let same = others.iter().take_while(|other| other.reason == first.reason).count();
-            let also: Vec<String> = others[..same].iter().map(|other| other.line.to_string()).collect();
+        out.line("# Not enabled, because chinthe can't do what these lines do:");
+        for decisions in service.decisions.chunk_by(|one, next| {
+            one.reason == next.reason && report.locate(one.line).0 == report.locate(next.line).0
+        }) {
+            let first = &decisions[0];
+            let (path, line) = report.locate(first.line);
+            let also: Vec<String> =
+                decisions[1..].iter().map(|other| report.locate(other.line).1.to_string()).collect();
             let also = if also.is_empty() { String::new() } else { format!(" (also {})", also.join(", ")) };
-            let text = format!("{}{also}: {}", first.subject, first.reason);
-            out.line(format_args!("#   {}: {}", first.line, without_control(&text)));
-            decisions = &others[same..];
+            let text = format!("{}:{line}: {}{also}: {}", file_name(path), first.subject, first.reason);
+            out.line(format_args!("#   {}", without_control(&text)));
         }
         out.line("# If the service works without them, remove `enabled = false`.");
         options.set(key::SERVICE_ENABLED, false);

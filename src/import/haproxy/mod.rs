@@ -19,6 +19,7 @@ mod server;
 mod service;
 mod syntax;
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use super::host::Host;
@@ -63,9 +64,35 @@ pub(super) fn check_keywords() -> Vec<String> {
     of_sections.chain(of_servers).chain(rules::keywords()).collect()
 }
 
-/// Reads one file. Returns its services, and the options of `[proxy]` and `[log]`.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> (Vec<Service>, Options) {
-    let sections = syntax::read(text, host, report);
+/// A path and the text of its file.
+type File = (String, String);
+
+/// Splits `files` into the configurations of nodes. Each but the first has the proxy that shows its beginning:
+/// haproxy refuses a configuration that has a proxy twice.
+pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
+    let mut nodes = Vec::new();
+    let (mut start, mut end, mut reason) = (0, 0, None);
+    let mut known = HashSet::new();
+    for (index, (_, text)) in files.iter().enumerate() {
+        let proxies = syntax::proxy_titles(text);
+        if let Some(repeated) = proxies.iter().find(|title| known.contains(*title)) {
+            nodes.push((&files[start..end], reason.replace(repeated.clone())));
+            start = end;
+            known.clear();
+        }
+        // A file with only `global` and `defaults` belongs to the proxies after it.
+        if !proxies.is_empty() {
+            end = index + 1;
+        }
+        known.extend(proxies);
+    }
+    nodes.extend((start < files.len()).then(|| (&files[start..], reason)));
+    nodes
+}
+
+/// Reads the files of one node. Returns their services, and the options of `[proxy]` and `[log]`.
+pub(super) fn read(files: &[File], host: Host<'_>, report: &mut Report) -> (Vec<Service>, Options) {
+    let sections = syntax::read(files.iter().flat_map(|(_, text)| text.lines()), host, report);
     let mut options = Options::default();
     for section in &sections {
         let header = &section.header;

@@ -118,7 +118,8 @@ fn merge<'s>(inherited: &[&'s Line], own: &'s [Line], report: &mut Report) -> Ve
         if let Some(replaced) = previous.and_then(|previous| lines[previous].take())
             && previous >= Some(inherited.len())
         {
-            report.note(replaced.number, format!("{}: line {} replaces it", replaced.quote(), line.number));
+            let (_, number) = report.locate(line.number);
+            report.note(replaced.number, format!("{}: line {number} replaces it", replaced.quote()));
         }
         lines.push((!is_removal).then_some(line));
     }

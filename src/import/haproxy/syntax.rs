@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::super::host::Host;
 use super::super::line::Line;
 use super::super::report::{Report, Severity, contains};
-use super::super::words::{Format, VARIABLE, split_words};
+use super::super::words::{Format, VARIABLE, Word, split_words};
 
 const SECTIONS: &str = "global defaults frontend backend listen peers resolvers userlist mailers cache program \
                         http-errors ring log-forward log-profile fcgi-app crt-store traces acme healthcheck";
@@ -17,12 +17,31 @@ pub(super) struct Section {
     pub(super) lines: Vec<Line>,
 }
 
+fn words_of(line: &str) -> Vec<Word> {
+    split_words(line.trim_start_matches('\u{feff}'), Format::Haproxy)
+}
+
+/// The kind and name of each proxy in a file, such as `frontend myweb`.
+pub(super) fn proxy_titles(text: &str) -> Vec<String> {
+    let title = |line| match &words_of(line)[..] {
+        [kind, name, ..] if contains("frontend backend listen", &kind.text) => {
+            Some(format!("{} {}", kind.text, name.text))
+        }
+        _ => None,
+    };
+    text.lines().filter_map(title).collect()
+}
+
 /// Reads all sections. Lines before the first section are reported.
-pub(super) fn read(text: &str, host: Host<'_>, report: &mut Report) -> Vec<Section> {
+pub(super) fn read<'t>(
+    lines: impl Iterator<Item = &'t str>,
+    host: Host<'_>,
+    report: &mut Report,
+) -> Vec<Section> {
     let mut variables = Variables { host, of_file: HashMap::new() };
     let mut sections: Vec<Section> = Vec::new();
-    for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-        let mut words = split_words(line, Format::Haproxy);
+    for (index, line) in lines.enumerate() {
+        let mut words = words_of(line);
         if words.is_empty() {
             continue;
         }

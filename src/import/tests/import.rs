@@ -1397,6 +1397,35 @@ fn a_local_log_of_connections_that_stops_is_a_task_for_the_operator() {
     }
 }
 
+#[test]
+fn several_files_of_haproxy_are_one_configuration_until_a_proxy_occurs_again() {
+    let node = [
+        ("haproxy.cfg", "global\n maxconn 500\ndefaults\n option httpchk\n default-server inter 7s"),
+        ("empty.cfg", ""),
+        ("front.cfg", "frontend db\n bind *:5000\n default_backend db\n"),
+        ("back.cfg", "backend db\n server a 10.0.0.3:5432 check\n"),
+    ];
+    let whole = import_texts("", &node.map(|(_, text)| text).join("\n")).expect("it has a service");
+    for nodes in [1, 2] {
+        let imported = import(&[], &files(&node.repeat(nodes))).expect("they have a service");
+        assert_eq!(only_service(&imported), only_service(&whole));
+        assert!(imported.is_complete(), "{:?}", imported.report);
+        let tasks = remarks(&imported, Severity::ToDo);
+        assert_eq!(tasks.iter().filter(|task| task.contains("another node")).count(), nodes - 1);
+    }
+}
+
+#[test]
+fn a_remark_names_the_file_and_the_line_among_several_files() {
+    let haproxy =
+        [("a.cfg", "defaults\n magic"), ("b.cfg", "listen db\n bind *:80\n server a 10.0.0.3:80 ssl")];
+    let imported = import(&[], &files(&haproxy)).expect("they have a service");
+    for place in ["a.cfg:2: `magic`", "b.cfg:3: `ssl`"] {
+        assert!(remarks(&imported, Severity::Decide).iter().any(|line| line.contains(place)), "{place}");
+        assert!(imported.toml.contains(place), "{}", imported.toml);
+    }
+}
+
 /// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
 fn is_refused(error: &ImportError) -> bool {
     let message = error.to_string();
