@@ -11,7 +11,7 @@ use super::keepalived::{Node, Script};
 use super::options::Options;
 use super::report::{Report, Severity};
 use super::services::{Service, merge_services};
-use super::vips::{Vip, VipMerger};
+use super::vips::{DEFAULT_PRIORITY, Vip, VipMerger};
 use super::words::valid_name;
 
 /// The content of the new configuration.
@@ -55,6 +55,17 @@ pub(super) fn combine(
     let of_haproxy = services.iter().filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
     let (vips, checks) = VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &seeds);
+    // Nodes can have several addresses, so each VIP counts its own.
+    let lacks_a_node = |vip: &Vip| {
+        let addresses = vip.instances.iter().flat_map(|(_, node)| node.peers.iter().chain(&node.source));
+        nodes.len() < addresses.collect::<HashSet<_>>().len().max(2)
+    };
+    if vips.iter().any(lacks_a_node) {
+        let text = format!(
+            "the priority of the other nodes is unknown: they get {DEFAULT_PRIORITY}, and the same options; import the files of all nodes together, or add the nodes to `priority`"
+        );
+        reports[0].add(0, Severity::Decide, text);
+    }
     let is_ipv4 =
         vips.first().and_then(|vip| vip.addresses.first()).is_some_and(|first| !first.contains(':'));
     if seeds.is_empty() && is_ipv4 {

@@ -80,16 +80,12 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         addresses => out.value("addresses", list(addresses)),
     }
     let first = vip.first();
-    if vip.is_on_all_nodes && vip.instances.iter().all(|(_, node)| node.interface == first.interface) {
-        out.value("interface", quoted(&first.interface));
-    } else {
-        out.per_node("interface", vip, |node| Some(quoted(&node.interface)));
-    }
+    out.common_or_per_node("interface", vip, |node| Some(quoted(&node.interface)));
     out.per_node("priority", vip, |node| Some(node.priority.to_string()));
     // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the `vrrp` line.
     out.value("advertisement_interval", quoted("100ms"));
-    out.per_node("preempt", vip, |node| (!node.preempt).then(|| "false".to_owned()));
-    out.per_node("preempt_delay", vip, |node| node.preempt_delay.map(duration));
+    out.common_or_per_node("preempt", vip, |node| (!node.preempt).then(|| "false".to_owned()));
+    out.common_or_per_node("preempt_delay", vip, |node| node.preempt_delay.map(duration));
     if let Some(group) = &first.group {
         out.value("group", quoted(group));
     }
@@ -209,6 +205,17 @@ impl Lines {
 
     fn value(&mut self, key: &str, value: impl Display) {
         self.line(format_args!("{key} = {value}"));
+    }
+
+    /// Writes one value if all imported nodes have it, so that it applies to further nodes, too.
+    fn common_or_per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<String>) {
+        let is_common = |first: &String| {
+            vip.is_on_all_nodes && vip.instances.iter().all(|(_, node)| value(node).as_ref() == Some(first))
+        };
+        match value(vip.first()).filter(is_common) {
+            Some(common) => self.value(option, common),
+            None => self.per_node(option, vip, value),
+        }
     }
 
     /// Writes an inline table of the nodes that have a value, if there are any.

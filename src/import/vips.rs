@@ -15,7 +15,7 @@ use super::words::{unique_name, valid_name};
 const MAX_PRIORITY: i16 = 254;
 
 /// The priority of nodes that a VIP doesn't name.
-const DEFAULT_PRIORITY: i16 = 100;
+pub(super) const DEFAULT_PRIORITY: i16 = 100;
 
 /// `[[vip]]`.
 #[derive(Debug)]

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use chinthe_config::{Config, HealthCheckKind};
+use chinthe_import::{Imported, Severity};
 
 fn files_below(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
@@ -28,7 +29,12 @@ fn a_complete_import_has_the_listeners_servers_check_targets_and_vips_of_its_fil
                 Some("conf") => (chinthe_import::import(&file, &[], "n1"), of_keepalived(&text)),
                 _ => continue,
             };
-            let Some(imported) = imported.ok().filter(chinthe_import::Imported::is_complete) else {
+            // A single keepalived.conf never has the priorities of the other nodes.
+            let is_complete = |imported: &Imported| {
+                let mut open = imported.report.iter().filter(|line| line.severity >= Severity::LeftOut);
+                open.all(|line| line.text.contains("priority of the other nodes"))
+            };
+            let Some(imported) = imported.ok().filter(is_complete) else {
                 continue;
             };
             let (config, _) = chinthe_config::parse(&imported.toml, "imported").expect("the result is valid");

@@ -52,6 +52,13 @@ fn assert_reported(imported: &Imported, expected: &str) {
     assert!(all.iter().any(|line| line == expected), "missing: {expected}\n{}", all.join("\n"));
 }
 
+/// The best result for the keepalived.conf of a single node.
+#[track_caller]
+fn assert_lacks_only_priorities(imported: &Imported) {
+    let open = [Severity::LeftOut, Severity::Decide].map(|severity| remarks(imported, severity)).concat();
+    assert!(matches!(&open[..], [line] if line.contains("priority of the other nodes")), "{open:#?}");
+}
+
 #[test]
 fn the_files_of_the_post_become_config_post_toml() {
     let imported = import_post();
@@ -123,7 +130,7 @@ fn the_file_of_one_node_makes_a_cluster_with_its_peers_as_seeds() {
     assert_eq!(config.cluster.nodes.keys().collect::<Vec<_>>(), ["ha1"]);
     // Without haproxy.cfg there is no service that could replace the script.
     assert_eq!(config.checks[0].kind, CheckKind::Process("haproxy".into()));
-    assert!(imported.is_complete());
+    assert_lacks_only_priorities(&imported);
 }
 
 #[test]
@@ -182,7 +189,7 @@ fn scripts_that_do_not_check_haproxy_become_checks() {
         &imported,
         "repaired: keepalived-n1.conf:19: removed `missing`: there is no such script, so keepalived ignores it, too",
     );
-    assert!(imported.is_complete());
+    assert_lacks_only_priorities(&imported);
 }
 
 #[test]
@@ -937,7 +944,7 @@ fn the_instances_of_a_sync_group_become_a_group_with_all_their_interfaces() {
     let group = "vrrp_sync_group G {\n group {\n VI_1\n VI_2\n }\n track_interface { eth9 }\n notify_master /bin/up\n}\n";
     let second = "vrrp_instance VI_2 {\n priority 150\n virtual_ipaddress {\n 10.1.0.9 dev eth1\n 10.2.0.9 dev eth2\n }\n}\n";
     let imported = import_texts(&format!("{group}{INSTANCE}}}\n{second}"), "").expect("the file has VIPs");
-    assert!(imported.is_complete(), "{:?}", imported.report);
+    assert_lacks_only_priorities(&imported);
     let vips = config(&imported).vips;
     let found: Vec<_> =
         vips.iter().map(|vip| (vip.elected_as(), vip.track.len(), vip.notify.master.len())).collect();
@@ -1344,7 +1351,7 @@ fn a_pattern_of_pkill_stays_a_pattern() {
         );
         let imported = import_texts(&text, "").expect("it has a VIP");
         assert_eq!(config(&imported).checks[0].kind, expected, "{arguments}");
-        assert!(imported.is_complete(), "{arguments}");
+        assert_lacks_only_priorities(&imported);
     }
 }
 
@@ -1424,6 +1431,21 @@ fn a_remark_names_the_file_and_the_line_among_several_files() {
         assert!(remarks(&imported, Severity::Decide).iter().any(|line| line.contains(place)), "{place}");
         assert!(imported.toml.contains(place), "{}", imported.toml);
     }
+}
+
+#[test]
+fn nodes_without_a_file_get_the_same_options_and_their_priority_has_to_be_decided() {
+    let vip = |line: &str| {
+        let imported = import_texts(&format!("{INSTANCE} {line}\n}}\n"), "").expect("it has a VIP");
+        assert_lacks_only_priorities(&imported);
+        config(&imported).vips.remove(0)
+    };
+    assert_eq!(vip("nopreempt").preempt.on("other"), Some(&false));
+    assert!(format!("{:?}", vip("preempt_delay 30").preempt_delay.on("other")).contains("30s"));
+    // Both files name a third node.
+    let [ha1, ha2] = [HA1, HA2].map(|text| text.replace("unicast_peer {", "unicast_peer {\n 192.168.56.23"));
+    let imported = import(&files(&[("ha1.conf", &ha1), ("ha2.conf", &ha2)]), &[]);
+    assert_lacks_only_priorities(&imported.expect("they have a VIP"));
 }
 
 /// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
@@ -1514,6 +1536,6 @@ fn a_preempt_delay_that_is_no_number_makes_the_import_incomplete() {
             "vrrp_instance v {{\n interface eth0\n preempt_delay {delay}\n virtual_ipaddress {{ 10.0.0.9 }}\n}}"
         );
         let imported = import_texts(&instance, "").expect("the file has a VIP");
-        assert_eq!(imported.is_complete(), is_complete, "{:?}", imported.report);
+        assert_eq!(remarks(&imported, Severity::LeftOut).is_empty(), is_complete, "{:?}", imported.report);
     }
 }
