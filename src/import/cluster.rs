@@ -1,16 +1,16 @@
 //! Combines the files of several nodes into one cluster.
 
 use std::collections::HashSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use chinthe_config::is_name;
+use chinthe_config::{MAX_SHARED_PORTS, is_name, options as key};
 
 use super::host::Host;
-use super::keepalived::{Node, Script};
+use super::keepalived::{Node, Script, without_prefix};
 use super::options::Options;
 use super::report::{Report, Severity};
-use super::services::{Service, merge_services};
+use super::services::{Backend, Service, merge_services};
 use super::vips::{DEFAULT_PRIORITY, Vip, VipMerger};
 use super::words::valid_name;
 
@@ -42,7 +42,7 @@ pub(super) fn combine(
         let first = std::mem::replace(&mut globals, options);
         globals.extend(first);
     }
-    let services = merge_services(services, reports);
+    let mut services = merge_services(services, reports);
     let addresses = node_addresses(nodes);
     let names = node_names(nodes, &addresses, host.name, reports);
     let mut seeds: Vec<IpAddr> = addresses.iter().flatten().copied().collect();
@@ -55,6 +55,12 @@ pub(super) fn combine(
     let of_haproxy = services.iter().filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
     let (vips, checks) = VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &seeds);
+    let of_keepalived = services.iter_mut().filter(|service| service.file < nodes.len());
+    for service in of_keepalived.filter(|service| needs_shared_port(service, &vips)).take(MAX_SHARED_PORTS) {
+        service.options.set(key::SERVICE_SHARE_PORT, true);
+        let text = format!("{}: has `share_port`, because a real server may be a node", service.origin);
+        reports[service.file].note(service.line, text);
+    }
     // Nodes can have several addresses, so each VIP counts its own.
     let lacks_a_node = |vip: &Vip| {
         let addresses = vip.instances.iter().flat_map(|(_, node)| node.peers.iter().chain(&node.source));
@@ -87,6 +93,17 @@ pub(super) fn combine(
     }
     let name = services.first().map_or("chinthe".to_owned(), |service| service.name.clone());
     Cluster { name, seeds, nodes: members, globals, checks, vips, services }
+}
+
+/// Whether a real server has the port of its virtual server at a VIP. IPVS needs no socket, so that server can
+/// run on a node, and the files needn't show it.
+fn needs_shared_port(service: &Service, vips: &[Vip]) -> bool {
+    let listen = service.listen[0].address;
+    let servers: Vec<SocketAddr> = service.backends.iter().filter_map(Backend::socket_address).collect();
+    let mut addresses = vips.iter().flat_map(|vip| &vip.addresses);
+    addresses.any(|address| without_prefix(address).parse() == Ok(listen.ip()))
+        && servers.iter().any(|server| server.port() == listen.port())
+        && !servers.contains(&listen)
 }
 
 fn peers(nodes: &[Node]) -> impl Iterator<Item = IpAddr> {

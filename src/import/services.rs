@@ -57,6 +57,13 @@ pub(super) struct Backend {
     pub(super) options: Options,
 }
 
+impl Backend {
+    /// `None` for a backend with a host name.
+    pub(super) fn socket_address(&self) -> Option<SocketAddr> {
+        self.options.get(key::SERVICE_BACKEND_ADDRESS)?.trim_matches('"').parse().ok()
+    }
+}
+
 impl Service {
     /// A service without addresses and backends. It has the defaults of haproxy for the options that are always written.
     pub(super) fn new(file: usize, line: usize, origin: String) -> Self {

@@ -33,6 +33,7 @@ const SETTINGS: &Unconverted = &[
     (LeftOut, "not supported", "quorum hysteresis"),
     (LeftOut, "health checks have the node's own address, and no mark", "bindto bind_if bind_port fwmark"),
     (Note, "checks run as the daemon's user", "user"),
+    (Note, "keepalived ignores it, too", "nat_mask net_mask"),
     (
         Note,
         "not needed",

@@ -776,7 +776,6 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "vip.preempt_damping",
     "vip.preempt_when_connections_below",
     "vip.probe",
-    "service.share_port",
 ];
 
 /// Adds the paths of all keys in a table, as in the table of options.
@@ -1446,6 +1445,23 @@ fn nodes_without_a_file_get_the_same_options_and_their_priority_has_to_be_decide
     let [ha1, ha2] = [HA1, HA2].map(|text| text.replace("unicast_peer {", "unicast_peer {\n 192.168.56.23"));
     let imported = import(&files(&[("ha1.conf", &ha1), ("ha2.conf", &ha2)]), &[]);
     assert_lacks_only_priorities(&imported.expect("they have a VIP"));
+}
+
+#[test]
+fn a_virtual_server_leaves_its_port_to_real_servers_that_may_be_the_nodes() {
+    for (listen, server, expected) in [
+        ("10.0.0.9 53", "10.0.0.3 53", 1),
+        ("10.0.0.9 53", "10.0.0.3 5353", 0),
+        ("10.0.0.9 53", "10.0.0.9 53", 0),
+        // Only the port of a VIP can be shared.
+        ("10.0.0.8 53", "10.0.0.3 53", 0),
+    ] {
+        let masks = "nat_mask 255.255.255.0\n net_mask 255.255.255.0";
+        let text =
+            format!("{INSTANCE}}}\nvirtual_server {listen} {{\n {masks}\n real_server {server} {{\n}}\n}}\n");
+        let service = only_service(&import_texts(&text, "").expect("it has a service"));
+        assert_eq!(service.shared_ports.len(), expected, "{listen} to {server}");
+    }
 }
 
 /// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
