@@ -119,6 +119,14 @@ impl Service {
         }
     }
 
+    /// Makes all backends but the first one backups. Those that were backups before come last.
+    pub(super) fn use_one_backend_at_a_time(&mut self) {
+        self.backends.sort_by_key(|backend| backend.options.get(key::SERVICE_BACKEND_BACKUP).is_some());
+        for backend in self.backends.iter_mut().skip(1) {
+            backend.options.set(key::SERVICE_BACKEND_BACKUP, true);
+        }
+    }
+
     pub(super) fn is_udp(&self) -> bool {
         self.options.get(key::SERVICE_PROTOCOL).is_some()
     }

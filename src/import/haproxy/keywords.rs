@@ -165,6 +165,17 @@ pub(super) const BACK: &[Row] = &[
         ),
         "stick/on/src stick/match/src stick/store-request/src stick/on/payload_lv(43,1) stick/store-response/payload_lv(43,1)",
     ),
+    // `service` makes the other servers backups.
+    (
+        Approximates(
+            |words, options| {
+                matches!(words, [] | ["table", _])
+                    && options.set_text(key::SERVICE_WHEN_BACKEND_RETURNS, "close")
+            },
+            "all clients get the first server that is up, and the others are `backup`. Unlike haproxy, chinthe fails back when a server returns; `when_backend_returns = \"close\"` then closes the connections to its replacement, so that there is one writer",
+        ),
+        "stick/on/dst",
+    ),
     (Reported(Decide, "chinthe doesn't remember which server a client had"), "stick"),
     (Http(Decide, "chinthe doesn't remember which server a client had"), "cookie appsession"),
     (Reported(Decide, NO_ROUTING), "use-server"),

@@ -331,6 +331,9 @@ fn service(
         for (((line, own), check), position) in servers.iter().zip(&checks).zip(1..) {
             server::read(line, own.clone(), (position, port), (check, surroundings), &mut service, report);
         }
+        if back_lines.iter().any(|line| line.after(0).take(3).eq(["stick", "on", "dst"])) {
+            service.use_one_backend_at_a_time();
+        }
         service.share_checks();
         // An agent can set a limit, too.
         let is_limited = has_queue(&service) || servers.iter().any(|(_, own)| own.has("agent-check"));

@@ -1464,6 +1464,21 @@ fn a_virtual_server_leaves_its_port_to_real_servers_that_may_be_the_nodes() {
     }
 }
 
+#[test]
+fn stick_on_dst_becomes_one_writer_and_the_failback_is_reported() {
+    let servers =
+        " server c 10.0.0.5:80 check backup\n server a 10.0.0.3:80 check\n server b 10.0.0.4:80 check";
+    let imported = listen(&format!(" stick-table type ip size 1\n stick on dst\n{servers}"));
+    let service = only_service(&imported);
+    let backends: Vec<_> = service.backends.iter().map(|backend| (&*backend.name, backend.backup)).collect();
+    assert_eq!(backends, [("a", false), ("b", true), ("c", true)]);
+    assert!(service.close_when_backend_returns);
+    assert!(
+        matches!(&remarks(&imported, Severity::LeftOut)[..], [line] if line.contains("when_backend_returns"))
+    );
+    assert_eq!(config(&listen(&format!(" stick on dst if FALSE\n{servers}"))).disabled_services, ["web"]);
+}
+
 /// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
 fn is_refused(error: &ImportError) -> bool {
     let message = error.to_string();
