@@ -9,7 +9,7 @@ use chinthe_config::{MAX_SHARED_PORTS, is_name, options as key};
 use super::host::Host;
 use super::keepalived::{Node, Script, without_prefix};
 use super::options::Options;
-use super::report::{Report, Severity};
+use super::report::{Report, Severity, contains};
 use super::services::{Backend, Service, merge_services};
 use super::vips::{DEFAULT_PRIORITY, Vip, VipMerger};
 use super::words::valid_name;
@@ -91,8 +91,16 @@ pub(super) fn combine(
             members.push((name, address));
         }
     }
-    let name = services.first().map_or("chinthe".to_owned(), |service| service.name.clone());
-    Cluster { name, seeds, nodes: members, globals, checks, vips, services }
+    Cluster { name: cluster_name(&services), seeds, nodes: members, globals, checks, vips, services }
+}
+
+/// The name of the only service, unless that names a role: "cluster master" reads like the state of a node.
+fn cluster_name(services: &[Service]) -> String {
+    let is_role = |word: &str| contains("master* primary leader slave* replica* standby* backup*", word);
+    match services {
+        [only] if !only.name.to_ascii_lowercase().split(['-', '_', '.']).any(is_role) => only.name.clone(),
+        _ => "chinthe".to_owned(),
+    }
 }
 
 /// Whether a real server has the port of its virtual server at a VIP. IPVS needs no socket, so that server can

@@ -32,9 +32,13 @@ impl Options {
         self.set_text(key, &duration_text(duration))
     }
 
-    /// Sets the `steps` of the health check, unless there are none.
+    /// Sets the `steps` of the health check, unless there are none. Several steps have a line each.
     pub(super) fn set_steps(&mut self, steps: &[String]) -> bool {
-        steps.is_empty() || self.set(key::SERVICE_CHECK_STEPS, format!("[{}]", steps.join(", ")))
+        match steps {
+            [] => true,
+            [step] => self.set(key::SERVICE_CHECK_STEPS, format!("[{step}]")),
+            _ => self.set(key::SERVICE_CHECK_STEPS, format!("[\n    {},\n]", steps.join(",\n    "))),
+        }
     }
 
     /// Adds texts to the end of a list. Returns whether chinthe accepts the result.

@@ -105,6 +105,10 @@ impl Service {
         let is_none = |check: &Options| kind(check).as_deref() == Some("\"none\"");
         let first =
             checks.iter().find(|check| !is_none(check)).or(checks.first()).cloned().unwrap_or_default();
+        if is_none(&first) {
+            // Without any check, the intervals have no effect.
+            self.options.take(key::SERVICE_CHECK);
+        }
         let alike = || checks.iter().filter(|check| is_none(&first) || !is_none(check));
         if alike().all(|check| kind(check) == kind(&first)) {
             self.options.extend(alike().fold(first.clone(), Options::common));

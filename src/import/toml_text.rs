@@ -13,6 +13,9 @@ use super::report::Report;
 use super::services::Service;
 use super::vips::{Track, Vip};
 
+/// In bytes between the braces. With its key, the line stays within 100 columns.
+const LONGEST_INLINE_TABLE: usize = 85;
+
 pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     let mut out = Lines(String::new());
     let paths = reports.iter().flat_map(|report| &report.paths);
@@ -85,7 +88,9 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
     // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the `vrrp` line.
     out.value("advertisement_interval", quoted("100ms"));
     out.common_or_per_node("preempt", vip, |node| (!node.preempt).then(|| "false".to_owned()));
-    out.common_or_per_node("preempt_delay", vip, |node| node.preempt_delay.map(duration));
+    out.common_or_per_node("preempt_delay", vip, |node| {
+        node.preempt_delay.filter(|_| node.preempt).map(duration)
+    });
     if let Some(group) = &first.group {
         out.value("group", quoted(group));
     }
@@ -233,8 +238,10 @@ impl Lines {
         }
     }
 
-    /// Writes the options of a table in the order of the option reference.
+    /// Writes the options of a table in the order of the option reference. Inner tables that are too long for
+    /// one line follow with their own headers.
     fn options(&mut self, table: &str, options: &Options) {
+        let mut long_tables = Vec::new();
         for setting in Setting::below(table) {
             let inner = match setting.kind {
                 Kind::Inline => Some(setting.path),
@@ -242,12 +249,22 @@ impl Lines {
                 _ => None,
             };
             if let Some(inner) = inner {
-                let inner = Setting::below(inner)
-                    .filter_map(|inner| Some(format!("{} = {}", inner.key(), options.get(inner)?)));
-                self.inline_table(setting.key(), inner);
+                let cells: Vec<String> = Setting::below(inner)
+                    .filter_map(|inner| Some(format!("{} = {}", inner.key(), options.get(inner)?)))
+                    .collect();
+                let line = cells.join(", ");
+                if line.len() > LONGEST_INLINE_TABLE || line.contains('\n') {
+                    long_tables.push((setting.path, cells));
+                } else {
+                    self.inline_table(setting.key(), cells.into_iter());
+                }
             } else if let Some(value) = options.get(setting) {
                 self.value(setting.key(), value);
             }
+        }
+        for (path, cells) in long_tables {
+            self.header(&format!("[{path}]"));
+            self.line(cells.join("\n"));
         }
     }
 }

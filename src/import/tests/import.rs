@@ -797,7 +797,7 @@ fn add_paths(table: &DeTable<'_>, parent: &str, found: &mut Vec<String>) {
 
 #[test]
 fn every_option_has_its_keyword_in_one_of_the_files() {
-    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n nopreempt\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n virtual_routes {\n default via 10.0.0.254 metric 5\n }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n track_process { p }\n}\ntrack_process p { process p }\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
+    let keepalived = "vrrp_script disk {\n script x\n interval 3\n timeout 2\n fall 4\n rise 5\n weight 2 reverse\n}\nvrrp_instance v {\n interface eth0\n priority 120\n preempt_delay 30\n unicast_src_ip 10.0.0.1\n unicast_peer { 10.0.0.2 }\n virtual_router_id 1\n authentication { auth_pass x }\n virtual_ipaddress { 10.0.0.9 dev eth1 }\n virtual_ipaddress_excluded { 10.0.0.6 dev eth1 }\n virtual_routes {\n default via 10.0.0.254 metric 5\n }\n track_script { disk }\n notify a\n notify_master b\n notify_backup c\n notify_fault d\n notify_stop e\n}\nvrrp_script proxy {\n script \"pidof haproxy\"\n}\nvrrp_instance x {\n nopreempt\n virtual_ipaddress { 10.0.0.7 }\n}\nvrrp_instance w {\n interface eth0\n virtual_ipaddress { 10.0.0.8 }\n track_script { proxy }\n track_interface { eth2 }\n track_file { f }\n track_process { p }\n}\ntrack_process p { process p }\ntrack_file f { file /f }\nvrrp_sync_group g { group { v w } }\n";
     let haproxy = r"
 global
  maxconn 9000
@@ -1477,6 +1477,27 @@ fn stick_on_dst_becomes_one_writer_and_the_failback_is_reported() {
         matches!(&remarks(&imported, Severity::LeftOut)[..], [line] if line.contains("when_backend_returns"))
     );
     assert_eq!(config(&listen(&format!(" stick on dst if FALSE\n{servers}"))).disabled_services, ["web"]);
+}
+
+#[test]
+fn a_long_check_is_a_table_and_a_missing_one_has_no_intervals() {
+    let rules = " option tcp-check\n tcp-check send PING\n tcp-check expect string PONG";
+    let toml = listen(&format!("{rules}\n server a 10.0.0.3:80 check")).toml;
+    let steps = "steps = [\n    { send = \"PING\" },\n    { expect = \"PONG\" },\n]\n";
+    assert!(toml.contains("\n[service.check]\ntype = \"tcp\"\n") && toml.contains(steps), "{toml}");
+    let toml = listen(" server a 10.0.0.3:80").toml;
+    assert!(toml.contains("\ncheck = { type = \"none\" }\n"), "{toml}");
+}
+
+#[test]
+fn the_cluster_is_not_named_after_a_role_or_one_of_several_services() {
+    for (services, expected) in
+        [("shop", "shop"), ("master", "chinthe"), ("pg_primary", "chinthe"), ("a b", "chinthe")]
+    {
+        let section = |(name, port)| format!("listen {name}\n bind *:{port}\n server s 10.0.0.3:80\n");
+        let text: String = services.split(' ').zip(80..).map(section).collect();
+        assert_eq!(config(&import_texts("", &text).expect("it has a service")).cluster.name, expected);
+    }
 }
 
 /// Whether the importer has written an invalid configuration. Lists the other errors, so that a new text can't hide this one.
