@@ -77,11 +77,8 @@ fn is_in_writable_folder(file: &Path) -> bool {
     file.canonicalize().is_ok_and(|file| file.ancestors().skip(1).any(is_writable))
 }
 
-/// Why a command would fail in chinthe, as far as this machine shows it.
-pub(super) fn obstacle(command: &[String], host: Host<'_>) -> Option<&'static str> {
-    if needs_root(command, host) {
-        return Some("it needs root, but runs as the daemon's user");
-    }
+/// Why chinthe would refuse to run a command, as far as this machine shows it.
+pub(super) fn flaw(command: &[String], host: Host<'_>) -> Option<&'static str> {
     command.iter().enumerate().find_map(|(index, word)| {
         // Of the arguments, only scripts count.
         (host.file)(word).filter(|file| index == 0 || !file.script.is_empty())?.flaw
@@ -97,19 +94,35 @@ pub(super) fn code_of(command: &[String], host: Host<'_>) -> String {
     lines.fold(command.join(" "), |code, line| code + "\n" + line)
 }
 
-/// Whether a command shows that it needs root: by the permissions of its program, or by the programs that it runs.
+/// Whether a command shows that it needs root: by the permissions of its program, by the programs that it runs,
+/// or by the files that it writes.
 pub(super) fn needs_root(command: &[String], host: Host<'_>) -> bool {
     let is_private =
         command.first().and_then(|program| (host.file)(program)).is_some_and(|file| !file.is_public);
     let has =
         |words: &[&str], wanted: &str| words.iter().any(|word| wanted.split(' ').any(|one| one == *word));
     is_private
-        || code_of(command, host).split(['\n', ';', '|', '&', '(', '`']).any(|statement| {
-            let words: Vec<&str> =
-                statement.split_whitespace().map(|word| word.rsplit('/').next().unwrap_or(word)).collect();
-            let is_service = has(&words, "systemctl service") || statement.contains("/etc/init.d/");
-            has(&words, "sudo su runuser iptables nft conntrackd killall pkill docker")
-                || is_service && has(&words, "start stop restart reload")
-                || has(&words, "ip") && has(&words, "add del delete replace set flush")
-        })
+        || code_of(command, host).replace(['"', '\''], "").split(['\n', ';', '|', '&', '(', '`']).any(
+            |statement| {
+                let words: Vec<&str> = statement
+                    .split_whitespace()
+                    .map(|word| word.rsplit('/').next().unwrap_or(word))
+                    .collect();
+                let is_service = has(&words, "systemctl service") || statement.contains("/etc/init.d/");
+                // The name of a log is often in a variable.
+                let is_write = statement.contains("=/var/log/")
+                    || [">", "> ", "tee ", "tee -a ", "touch "].iter().any(|operator| {
+                        let mut targets = statement.split(operator).skip(1);
+                        targets.any(|target| {
+                            ["/var/log/", "/var/lib/", "/var/run/", "/run/", "/etc/"]
+                                .iter()
+                                .any(|directory| target.starts_with(directory))
+                        })
+                    });
+                is_write
+                    || has(&words, "sudo su runuser iptables nft conntrackd killall pkill docker")
+                    || is_service && has(&words, "start stop restart reload")
+                    || has(&words, "ip") && has(&words, "add del delete replace set flush")
+            },
+        )
 }

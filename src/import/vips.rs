@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chinthe_core::Weight;
 
-use super::host::{Host, code_of, obstacle};
+use super::host::{Host, code_of, flaw, needs_root};
 use super::keepalived::{Instance, Node, Script, checks_process, without_prefix, without_signal};
 use super::report::{Report, Severity};
 use super::words::{unique_name, valid_name};
@@ -77,7 +77,7 @@ impl<'a> VipMerger<'a> {
             for instance in &node.instances {
                 let track = self.track(index, node, instance);
                 for (keyword, command) in &instance.notify {
-                    let Some(reason) = obstacle(command, self.host) else { continue };
+                    let Some(reason) = flaw(command, self.host) else { continue };
                     let text = format!("`{keyword}` of instance {}: {reason}", instance.name);
                     self.reports[index].left_out(instance.line, text);
                 }
@@ -245,9 +245,12 @@ impl<'a> VipMerger<'a> {
                 (script.clone(), Some((Severity::LeftOut, text)))
             }
             None if script.watched.is_some() || checks_process(&script.command) => (script.clone(), None),
+            None if needs_root(&script.command, self.host) => {
+                (script.clone(), Some((Severity::LeftOut, "it needs root, but runs as the daemon's user")))
+            }
             None => {
                 let text = "runs as the daemon's user; make sure that it works without root";
-                let reported = obstacle(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
+                let reported = flaw(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
                 (script.clone(), reported.or(Some((Severity::ToDo, text))))
             }
         };

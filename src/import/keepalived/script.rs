@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::super::line::Line;
-use super::super::report::Severity::{LeftOut, Note};
+use super::super::report::Severity::{Decide, LeftOut, Note};
 use super::super::report::{Report, contains};
 use super::super::words::{Format, Word, split_words};
 use super::{Script, Weight, parse_seconds, parse_weight};
@@ -65,23 +65,17 @@ pub(super) fn read_notify(statement: &Line, report: &mut Report) -> Option<(Stri
     if is_in_shell {
         statement.remark(LeftOut, IN_SHELL, report);
     }
-    let needs_root = |word: &str| {
-        matches!(file_name(word), "sudo" | "systemctl" | "service" | "ip" | "iptables" | "nft" | "conntrackd")
-            || word.starts_with("/etc/init.d/")
-    };
     if command.is_empty() {
         statement.remark(LeftOut, "it has no command", report);
-        return None;
-    }
-    if command.iter().flat_map(|word| word.split_whitespace()).any(needs_root) {
-        statement.remark(LeftOut, "it needs root, but commands run as the daemon's user", report);
         return None;
     }
     if statement.words.iter().skip(2).any(|word| word.text != "root") {
         let reason = "now always runs, as the daemon's user; keepalived reads the words after the command as user and group, and runs nothing if they don't exist";
         statement.remark(LeftOut, reason, report);
     }
-    statement.remark(Note, "runs as the daemon's user; make sure that it works without root", report);
+    // No analysis shows that a script works without root, and many scripts end with 0 although a step has failed.
+    let reason = "now runs as the daemon's user, which can't start services or write below /var; if it needs root, run it through `chinthe-notify@.service` (\"Commands that need root\" in guide/vips.md)";
+    statement.remark(Decide, reason, report);
     Some((statement.keyword().to_owned(), command))
 }
 

@@ -927,15 +927,16 @@ fn everything_that_keepalived_can_track_becomes_a_check() {
 }
 
 #[test]
-fn notify_keeps_its_arguments_but_not_its_user_and_a_command_for_root_is_reported() {
+fn notify_keeps_its_arguments_but_not_its_user_and_each_command_names_the_way_to_root() {
     let lines =
         " notify /bin/all root\n notify_master \"/bin/one 'a b' c\"\n notify_backup \"systemctl stop x\"\n";
     let imported = import_texts(&format!("{INSTANCE}{lines}}}\n"), "").expect("the file has a VIP");
     let notify = &config(&imported).vips[0].notify;
     assert_eq!(notify.always, ["/bin/all"]);
     assert_eq!(notify.master, ["/bin/one", "a b", "c"]);
-    assert!(notify.backup.is_empty());
-    assert_eq!(remarks(&imported, Severity::LeftOut).len(), 1);
+    assert_eq!(notify.backup, ["systemctl", "stop", "x"]);
+    let decisions = remarks(&imported, Severity::Decide);
+    assert_eq!(decisions.iter().filter(|line| line.contains("chinthe-notify@.service")).count(), 3);
 }
 
 #[test]
@@ -943,7 +944,7 @@ fn the_instances_of_a_sync_group_become_a_group_with_all_their_interfaces() {
     let group = "vrrp_sync_group G {\n group {\n VI_1\n VI_2\n }\n track_interface { eth9 }\n notify_master /bin/up\n}\n";
     let second = "vrrp_instance VI_2 {\n priority 150\n virtual_ipaddress {\n 10.1.0.9 dev eth1\n 10.2.0.9 dev eth2\n }\n}\n";
     let imported = import_texts(&format!("{group}{INSTANCE}}}\n{second}"), "").expect("the file has VIPs");
-    assert_lacks_only_priorities(&imported);
+    assert_eq!(remarks(&imported, Severity::LeftOut), [""; 0]);
     let vips = config(&imported).vips;
     let found: Vec<_> =
         vips.iter().map(|vip| (vip.elected_as(), vip.track.len(), vip.notify.master.len())).collect();
@@ -1285,6 +1286,8 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         let script = match path {
             "/proxy" => "#!/bin/sh\npidof haproxy",
             "/restart" => "#!/bin/sh\ncurl localhost || systemctl restart nginx",
+            "/log" => "#!/bin/sh\nLOG=\"/var/log/check\"\ncurl localhost >>$LOG",
+            "/state" => "#!/bin/sh\ncurl localhost > /run/state",
             "/plain" | "/private" => {
                 "#!/bin/sh\n# Not for haproxy, and without sudo.\nsystemctl is-active nginx"
             }
@@ -1298,6 +1301,8 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         ("c", "/proxy", Some("haproxy no longer runs")),
         ("haproxy", "/missing", Some("haproxy no longer runs")),
         ("c", "/restart", Some("needs root")),
+        ("c", "/log", Some("needs root")),
+        ("c", "/state", Some("needs root")),
         ("c", "/private", Some("needs root")),
         ("c", "/plain | grep x", Some("shell")),
         ("c", "killall -0 -r ng.*", Some("by its name")),
