@@ -344,6 +344,6 @@ fn the_report_of_an_import_ends_with_numbered_tasks_and_has_notes_only_on_reques
     };
     let (short, verbose) = (report(&[]), report(&["--verbose"]));
     let starts: Vec<&str> = short.lines().filter_map(|line| line.split(':').next()).collect();
-    assert_eq!(starts, ["Before you start chinthe", "1. to do", "2. to do"], "{short}");
+    assert_eq!(starts, ["What you have to do or decide", "1. to do", "2. to do"], "{short}");
     assert!(verbose.starts_with("note: ") && verbose.ends_with(&short), "{verbose}");
 }

@@ -58,7 +58,7 @@ fn print_report(lines: &[import::ReportLine], is_verbose: bool) {
         print_error(&format!("{line}\n"));
     }
     if !tasks.is_empty() {
-        print_error("Before you start chinthe:\n");
+        print_error("What you have to do or decide:\n");
     }
     for (line, number) in tasks.iter().zip(1..) {
         print_error(&format!("{number}. {line}\n"));

@@ -50,10 +50,12 @@ impl<'s> Surroundings<'s> {
         self.lines("global").filter(|(_, line)| line.word(0) == keyword).last().map(|(_, line)| line.word(1))
     }
 
-    /// Whether a `resolvers` section names its own name servers.
-    fn has_name_servers(self, resolvers: &str) -> bool {
-        self.lines("resolvers")
-            .any(|(header, line)| header.word(1) == resolvers && line.word(0) == "nameserver")
+    /// The header of a `resolvers` section, if the section names its own name servers.
+    fn resolvers_with_name_servers(self, name: &str) -> Option<&'s Line> {
+        let mut lines = self.lines("resolvers");
+        lines
+            .find(|(header, line)| header.word(1) == name && line.word(0) == "nameserver")
+            .map(|(header, _)| header)
     }
 }
 

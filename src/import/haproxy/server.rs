@@ -163,11 +163,11 @@ pub(super) fn read(
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     let is_name = ip.is_none();
     if is_name
-        && let Some(name) = parameters.value("resolvers").filter(|name| surroundings.has_name_servers(name))
+        && let Some(header) =
+            parameters.value("resolvers").and_then(|name| surroundings.resolvers_with_name_servers(name))
     {
-        let reason =
-            "chinthe asks the host's resolver, not these name servers; make sure that it finds the name";
-        report.left_out(line.number, format!("`resolvers {name}` of {owner}: {reason}"));
+        let reason = "chinthe asks the host's resolver, not these name servers; make sure that it finds the servers' names";
+        header.remark(Severity::LeftOut, reason, report);
     }
     if is_encrypted && parameters.value("verify").or(surroundings.global("ssl-server-verify")) != Some("none")
     {

@@ -262,10 +262,7 @@ fn service(
     }
     if has_log_server && service.options.get(key::SERVICE_LOG).is_none() {
         service.options.set_text(key::SERVICE_LOG, "connections");
-        report.for_operator(
-            service.line,
-            format!("{}: the log server gets each connection in chinthe's format", service.origin),
-        );
+        report.for_operator(0, "the log server gets connections in chinthe's format; adapt what parses them");
     }
     let read_check = |(line, own): &(&Line, Parameters<'_>)| {
         if !own.has("check") {
