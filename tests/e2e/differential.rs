@@ -133,9 +133,7 @@ fn compare(sandbox: Sandbox) -> Outcome {
     }
     let imported = chinthe_import::import(&[], &[("haproxy.cfg".into(), haproxy_cfg()?)], "ha1")?;
     assert!(imported.is_complete(), "{:#?}", imported.report);
-    // The import adds a health check to servers without one.
-    let config = imported.toml.replace(r#"type = "tcp", interval = "2s""#, r#"type = "none""#);
-    let lab = Lab::builder(sandbox).program(CHINTHE).backends(1).config(ConfigSource::Text(config));
+    let lab = Lab::builder(sandbox).program(CHINTHE).backends(1).config(ConfigSource::Text(imported.toml));
     let lab = lab.without_daemons().start()?;
     let (ha1, ha2) = (lab.node("ha1")?, lab.machine("ha2")?);
     let file = ha2.run_folder().join("haproxy.cfg");
