@@ -384,8 +384,9 @@ fn keepalived(sandbox: Sandbox) -> Outcome {
             file.push_str(&block);
         }
         let imported = chinthe_import::import(&[("keepalived.conf".into(), file.clone())], &[], Host::this("ha1"))?;
-        // This differs for every virtual server, and doesn't concern its checks.
-        let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !line.text.contains("the node's address"));
+        // These are reported for every virtual server and every single file, and don't concern the checks.
+        let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes");
+        let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !is_general(&line.text));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);
         let folder = &stage.folder;
         write(&folder.join("keepalived.conf"), &file, 0o644)?;
