@@ -471,7 +471,7 @@ settings! {
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
         "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for half-closed connections.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
-        "For one attempt to connect to a backend. If all backends refuse, the attempts are repeated for this time in total.";
+        "For one attempt to connect to a backend. If all backends that a client may get refuse, the attempts are repeated for this time in total.";
     SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
         "Inactivity while the proxy waits for the client.";
     SERVICE_TIMEOUT_SERVER: Duration = "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,
@@ -587,7 +587,7 @@ settings! {
     SERVICE_BACKEND_WEIGHT: u16 = "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
         "The backend's share of new connections relative to the other weights. 0: none.";
     SERVICE_BACKEND_BACKUP: bool = "service.backend.backup", Kind::Flag, Default("false"), Reload,
-        "Use it only while no other backend is usable. Of several such backends, the first one in the file is used.";
+        "Use it only while all other backends are down or take no new connections, as after `drain`. A failed connection is not enough. Of several such backends, the first one in the file is used.";
     SERVICE_BACKEND_MAX_CONNECTIONS: Option<usize> = "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
         "The number of connections that a node opens to the backend; with a name, to each of its addresses. When all backends have reached their limits, further clients wait for up to `timeout.queue`. Default: no limit.";
     SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v1\""), Reload,

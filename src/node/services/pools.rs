@@ -12,28 +12,32 @@ pub(crate) fn pools(core: &Core, config: &Config) -> Pools {
     services.map(|(service, configured)| (service.id(), pool(service, configured))).collect()
 }
 
-/// Uses one of the backups, in the file's order, while no other backend is usable.
-fn pool(service: &Service, configured: &config::Service) -> Pool {
+/// Backends that get clients at the same time.
+type Group<'s> = Vec<(&'s Backend, &'s config::Backend)>;
+
+/// All backends that are no backups, and then each backup on its own, in the file's order.
+fn groups<'s>(service: &'s Service, configured: &'s config::Service) -> impl Iterator<Item = Group<'s>> {
     let backends = service.backends().iter().zip(&configured.backends);
-    let (backups, others): (Vec<_>, Vec<_>) = backends.partition(|(_, configured)| configured.backup);
-    let mut groups = std::iter::once(&others[..]).chain(backups.chunks(1));
-    let (mut chosen, mut fallback) = (Pool::default(), Vec::new());
-    for group in groups.by_ref() {
-        let mut pool = pool_of(group, configured.balance);
-        fallback.append(&mut pool.fallback);
-        // Backends that have not been checked yet are worth the wait.
-        if !pool.targets.is_empty() || pool.has_unchecked {
-            chosen = pool;
-            break;
-        }
-    }
-    let has_returned =
-        configured.close_when_backend_returns && chosen.targets.iter().any(|target| !target.is_unchecked);
+    let (backups, others): (Group<'_>, Group<'_>) = backends.partition(|(_, configured)| configured.backup);
+    std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
+}
+
+/// Uses the first group with a backend that is up or unchecked. An ejected backend is still up: a client that
+/// went to a backup after one failed connection would stay there, and a database would have two writers.
+fn pool(service: &Service, configured: &config::Service) -> Pool {
+    let mut groups = groups(service, configured);
+    let chosen = groups
+        .by_ref()
+        .map(|group| pool_of(&group, configured.balance))
+        .find(|pool| !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked)
+        .unwrap_or_default();
+    let in_use = || chosen.targets.iter().chain(&chosen.fallback);
+    let has_returned = configured.close_when_backend_returns && in_use().any(|target| !target.is_unchecked);
     let replaced = groups.flatten().filter(|_| has_returned).flat_map(|(backup, _)| backup.endpoints());
     // One server can be both a backup and another backend, with different checks.
     let replaced = replaced
         .filter_map(Endpoint::address)
-        .filter(|address| chosen.targets.iter().all(|target| target.address != *address));
+        .filter(|address| in_use().all(|target| target.address != *address));
     let is_closed =
         |endpoint: &&Endpoint| configured.close_when_backend_down && endpoint.verdict() == Verdict::Down;
     let endpoints = service.backends().iter().flat_map(Backend::endpoints);
@@ -51,7 +55,6 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
         alive: alive.filter_map(Endpoint::address).collect(),
         is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
         closed: endpoints.filter(is_closed).filter_map(Endpoint::address).chain(replaced).collect(),
-        fallback,
         ..chosen
     }
 }
@@ -164,13 +167,48 @@ mod tests {
         assert_eq!(check(1, false), [(3, 1)]);
         check(2, true);
         assert_eq!(check(2, true), [(2, 1)]);
-        let main = core.services()[0].backends()[1].id();
-        core.handle(Input::ConnectFailed { backend: main, address: address(2) }, Time::ZERO);
-        assert_eq!(
-            weights(&core, &config),
-            [(3, 1)],
-            "it has refused a client, and its check has not failed yet"
-        );
+    }
+
+    /// A service with these options, whose three backends are up. The last two have the options in `later`.
+    fn three_backends(options: &str, later: &str) -> (Config, Core) {
+        let (config, _, mut core) = example::started(&format!(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'db'\nlisten = ['127.0.0.1:80']\n\
+             check = {{ rise = 1, fall = 1 }}\n{options}\n\
+             backend = [{{ name = 'one', address = '192.0.2.1:80' }}, \
+             {{ name = 'two', address = '192.0.2.2:80' {later} }}, \
+             {{ name = 'three', address = '192.0.2.3:80' {later} }}]"
+        ));
+        for host in [1, 2, 3] {
+            check(&mut core, host, true);
+        }
+        (config, core)
+    }
+
+    fn check(core: &mut Core, host: u8, success: bool) {
+        let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+        core.handle(Input::HealthChecked { backend, address: Some(address(host)), success }, Time::ZERO);
+    }
+
+    fn eject(core: &mut Core, host: u8) {
+        let backend = core.services()[0].backends()[usize::from(host) - 1].id();
+        core.handle(Input::ConnectFailed { backend, address: address(host) }, Time::ZERO);
+    }
+
+    /// The addresses that the proxy may give a new client.
+    fn offered(core: &Core, config: &Config) -> Vec<SocketAddr> {
+        let pool = pool(&core.services()[0], &config.services[0]);
+        pool.targets.iter().chain(&pool.fallback).map(|target| target.address).collect()
+    }
+
+    #[test]
+    fn a_backup_gets_no_client_while_an_ejected_backend_before_it_is_up() {
+        let (config, mut core) = three_backends("", ", backup = true");
+        for host in [1, 2] {
+            eject(&mut core, host);
+            assert_eq!(offered(&core, &config), [address(host)]);
+            check(&mut core, host, false);
+            assert_eq!(offered(&core, &config), [address(host + 1)]);
+        }
     }
 
     #[test]
