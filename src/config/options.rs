@@ -443,7 +443,7 @@ settings! {
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
         "Who forwards the connections. proxy: this program. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS, &["hash"]), Default("\"roundrobin\""), Reload,
-        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight; each address of a name counts on its own. source: those of one client address to the same backend, on every node. first: to the first backend in the file that has not reached its `max_connections`. random: to the better one of two random backends.";
+        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight; each address of a name counts on its own. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the better one of two random backends.";
     SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
         "The number of client connections of this service that may be open on a node at the same time. Further clients wait.";
     SERVICE_MAX_CONNECTIONS_PER_SOURCE: Option<usize> = "service.max_connections_per_source", CONNECTIONS, Commented("100"), Reload,

@@ -285,7 +285,11 @@ impl BalancedPool {
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
         let chosen = match (self.balance, client.address) {
             (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
-            (Balance::First, _) => (0..main).filter(weighted).find_map(usable),
+            (Balance::First, _) => {
+                // A failed attempt leads to no later backend. Only the health checks and the limits do.
+                let is_own = |index: &usize| self.targets[*index].0.is_in(tried) || usable(*index).is_some();
+                (0..main).filter(weighted).find(is_own).and_then(usable)
+            }
             (Balance::LeastConnections, _) => {
                 // The search starts at another backend each time, so that equal ones get connections in turn.
                 let rotated = (0..main).map(|offset| (client.turn % main + offset) % main);
@@ -423,8 +427,9 @@ impl BackendSelection {
 
     /// After [`next`](Self::next) has found none: whether a backend is left that is unchecked or has reached its limit of connections.
     pub(super) fn awaits_permit(&self, pools: &PoolTable) -> bool {
-        let service = pools.services.get(self.service.position());
-        service.is_some_and(|service| service.targets.iter().any(|(target, _)| !target.is_in(&self.tried)))
+        let Some(service) = pools.services.get(self.service.position()) else { return false };
+        let retries_own = service.balance == Balance::First && self.is_retry();
+        !retries_own && service.targets.iter().any(|(target, _)| !target.is_in(&self.tried))
     }
 
     /// Excludes a target to which the connect failed.

@@ -46,7 +46,9 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let checked = service.backends().iter().filter(|backend| backend.admin() != AdminState::Maint);
     // Only one session per second learns of a closed port. The others leave an ejected address too, if there is another one.
     let is_ejected = |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
-    let leaves_ejected = configured.transport == Transport::Udp && !chosen.targets.is_empty();
+    let leaves_ejected = configured.transport == Transport::Udp
+        && configured.balance != Balance::First
+        && !chosen.targets.is_empty();
     let is_lost =
         |endpoint: &Endpoint| endpoint.verdict() == Verdict::Down || leaves_ejected && is_ejected(endpoint);
     let alive = checked.flat_map(Backend::endpoints).filter(|endpoint| !is_lost(endpoint));
@@ -81,7 +83,9 @@ fn pool_of(backends: &[(&Backend, &config::Backend)], balance: Balance) -> Pool 
                 has_unchecked |= is_unchecked;
                 targets.push((Target { is_unchecked, ..target(address) }, part * f64::from(weight)));
             }
-            fallback.extend(backend.last_resorts().into_iter().map(target));
+            if balance != Balance::First {
+                fallback.extend(backend.last_resorts().into_iter().map(target));
+            }
         }
     }
     Pool { targets: with_whole_weights(&targets), fallback, has_unchecked, ..Pool::default() }
@@ -90,12 +94,15 @@ fn pool_of(backends: &[(&Backend, &config::Backend)], balance: Balance) -> Pool 
 /// The addresses of a backend, each with its part of the weight and whether it is unchecked.
 ///
 /// With `first` and `source` each client belongs to one address. Unchecked addresses keep their places there, so that the order of
-/// the checks' results changes nothing.
+/// the checks' results changes nothing. With `first` an ejected address keeps its place, too.
 fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     let keeps_places =
         matches!(balance, Balance::First | Balance::Source) && backend.admin() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
-    let (checked, endpoints) = (backend.targets(), backend.endpoints().iter());
+    let (mut checked, endpoints) = (backend.targets(), backend.endpoints().iter());
+    if balance == Balance::First {
+        checked.extend(backend.last_resorts().into_iter().map(|address| (address, 1.0)));
+    }
     let all = (checked.len() + endpoints.clone().filter(|endpoint| is_unchecked(endpoint)).count()) as f64;
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
@@ -209,6 +216,15 @@ mod tests {
             check(&mut core, host, false);
             assert_eq!(offered(&core, &config), [address(host + 1)]);
         }
+    }
+
+    #[test]
+    fn with_first_an_ejected_backend_keeps_its_place() {
+        let (config, mut core) = three_backends("balance = 'first'", "");
+        eject(&mut core, 1);
+        assert_eq!(offered(&core, &config), [1, 2, 3].map(address));
+        check(&mut core, 1, false);
+        assert_eq!(offered(&core, &config), [2, 3].map(address));
     }
 
     #[test]

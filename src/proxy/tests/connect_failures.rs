@@ -1,7 +1,7 @@
 //! Backends that refuse connections or do not answer.
 
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use super::harness::{
@@ -9,7 +9,7 @@ use super::harness::{
     wait_until,
 };
 use crate::{ConnectFailure, Pool, ProxyReport, Rejection};
-use chinthe_config::Timeouts;
+use chinthe_config::{Balance, Timeouts};
 use chinthe_core::BackendId;
 
 fn with_connect_timeout(connect: Duration) -> Setup {
@@ -51,6 +51,38 @@ fn a_fallback_target_serves_when_no_other_target_does() {
     assert_eq!(service.greeting(), "alive");
     service.set_pool(&Pool { fallback: vec![targets[1]], ..Pool::default() });
     assert_eq!(service.greeting(), "alive");
+}
+
+#[test]
+fn with_first_a_client_retries_a_backend_that_refuses_and_does_not_get_the_next_one() {
+    let ((first, socket), second) = (refusing(), Backend::greeting("second"));
+    let backends = [(first, 1), (second.address, 1)];
+    let service = Service::start(&backends);
+    service.set_pool(&Pool { balance: Balance::First, targets: targets(&backends), ..Pool::default() });
+    let mut client = service.connect();
+    wait_until(|| service.service_counters().retries >= 2 || service.shares() != [0, 0]);
+    assert_eq!(service.shares(), [0, 0]);
+    socket.listen(16).unwrap();
+    TcpListener::from(socket).accept().unwrap().0.write_all(b"first").unwrap();
+    assert_eq!(read_to_end(&mut client), "first");
+}
+
+#[test]
+fn with_first_a_client_waits_for_an_overdue_backend() {
+    let (mut first, second) = (SilentBackend::new(), Backend::greeting("second"));
+    let backends = [(first.address, 1), (second.address, 1)];
+    let service = Service::start(&backends);
+    let mut targets = targets(&backends);
+    // The client's own attempt must not count as the connection that fills the backend.
+    targets[0].max_connections = Some(1);
+    service.set_pool(&Pool { balance: Balance::First, targets, ..Pool::default() });
+    let mut client = service.connect();
+    assert_eq!(service.report(), overdue(0, first.address));
+    let loops = service.proxy.loop_counts()[0];
+    wait_until(|| service.proxy.loop_counts()[0] > loops);
+    assert_eq!(service.service_counters().retries, 0);
+    first.accept().write_all(b"first").unwrap();
+    assert_eq!(read_to_end(&mut client), "first");
 }
 
 #[test]
