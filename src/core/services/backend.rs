@@ -57,13 +57,17 @@ impl Backend {
         Self { endpoints: vec![Endpoint::new(settings)], settings: settings.clone(), ..Self::default() }
     }
 
-    /// Applies new settings. The health stays unless the configured address is another one.
+    /// Applies new settings. The health stays, except that a backend that was up is unchecked at another address.
     pub(super) fn reload(&mut self, settings: &BackendSettings, me: MemberId) {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
         if has_moved {
             let round_complete = self.is_round_complete();
-            self.endpoints = vec![Endpoint::new(settings)];
+            let mut endpoint = Endpoint::new(settings);
+            if self.verdict() == Verdict::Down {
+                endpoint.require_rise();
+            }
+            self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
             self.set_round_complete(round_complete);
         }
@@ -80,6 +84,9 @@ impl Backend {
 
     /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses keep their state.
     /// Returns the verdicts before and after if the backend's use changes.
+    ///
+    /// A new address needs `rise` successes: it can be a former primary that has not learned its role yet. The first
+    /// result decides only for an unchecked backend, and for one that moves while it is up and would be down meanwhile.
     pub fn resolve(
         &mut self,
         name: &str,
@@ -95,6 +102,13 @@ impl Backend {
         new.checked_in_round = self.is_round_complete();
         if self.endpoints.iter().any(|endpoint| endpoint.address().is_some()) {
             new.set_cold();
+        }
+        let stays_up = self.endpoints.iter().any(|endpoint| {
+            endpoint.verdict() == Verdict::Up
+                && addresses.iter().any(|resolved| endpoint.address() == Some(resolved.address))
+        });
+        if stays_up || self.verdict() == Verdict::Down {
+            new.require_rise();
         }
         let known = || self.endpoints.iter().chain(&self.next_endpoints);
         let endpoints = addresses.iter().map(|resolved| {
@@ -452,7 +466,7 @@ mod tests {
             Some(Verdict::Up)
         );
         let verdicts: Vec<_> = backend.endpoints().iter().map(Endpoint::verdict).collect();
-        assert_eq!(verdicts, [Verdict::Down, Verdict::Up, Verdict::Unknown]);
+        assert_eq!(verdicts, [Verdict::Down, Verdict::Up, Verdict::Down]);
         assert_eq!(backend.resolve("other.example:5432", &resolved(&[(9, 0, 1)]), ME), None);
         assert_eq!(backend.look_up(&[]), None);
         assert!(backend.has_endpoint(Some(address(1))) && !backend.has_endpoint(Some(address(9))));
@@ -465,8 +479,36 @@ mod tests {
         let change = backend.record_check(None, false, ME, Time::ZERO);
         assert_eq!(change.map(|change| change.to), Some(Verdict::Down));
         assert!(backend.is_round_complete() && backend.targets().is_empty());
-        assert_eq!(backend.look_up(&[(1, 0, 1)]), None);
+        assert_eq!(backend.look_up(&[(1, 0, 1)]).map(|change| change.to), Some(Verdict::Down));
         assert_eq!(backend.check_host(1, true), Some(VerdictChange { from: Verdict::Down, to: Verdict::Up }));
+    }
+
+    #[test]
+    fn a_new_address_needs_rise_successes_unless_the_backend_moves_while_it_is_up() {
+        let named = BackendSettings { rise: 3, ..settings(Duration::ZERO) };
+        let fixed = BackendSettings { address: BackendAddress::Fixed(address(2)), ..named.clone() };
+        let moves = |backend: &mut Backend| _ = backend.look_up(&[(2, 0, 1)]);
+        let grows = |backend: &mut Backend| _ = backend.look_up(&[(1, 0, 1), (2, 0, 1)]);
+        let is_reloaded = |backend: &mut Backend| backend.reload(&fixed, ME);
+        let rows: [(&str, bool, &dyn Fn(&mut Backend), usize); 6] = [
+            ("down, moves", false, &moves, 3),
+            ("down, grows", false, &grows, 3),
+            ("down, is reloaded", false, &is_reloaded, 3),
+            ("up, grows", true, &grows, 3),
+            ("up, moves", true, &moves, 1),
+            ("up, is reloaded", true, &is_reloaded, 1),
+        ];
+        for (name, is_up, change, expected) in rows {
+            let mut backend = Backend::new(&named);
+            backend.look_up(&[(1, 0, 1)]);
+            backend.check_host(1, is_up);
+            change(&mut backend);
+            let successes = (1..9).find(|_| {
+                backend.check_host(2, true);
+                backend.targets().iter().any(|(target, _)| *target == address(2))
+            });
+            assert_eq!(successes, Some(expected), "{name}");
+        }
     }
 
     #[test]

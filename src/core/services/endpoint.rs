@@ -146,6 +146,12 @@ impl Endpoint {
         self.set_cold();
     }
 
+    /// The endpoint is down until it has passed `rise` health checks.
+    pub(super) fn require_rise(&mut self) {
+        self.health.set_down();
+        self.set_cold();
+    }
+
     pub(super) fn set_cold(&mut self) {
         self.is_cold = true;
     }

@@ -68,6 +68,11 @@ impl Health {
         self.state = State::Unknown;
     }
 
+    /// Sets the verdict to `Down`, so that `rise` successes have to follow.
+    pub(super) fn set_down(&mut self) {
+        self.state = State::Down { successes: 0 };
+    }
+
     /// The current verdict.
     pub fn verdict(&self) -> Verdict {
         match self.state {
