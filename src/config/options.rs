@@ -451,7 +451,7 @@ settings! {
     SERVICE_MAX_RATE_PER_SOURCE: Option<usize> = "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
         "The number of new client connections per second from one IPv4 address or one IPv6 /64 network. Further ones are refused.";
     SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
-        "What happens to open connections when their backend goes down. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
+        "What happens to open connections when their backend goes down or into maintenance, or when a reload or a lookup removes its address. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
     SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
         "What happens to open connections to a `backup` when another backend replaces it again. keep: they continue. close: they are closed, so that a database has one writer.";
     SERVICE_ALLOW: Vec<IpNet> = "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,

@@ -34,6 +34,9 @@ pub struct Pool {
     pub closed: Vec<SocketAddr>,
     /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected beside a usable one.
     pub alive: Vec<SocketAddr>,
+    /// Open connections are also closed when their address leaves `alive`. After a reload or a lookup has removed an
+    /// address, no health check would notice that it is down.
+    pub closes_lost: bool,
 }
 
 impl Pool {
@@ -99,6 +102,7 @@ struct BalancedPool {
     is_down: bool,
     closed: Vec<SocketAddr>,
     alive: Vec<SocketAddr>,
+    closes_lost: bool,
     /// Since when the service has had neither a target nor an unchecked backend.
     unserved_since: Option<Time>,
 }
@@ -196,10 +200,10 @@ impl PoolTable {
     /// The addresses that this table closes, and `before` does not.
     pub(super) fn closed_since(&self, before: &Self) -> Vec<(ServiceIndex, SocketAddr)> {
         let mut closed = Vec::new();
-        for (index, service) in self.services.iter().enumerate() {
-            let known = before.services.get(index).map_or(&[][..], |before| &before.closed);
-            let new = service.closed.iter().filter(|address| !known.contains(address));
-            closed.extend(new.map(|address| (ServiceIndex::at(index), *address)));
+        for (index, (service, before)) in self.services.iter().zip(&before.services).enumerate() {
+            let new = service.closed.iter().filter(|address| !before.closed.contains(address));
+            let lost = before.alive.iter().filter(|address| service.closes_lost && !service.alive.contains(address));
+            closed.extend(new.chain(lost).map(|address| (ServiceIndex::at(index), *address)));
         }
         closed
     }
@@ -261,6 +265,7 @@ impl BalancedPool {
             is_down: pool.is_down,
             closed: pool.closed,
             alive: pool.alive,
+            closes_lost: pool.closes_lost,
             unserved_since: None,
         }
     }
@@ -515,6 +520,16 @@ mod tests {
     #[test]
     fn a_service_without_targets_uses_its_fallback() {
         assert_eq!(attempts(&pool_table(vec![], vec![target(3, 0)]), 17), [3]);
+    }
+
+    #[test]
+    fn connections_to_a_removed_address_are_closed_if_the_pool_asks_for_it() {
+        let [kept, removed] = [80, 81].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        let before = table(Pool { alive: vec![kept, removed], ..Pool::default() });
+        for (closes_lost, expected) in [(false, vec![]), (true, vec![(SERVICE, removed)])] {
+            let after = table(Pool { alive: vec![kept], closes_lost, ..Pool::default() });
+            assert_eq!(after.closed_since(&before), expected);
+        }
     }
 
     #[test]

@@ -38,9 +38,11 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let replaced = replaced
         .filter_map(Endpoint::address)
         .filter(|address| in_use().all(|target| target.address != *address));
-    let is_closed =
-        |endpoint: &&Endpoint| configured.close_when_backend_down && endpoint.verdict() == Verdict::Down;
-    let endpoints = service.backends().iter().flat_map(Backend::endpoints);
+    let closing = service.backends().iter().filter(|_| configured.close_when_backend_down);
+    let down = closing.flat_map(|backend| {
+        let is_in_maintenance = backend.admin() == AdminState::Maint;
+        backend.endpoints().iter().filter(move |endpoint| is_in_maintenance || endpoint.verdict() == Verdict::Down)
+    });
     let mut ready =
         service.backends().iter().filter(|backend| backend.admin() == AdminState::Ready).peekable();
     let checked = service.backends().iter().filter(|backend| backend.admin() != AdminState::Maint);
@@ -56,7 +58,8 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
         balance: configured.balance,
         alive: alive.filter_map(Endpoint::address).collect(),
         is_down: ready.peek().is_some() && ready.all(|backend| backend.verdict() == Verdict::Down),
-        closed: endpoints.filter(is_closed).filter_map(Endpoint::address).chain(replaced).collect(),
+        closed: down.filter_map(Endpoint::address).chain(replaced).collect(),
+        closes_lost: configured.close_when_backend_down,
         ..chosen
     }
 }
