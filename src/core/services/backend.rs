@@ -272,6 +272,12 @@ impl Backend {
         verdict(&self.endpoints)
     }
 
+    /// Whether this node's verdict differs from that of `member`, and its health checks have not confirmed it yet.
+    pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
+        !self.endpoints.iter().all(|endpoint| endpoint.is_confirmed(&self.settings))
+            && self.views.get(member) != self.verdict()
+    }
+
     /// Whether this node reaches the backend.
     pub fn is_reached(&self) -> bool {
         self.endpoints.iter().any(Endpoint::is_reached)
@@ -508,6 +514,27 @@ mod tests {
                 backend.targets().iter().any(|(target, _)| *target == address(2))
             });
             assert_eq!(successes, Some(expected), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_verdict_that_differs_from_another_node_s_is_confirmed_by_rise_or_fall_equal_results() {
+        const OTHER: MemberId = MemberId(2);
+        for (theirs, results, expected) in [
+            (Verdict::Up, "+", false),
+            (Verdict::Up, "--", true),
+            (Verdict::Up, "---", false),
+            (Verdict::Up, "---+", true),
+            (Verdict::Down, "+", true),
+            (Verdict::Down, "++", false),
+        ] {
+            let mut backend = Backend::new(&BackendSettings { rise: 2, fall: 3, ..settings(Duration::ZERO) });
+            backend.look_up(&[(1, 0, 1)]);
+            backend.views.record(OTHER, theirs);
+            for result in results.chars() {
+                backend.check_host(1, result == '+');
+            }
+            assert_eq!(backend.has_unconfirmed_difference(OTHER), expected, "{theirs:?} {results}");
         }
     }
 

@@ -52,6 +52,8 @@ pub struct Endpoint {
     ejected: bool,
     /// The last health check failed.
     pub(super) last_check_failed: bool,
+    /// How many health checks in a row have had that result.
+    equal_results: u32,
     /// A health check has ended since the current round started.
     pub(super) checked_in_round: bool,
     /// The endpoint begins with a small share when it is up the next time.
@@ -75,6 +77,7 @@ impl Default for Endpoint {
             advice: Advice::default(),
             ejected: false,
             last_check_failed: false,
+            equal_results: 0,
             checked_in_round: false,
             is_cold: false,
             step: STEPS,
@@ -101,6 +104,8 @@ impl Endpoint {
     /// Records the result of a health check.
     pub(super) fn record_check(&mut self, success: bool, slow_start: Duration, now: Time) {
         self.checked_in_round = true;
+        let is_equal = self.last_check_failed != success;
+        self.equal_results = if is_equal { self.equal_results.saturating_add(1) } else { 1 };
         self.last_check_failed = !success;
         if success {
             self.ejected = false;
@@ -187,6 +192,12 @@ impl Endpoint {
     /// Whether this node reaches the endpoint: it is up and not ejected.
     pub fn is_reached(&self) -> bool {
         self.verdict() == Verdict::Up && !self.ejected
+    }
+
+    /// Whether the latest `rise` health checks have succeeded, or the latest `fall` have failed. Every node with these
+    /// results has the same verdict, whatever it had before.
+    pub(super) fn is_confirmed(&self, settings: &BackendSettings) -> bool {
+        self.equal_results >= if self.last_check_failed { settings.fall } else { settings.rise }
     }
 
     /// Whether the endpoint is down or ejected.

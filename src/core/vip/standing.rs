@@ -165,6 +165,7 @@ impl Candidate {
                 && context.now.since(self.since) >= preempt_policy.preempt_delay
                 && !self.reach.is_unsteady(context.now)
                 && !self.is_returning_without_backends(context)
+                && !self.has_unconfirmed_backends(context)
                 && !track.iter().any(|(tracked, _)| context.node.services.awaits_first_result(*tracked))
     }
 
@@ -175,6 +176,17 @@ impl Candidate {
         now.since(self.since) < RETURN_TIME
             && holder()
                 .is_some_and(|holder| holder.advertisement().usable_services > node.services.count_usable())
+    }
+
+    /// Whether this node would use other backends than the holder, only because it has had too few health checks.
+    ///
+    /// A node that starts takes its first result as the verdict, so a former primary would skip `rise`. On a node that
+    /// was cut off, a backup can be up again before the primary is.
+    fn has_unconfirmed_backends(&self, context: &ElectionContext<'_>) -> bool {
+        let holder = context.members.alive_holder(self.settings.id, context.now);
+        holder.is_some_and(|holder| {
+            context.node.services.backends().any(|backend| backend.has_unconfirmed_difference(holder))
+        })
     }
 
     /// Whether another node can have all addresses. Those that can have only some advertise the lowest priority.
