@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::pools::has_other_writer;
 use crate::upgrade::OldDaemons;
 use chinthe_config::Service;
 use chinthe_core::pacing::ARP_CONVERGENCE;
@@ -32,7 +33,7 @@ pub(crate) struct Draining {
 struct DrainingVip {
     addresses: Vec<IpAddr>,
     since: Time,
-    /// The services whose `drain_timeout` is over.
+    /// The services whose `drain_timeout` is over, or whose one writer is another backend on the holder.
     expired: BTreeSet<ServiceId>,
     /// When all connections were cut.
     cut_at: Option<Time>,
@@ -107,7 +108,14 @@ impl Draining {
                 *vip = DrainingVip::new(std::mem::take(&mut vip.addresses), now);
                 continue;
             }
-            vip.cut_expired(proxy, old_daemons, services, is_stopping, now);
+            let (since, holder) = (vip.since, core.holder(*id, now));
+            let is_over = |service: &&Service| {
+                now.since(since) >= service.drain_timeout
+                    || holder.is_some_and(|holder| has_other_writer(core, service, holder))
+            };
+            let expired: BTreeSet<ServiceId> = services.iter().filter(is_over).map(|service| service.id).collect();
+            let cuts_all = is_stopping || expired.len() == services.len();
+            vip.cut_expired(proxy, old_daemons, expired, cuts_all, now);
             vip.count(proxy, old_daemons.connections(), now);
         }
         let ended = self.vips.iter().filter(|(_, vip)| vip.has_ended(old_daemons.connections(), now));
@@ -128,17 +136,14 @@ impl DrainingVip {
         &mut self,
         proxy: &Proxy,
         old_daemons: &OldDaemons,
-        services: &[Service],
-        is_stopping: bool,
+        expired: BTreeSet<ServiceId>,
+        cuts_all: bool,
         now: Time,
     ) {
         if self.cut_at.is_some() {
             return;
         }
-        let is_over = |service: &&Service| now.since(self.since) >= service.drain_timeout;
-        let expired: BTreeSet<ServiceId> =
-            services.iter().filter(is_over).map(|service| service.id).collect();
-        if is_stopping || expired.len() == services.len() {
+        if cuts_all {
             // Also those of services that a reload has removed.
             proxy.abandon_connections(None, &self.addresses);
             old_daemons.abandon_connections(&self.addresses);
