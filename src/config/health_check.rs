@@ -27,8 +27,10 @@ pub struct HealthCheck {
     pub interval_down: Duration,
     /// The interval while the backend is going down or coming up.
     pub interval_fast: Duration,
-    /// The longest check.
+    /// The longest check; with `connect_timeout`, the longest time after a connect.
     pub timeout: Duration,
+    /// The longest connect, with its TLS handshake; `None` if it is a part of `timeout`.
+    pub connect_timeout: Option<Duration>,
     /// Successes in a row after which a backend is up.
     pub rise: u32,
     /// Failures in a row after which a backend is down.
@@ -182,6 +184,7 @@ const ONLY_FOR: &[(&Setting, &[CheckType])] = {
         (key::SERVICE_CHECK_CERTIFICATE_FILE.setting, STREAM),
         (key::SERVICE_CHECK_KEY_FILE.setting, STREAM),
         (key::SERVICE_CHECK_SEND_PROXY.setting, STREAM),
+        (key::SERVICE_CHECK_CONNECT_TIMEOUT.setting, STREAM),
         (key::SERVICE_CHECK_STEPS.setting, &[Tcp, Udp, Http]),
         (key::SERVICE_CHECK_USER.setting, &[Mysql, Postgres]),
         (key::SERVICE_CHECK_DATABASE.setting, &[Mysql, Postgres]),
@@ -260,6 +263,7 @@ fn without_times(options: &Options<'_>, interval: Duration, findings: &mut Findi
         address,
         port,
         interval,
+        connect_timeout: options.get(key::SERVICE_CHECK_CONNECT_TIMEOUT),
         proxy_header: match header {
             Some(CheckHeader::V1) => Some(ProxyHeader::V1),
             Some(CheckHeader::V2) => Some(ProxyHeader::V2),

@@ -571,7 +571,9 @@ settings! {
     SERVICE_CHECK_INTERVAL_FAST: Option<Duration> = "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
         "The same after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
     SERVICE_CHECK_TIMEOUT: Option<Duration> = "service.check.timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"2s\""), Reload,
-        "A check that takes longer has failed. Default: `interval`.";
+        "A check that takes longer has failed. With `connect_timeout`, this time begins when the check has connected. Default: `interval`.";
+    SERVICE_CHECK_CONNECT_TIMEOUT: Option<Duration> = "service.check.connect_timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"1s\""), Reload,
+        "The time for each connect of the check, with a TLS handshake that follows at once. A dead machine is then noticed early, while a slow one has all of `timeout` for its answer. Default: the connect is a part of `timeout`.";
     SERVICE_CHECK_FALL: u32 = "service.check.fall", COUNT, Default("3"), Reload,
         "A backend is down after this many failures in a row.";
     SERVICE_CHECK_RISE: u32 = "service.check.rise", COUNT, Default("2"), Reload,

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::conversation::Conversation;
 use super::{HealthCheckFailure, connection};
@@ -28,11 +28,10 @@ pub struct AgentReport {
 pub(super) async fn read_line(agent: &AgentCheck, address: IpAddr) -> Result<String, HealthCheckFailure> {
     let deadline = Instant::now() + agent.interval;
     let address = SocketAddr::new(agent.address.unwrap_or(address), agent.port);
-    let stream =
-        timeout_at(deadline, connection::open(address)).await.map_err(|_| HealthCheckFailure::Timeout)??;
+    let stream = connection::until(deadline, connection::open(address)).await?;
     let mut conversation = Conversation::new(Box::new(stream), deadline);
     // An agent that doesn't read may have answered and closed the connection.
-    let _ = timeout_at(deadline, conversation.send(agent.send.as_bytes())).await;
+    let _ = conversation.send(agent.send.as_bytes()).await;
     let is_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
     let answer = conversation.receive(|answer| answer.iter().any(is_end)).await;
     let line = answer

@@ -6,8 +6,9 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::conversation::Conversation;
 use super::{HealthCheckFailure, http, tls};
 use chinthe_config::{HealthCheck, ProxyHeader};
 use chinthe_wire::proxy_header;
@@ -16,6 +17,14 @@ use chinthe_wire::proxy_header;
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Fails with a timeout if `work` has not ended at `deadline`.
+pub(super) async fn until<T>(
+    deadline: Instant,
+    work: impl Future<Output = Result<T, HealthCheckFailure>>,
+) -> Result<T, HealthCheckFailure> {
+    timeout_at(deadline, work).await.unwrap_or(Err(HealthCheckFailure::Timeout))
+}
 
 /// Connects with SYN, SYN-ACK and RST.
 ///
@@ -46,11 +55,24 @@ pub(super) struct Session<'s> {
     pub(super) host: &'s str,
     /// The check's `drain_status`, unless the backend is down.
     pub(super) drain_status: Option<u16>,
+    pub(super) started_at: Instant,
+    /// Counts from `started_at`, or from each connect if the check has a `connect_timeout`.
+    pub(super) timeout: Duration,
 }
 
 impl Session<'_> {
+    /// Connects in time, and begins a conversation with the time that is left for the answers.
+    pub(super) async fn open(&self, port: u16, is_encrypted: bool) -> Result<Conversation, HealthCheckFailure> {
+        let connect = self.connect(port, is_encrypted);
+        let (stream, since) = match self.check.connect_timeout {
+            Some(limit) => (until(Instant::now() + limit, connect).await?, Instant::now()),
+            None => (until(self.started_at + self.timeout, connect).await?, self.started_at),
+        };
+        Ok(Conversation::new(stream, since + self.timeout))
+    }
+
     /// Opens a stream. It begins with the PROXY header, if the backend expects one.
-    pub(super) async fn open(
+    async fn connect(
         &self,
         port: u16,
         is_encrypted: bool,

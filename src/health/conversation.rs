@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::HealthCheckFailure;
-use super::connection::{Session, Stream, close_later};
+use super::connection::{Session, Stream, close_later, until};
 
 /// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
 pub(super) const LONGEST_ANSWER: usize = 16 * 1024;
@@ -17,6 +17,7 @@ pub(super) struct Conversation {
     answer: Vec<u8>,
     /// Why no further bytes arrive.
     end: Option<HealthCheckFailure>,
+    /// Every operation fails after this time.
     deadline: Instant,
 }
 
@@ -27,20 +28,23 @@ impl Conversation {
 
     pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), HealthCheckFailure> {
         self.answer.clear();
-        self.stream.write_all(bytes).await?;
-        Ok(self.stream.flush().await?)
+        let write = async {
+            self.stream.write_all(bytes).await?;
+            Ok(self.stream.flush().await?)
+        };
+        until(self.deadline, write).await
     }
 
     /// Continues with TLS.
     pub(super) async fn encrypt(&mut self, session: &Session<'_>) -> Result<(), HealthCheckFailure> {
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
-        self.stream = session.encrypt(plain).await?;
+        self.stream = until(self.deadline, session.encrypt(plain)).await?;
         Ok(())
     }
 
     /// Closes the connection, and continues on another one.
-    pub(super) fn replace(&mut self, stream: Box<dyn Stream>) {
-        std::mem::replace(self, Self::new(stream, self.deadline)).close();
+    pub(super) fn replace(&mut self, next: Self) {
+        std::mem::replace(self, next).close();
     }
 
     /// Reads until `judge` has a result. It gets the answer so far, which is never empty, and whether that is the whole

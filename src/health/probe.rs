@@ -3,12 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use super::connection::{self, Session};
-use super::conversation::Conversation;
+use super::connection::{self, Session, until};
 use super::steps::{Outcome, Passed};
-use super::{HealthCheckFailure, datagrams, http, protocols};
+use super::{datagrams, http, protocols};
 use chinthe_config::{HealthCheck, HealthCheckKind, HttpCheck, Protocol};
 
 /// A check, and the server that it asks.
@@ -26,25 +25,26 @@ pub(super) struct Probe<'c> {
 impl Probe<'_> {
     /// Commands are not run here: they pass.
     pub(super) async fn run(&self) -> Outcome {
-        let deadline = Instant::now() + self.timeout;
-        timeout_at(deadline, self.ask(deadline)).await.unwrap_or(Err(HealthCheckFailure::Timeout))
-    }
-
-    async fn ask(&self, deadline: Instant) -> Outcome {
+        let started_at = Instant::now();
         let ip: IpAddr = self.check.address.unwrap_or(self.address.ip());
         let address = SocketAddr::new(ip, self.check.port.unwrap_or(self.address.port()));
         match &self.check.kind {
-            HealthCheckKind::Connect => connection::handshake(address).await?,
-            HealthCheckKind::Udp(steps) => datagrams::exchange(address, steps, self.timeout).await?,
+            HealthCheckKind::Connect => {
+                let limit = self.check.connect_timeout.unwrap_or(self.timeout);
+                until(started_at + limit, connection::handshake(address)).await?;
+            }
+            HealthCheckKind::Udp(steps) => {
+                until(started_at + self.timeout, datagrams::exchange(address, steps, self.timeout)).await?;
+            }
             HealthCheckKind::Talk { tls, protocol } => {
-                return self.talk(address, *tls, protocol, deadline).await;
+                return self.talk(address, *tls, protocol, started_at).await;
             }
             HealthCheckKind::Exec(_) | HealthCheckKind::None => {}
         }
         Ok(Passed::Up)
     }
 
-    async fn talk(&self, address: SocketAddr, tls: bool, protocol: &Protocol, deadline: Instant) -> Outcome {
+    async fn talk(&self, address: SocketAddr, tls: bool, protocol: &Protocol, started_at: Instant) -> Outcome {
         let host = match protocol {
             Protocol::Http(HttpCheck { host: Some(host), .. }) => host.clone(),
             _ => http::host(self.host, address.port(), tls),
@@ -54,10 +54,11 @@ impl Probe<'_> {
             address: address.ip(),
             host: &host,
             drain_status: self.drain_status,
+            started_at,
+            timeout: self.timeout,
         };
         let asks_for_tls = matches!(protocol, Protocol::Mysql { .. } | Protocol::Postgres { .. });
-        let mut conversation =
-            Conversation::new(session.open(address.port(), tls && !asks_for_tls).await?, deadline);
+        let mut conversation = session.open(address.port(), tls && !asks_for_tls).await?;
         let outcome = protocols::run(protocol, tls, &session, &mut conversation).await;
         conversation.close();
         outcome

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::backends::MIN_INTERVAL;
 use super::*;
-use chinthe_config::{Endpoint, HealthCheck};
+use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Protocol};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -174,8 +174,8 @@ async fn a_paused_backend_is_not_checked_until_it_is_resumed() {
     while next(&mut reports).await.backend != ONE {}
 }
 
-#[tokio::test]
-async fn a_backend_that_does_not_answer_in_time_is_a_failure() {
+/// A port whose host seems to be dead, and the sockets that keep it so.
+fn silent_port() -> (impl Sized, SocketAddr) {
     let (silent, address) = closed_port();
     silent.listen(0).unwrap();
     // The kernel does not answer once the queue of connections is full.
@@ -183,10 +183,41 @@ async fn a_backend_that_does_not_answer_in_time_is_a_failure() {
     while let Ok(client) = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(300)) {
         queued.push(client);
     }
+    ((silent, queued), address)
+}
+
+#[tokio::test]
+async fn a_backend_that_does_not_answer_in_time_is_a_failure() {
+    let (_sockets, address) = silent_port();
     let mut target = target(ONE, &Endpoint::Address(address), HOUR);
     target.check.timeout = Duration::from_millis(100);
     let (_health, mut reports) = start(vec![target]);
     assert_eq!(next(&mut reports).await.outcome, Err(HealthCheckFailure::Timeout));
+}
+
+#[tokio::test]
+async fn the_connect_and_the_answer_each_have_their_own_time() {
+    const SHORT: Duration = Duration::from_millis(300);
+    let outcome = async |endpoint: &Endpoint, connect_timeout, timeout| {
+        let mut target = target(ONE, endpoint, HOUR);
+        target.check.kind = HealthCheckKind::Talk { tls: false, protocol: Protocol::Redis };
+        (target.check.connect_timeout, target.check.timeout) = (Some(connect_timeout), timeout);
+        let (_health, mut reports) = start(vec![target]);
+        next(&mut reports).await.outcome.map(drop)
+    };
+    let (_sockets, dead) = silent_port();
+    assert_eq!(outcome(&Endpoint::Address(dead), SHORT, HOUR).await, Err(HealthCheckFailure::Timeout));
+    let (_listener, mute) = listener();
+    assert_eq!(outcome(&mute, HOUR, SHORT).await, Err(HealthCheckFailure::Timeout));
+    let (listener, slow) = listener();
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        std::thread::park_timeout(SHORT * 2);
+        std::io::Write::write_all(&mut stream, b"+PONG\r\n").unwrap();
+        stream
+    });
+    assert_eq!(outcome(&slow, SHORT, HOUR).await, Ok(()));
+    server.join().unwrap();
 }
 
 #[tokio::test]
