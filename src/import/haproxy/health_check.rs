@@ -355,8 +355,10 @@ impl HealthCheck {
         let interval = interval.and_then(parse_duration).unwrap_or(INTERVAL);
         let waits_for_answer =
             self.options != Options::default() || self.rules.iter().any(|rule| matches!(rule, Rule::Step(_)));
-        let limit = if waits_for_answer { answer } else { connect.unwrap_or(interval).min(interval) };
-        let is_set = limit == interval || check.set_duration(key::SERVICE_CHECK_TIMEOUT, limit);
+        let connect = connect.unwrap_or(interval).min(interval);
+        let limit = if waits_for_answer { answer } else { connect };
+        let is_set = (limit == interval || check.set_duration(key::SERVICE_CHECK_TIMEOUT, limit))
+            && (!waits_for_answer || check.set_duration(key::SERVICE_CHECK_CONNECT_TIMEOUT, connect));
         is_set.then_some(()).ok_or(("check", "`timeout check` is too long"))
     }
 }

@@ -431,7 +431,7 @@ fn a_health_check_compares_as_many_bytes_as_fit_into_the_buffer_of_haproxy() {
 #[test]
 fn each_server_has_its_own_port_and_intervals() {
     let lines = " option httpchk GET /\n timeout check 4s\n default-server inter 1s downinter 3s fall 2\n server a 10.0.0.3:80 check port 81 check-ssl verify none\n server b 10.0.0.4:80 check port 80 rise 1\n server c 10.0.0.5:80";
-    let common = r#"type = 'http', request = "GET / HTTP/1.0\r\n\r\n", strict = true, interval = '1s', interval_down = '3s', timeout = '4s', fall = 2"#;
+    let common = r#"type = 'http', request = "GET / HTTP/1.0\r\n\r\n", strict = true, interval = '1s', interval_down = '3s', connect_timeout = '1s', timeout = '4s', fall = 2"#;
     let expected = [format!("{common}, port = 81, tls = true"), format!("{common}, rise = 1")];
     let all = checks(lines);
     assert_eq!(all[..2], expected.map(|check| check_of(&check)));
@@ -707,6 +707,16 @@ fn timeouts_have_the_meaning_that_they_have_in_haproxy() {
     assert_eq!(seconds(" timeout connect 3s\n timeout check 10s\n", "inter 20s"), [3, never, never, 3]);
     assert_eq!(seconds(" timeout connect 3s\n timeout check 10s\n", ""), [3, never, never, 2]);
     assert_eq!(seconds(" timeout connect 3s\n", "inter 20s"), [3, never, never, 20]);
+    for (timeouts, server, expected) in [
+        (" timeout connect 3s\n timeout check 10s\n", "inter 20s", (Some(3), 10)),
+        (" timeout connect 3s\n timeout check 10s\n", "", (Some(2), 10)),
+        (" timeout check 1s\n", "inter 20s", (Some(20), 1)),
+        (" timeout connect 3s\n", "inter 20s", (None, 20)),
+    ] {
+        let check = &service(&format!(" option httpchk\n{timeouts}"), server).backends[0].check;
+        let connect = check.connect_timeout.map(|timeout| timeout.as_secs());
+        assert_eq!((connect, check.timeout.as_secs()), expected, "{timeouts} {server}");
+    }
     assert_eq!(
         seconds(" timeout client 5s\n timeout server 6s\n timeout tunnel 1h\n", ""),
         [5, 3600, 3600, 2]
