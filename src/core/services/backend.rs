@@ -65,7 +65,7 @@ impl Backend {
             let round_complete = self.is_round_complete();
             let mut endpoint = Endpoint::new(settings);
             if self.verdict() == Verdict::Down {
-                endpoint.require_rise();
+                endpoint.require_rise([]);
             }
             self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
@@ -103,12 +103,10 @@ impl Backend {
         if self.endpoints.iter().any(|endpoint| endpoint.address().is_some()) {
             new.set_cold();
         }
-        let stays_up = self.endpoints.iter().any(|endpoint| {
-            endpoint.verdict() == Verdict::Up
-                && addresses.iter().any(|resolved| endpoint.address() == Some(resolved.address))
-        });
-        if stays_up || self.verdict() == Verdict::Down {
-            new.require_rise();
+        let stays = |old: &&Endpoint| addresses.iter().any(|resolved| old.address() == Some(resolved.address));
+        let (kept, replaced): (Vec<_>, Vec<_>) = self.endpoints.iter().partition(stays);
+        if self.verdict() == Verdict::Down || kept.iter().any(|old| old.verdict() == Verdict::Up) {
+            new.require_rise(replaced);
         }
         let known = || self.endpoints.iter().chain(&self.next_endpoints);
         let endpoints = addresses.iter().map(|resolved| {
@@ -515,6 +513,17 @@ mod tests {
             });
             assert_eq!(successes, Some(expected), "{name}");
         }
+    }
+
+    #[test]
+    fn a_name_with_another_address_at_each_lookup_is_up_again_after_rise_successes() {
+        let mut backend = Backend::new(&BackendSettings { rise: 3, ..settings(Duration::ZERO) });
+        let verdicts = [1, 2, 3, 4].map(|host| {
+            backend.look_up(&[(host, 0, 1)]);
+            backend.check_host(host, host > 1);
+            backend.verdict()
+        });
+        assert_eq!(verdicts, [Verdict::Down, Verdict::Down, Verdict::Down, Verdict::Up]);
     }
 
     #[test]

@@ -151,9 +151,10 @@ impl Endpoint {
         self.set_cold();
     }
 
-    /// The endpoint is down until it has passed `rise` health checks.
-    pub(super) fn require_rise(&mut self) {
-        self.health.set_down();
+    /// The endpoint is down until it has passed `rise` health checks. The successes of the endpoints that it
+    /// replaces count, or a name that has another address at each lookup would never be up again.
+    pub(super) fn require_rise<'e>(&mut self, replaced: impl IntoIterator<Item = &'e Self>) {
+        self.health.set_down(replaced.into_iter().map(|old| old.health.successes()).max().unwrap_or(0));
         self.set_cold();
     }
 

@@ -68,9 +68,14 @@ impl Health {
         self.state = State::Unknown;
     }
 
-    /// Sets the verdict to `Down`, so that `rise` successes have to follow.
-    pub(super) fn set_down(&mut self) {
-        self.state = State::Down { successes: 0 };
+    /// Sets the verdict to `Down`, with this many of the `rise` successes.
+    pub(super) fn set_down(&mut self, successes: u32) {
+        self.state = State::Down { successes };
+    }
+
+    /// How many of the `rise` successes are there. 0 unless the verdict is `Down`.
+    pub(super) fn successes(&self) -> u32 {
+        if let State::Down { successes } = self.state { successes } else { 0 }
     }
 
     /// The current verdict.
