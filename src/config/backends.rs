@@ -42,7 +42,9 @@ impl Backend {
                 Endpoint::Address(address) => BackendAddress::Fixed(*address),
                 name @ (Endpoint::Name(..) | Endpoint::Service(_)) => BackendAddress::Name(name.to_string()),
             },
-            check_interval: check.interval.max(check.interval_down).max(check.interval_fast) + check.connect_timeout.unwrap_or_default() + check.timeout,
+            check_interval: check.interval.max(check.interval_down).max(check.interval_fast)
+                + check.connect_timeout.unwrap_or_default()
+                + check.timeout,
             rise: check.rise,
             fall: check.fall,
             slow_start: check.slow_start,

@@ -62,7 +62,11 @@ pub(super) struct Session<'s> {
 
 impl Session<'_> {
     /// Connects in time, and begins a conversation with the time that is left for the answers.
-    pub(super) async fn open(&self, port: u16, is_encrypted: bool) -> Result<Conversation, HealthCheckFailure> {
+    pub(super) async fn open(
+        &self,
+        port: u16,
+        is_encrypted: bool,
+    ) -> Result<Conversation, HealthCheckFailure> {
         let connect = self.connect(port, is_encrypted);
         let (stream, since) = match self.check.connect_timeout {
             Some(limit) => (until(Instant::now() + limit, connect).await?, Instant::now()),
@@ -72,11 +76,7 @@ impl Session<'_> {
     }
 
     /// Opens a stream. It begins with the PROXY header, if the backend expects one.
-    async fn connect(
-        &self,
-        port: u16,
-        is_encrypted: bool,
-    ) -> Result<Box<dyn Stream>, HealthCheckFailure> {
+    async fn connect(&self, port: u16, is_encrypted: bool) -> Result<Box<dyn Stream>, HealthCheckFailure> {
         let address = SocketAddr::new(self.address, port);
         let mut stream = open(address).await?;
         let header = match self.check.proxy_header {

@@ -44,7 +44,13 @@ impl Probe<'_> {
         Ok(Passed::Up)
     }
 
-    async fn talk(&self, address: SocketAddr, tls: bool, protocol: &Protocol, started_at: Instant) -> Outcome {
+    async fn talk(
+        &self,
+        address: SocketAddr,
+        tls: bool,
+        protocol: &Protocol,
+        started_at: Instant,
+    ) -> Outcome {
         let host = match protocol {
             Protocol::Http(HttpCheck { host: Some(host), .. }) => host.clone(),
             _ => http::host(self.host, address.port(), tls),

@@ -279,7 +279,14 @@ pub fn fuzz(answer: &[u8]) {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime starts");
     let check = &HealthCheck::default();
-    let session = Session { check, address: Ipv4Addr::LOCALHOST.into(), host: "", drain_status: None, started_at: Instant::now(), timeout: Duration::from_secs(1) };
+    let session = Session {
+        check,
+        address: Ipv4Addr::LOCALHOST.into(),
+        host: "",
+        drain_status: None,
+        started_at: Instant::now(),
+        timeout: Duration::from_secs(1),
+    };
     for protocol in [
         Protocol::Steps(vec![Expected::Body(Pattern::exactly(b"ready")).into()]),
         Protocol::TlsHello,

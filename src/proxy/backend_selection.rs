@@ -34,8 +34,8 @@ pub struct Pool {
     pub closed: Vec<SocketAddr>,
     /// UDP sessions may stay at these addresses: they are not down, in maintenance, or ejected beside a usable one.
     pub alive: Vec<SocketAddr>,
-    /// Open connections are also closed when their address leaves `alive`. After a reload or a lookup has removed an
-    /// address, no health check would notice that it is down.
+    /// Open connections are also closed when their address leaves `alive`. After a reload or a lookup has
+    /// removed an address, no health check would notice that it is down.
     pub closes_lost: bool,
 }
 
@@ -202,7 +202,8 @@ impl PoolTable {
         let mut closed = Vec::new();
         for (index, (service, before)) in self.services.iter().zip(&before.services).enumerate() {
             let new = service.closed.iter().filter(|address| !before.closed.contains(address));
-            let lost = before.alive.iter().filter(|address| service.closes_lost && !service.alive.contains(address));
+            let lost =
+                before.alive.iter().filter(|address| service.closes_lost && !service.alive.contains(address));
             closed.extend(new.chain(lost).map(|address| (ServiceIndex::at(index), *address)));
         }
         closed

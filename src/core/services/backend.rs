@@ -57,7 +57,8 @@ impl Backend {
         Self { endpoints: vec![Endpoint::new(settings)], settings: settings.clone(), ..Self::default() }
     }
 
-    /// Applies new settings. The health stays, except that a backend that was up is unchecked at another address.
+    /// Applies new settings. The health stays, except that a backend that was up is unchecked at another
+    /// address.
     pub(super) fn reload(&mut self, settings: &BackendSettings, me: MemberId) {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
@@ -85,8 +86,9 @@ impl Backend {
     /// Replaces the endpoints by the addresses that the lookup of `name` has found. Known addresses keep their state.
     /// Returns the verdicts before and after if the backend's use changes.
     ///
-    /// A new address needs `rise` successes: it can be a former primary that has not learned its role yet. The first
-    /// result decides only for an unchecked backend, and for one that moves while it is up and would be down meanwhile.
+    /// A new address needs `rise` successes: it can be a former primary that has not learned its role yet.
+    /// The first result decides only for an unchecked backend, and for one that moves while it is up and
+    /// would be down meanwhile.
     pub fn resolve(
         &mut self,
         name: &str,
@@ -103,7 +105,8 @@ impl Backend {
         if self.endpoints.iter().any(|endpoint| endpoint.address().is_some()) {
             new.set_cold();
         }
-        let stays = |old: &&Endpoint| addresses.iter().any(|resolved| old.address() == Some(resolved.address));
+        let stays =
+            |old: &&Endpoint| addresses.iter().any(|resolved| old.address() == Some(resolved.address));
         let (kept, replaced): (Vec<_>, Vec<_>) = self.endpoints.iter().partition(stays);
         if self.verdict() == Verdict::Down || kept.iter().any(|old| old.verdict() == Verdict::Up) {
             new.require_rise(replaced);
@@ -270,7 +273,8 @@ impl Backend {
         verdict(&self.endpoints)
     }
 
-    /// Whether this node's verdict differs from that of `member`, and its health checks have not confirmed it yet.
+    /// Whether this node's verdict differs from that of `member`, and its health checks have not confirmed it
+    /// yet.
     pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
         !self.endpoints.iter().all(|endpoint| endpoint.is_confirmed(&self.settings))
             && self.views.get(member) != self.verdict()
@@ -494,7 +498,7 @@ mod tests {
         let moves = |backend: &mut Backend| _ = backend.look_up(&[(2, 0, 1)]);
         let grows = |backend: &mut Backend| _ = backend.look_up(&[(1, 0, 1), (2, 0, 1)]);
         let is_reloaded = |backend: &mut Backend| backend.reload(&fixed, ME);
-        let rows: [(&str, bool, &dyn Fn(&mut Backend), usize); 6] = [
+        let rows: [(_, _, &dyn Fn(&mut Backend), _); 6] = [
             ("down, moves", false, &moves, 3),
             ("down, grows", false, &grows, 3),
             ("down, is reloaded", false, &is_reloaded, 3),

@@ -195,8 +195,8 @@ impl Endpoint {
         self.verdict() == Verdict::Up && !self.ejected
     }
 
-    /// Whether the latest `rise` health checks have succeeded, or the latest `fall` have failed. Every node with these
-    /// results has the same verdict, whatever it had before.
+    /// Whether the latest `rise` health checks have succeeded, or the latest `fall` have failed. Every node
+    /// with these results has the same verdict.
     pub(super) fn is_confirmed(&self, settings: &BackendSettings) -> bool {
         self.equal_results >= if self.last_check_failed { settings.fall } else { settings.rise }
     }

@@ -178,10 +178,11 @@ impl Candidate {
                 .is_some_and(|holder| holder.advertisement().usable_services > node.services.count_usable())
     }
 
-    /// Whether this node would use other backends than the holder, only because it has had too few health checks.
+    /// Whether this node would use other backends than the holder, only because it has had too few health
+    /// checks.
     ///
-    /// A node that starts takes its first result as the verdict, so a former primary would skip `rise`. On a node that
-    /// was cut off, a backup can be up again before the primary is.
+    /// A node that starts takes its first result as the verdict, so a former primary would skip `rise`. On a
+    /// node that was cut off, a backup can be up again before the primary is.
     fn has_unconfirmed_backends(&self, context: &ElectionContext<'_>) -> bool {
         let holder = context.members.alive_holder(self.settings.id, context.now);
         holder.is_some_and(|holder| {

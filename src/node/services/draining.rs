@@ -113,7 +113,8 @@ impl Draining {
                 now.since(since) >= service.drain_timeout
                     || holder.is_some_and(|holder| has_other_writer(core, service, holder))
             };
-            let expired: BTreeSet<ServiceId> = services.iter().filter(is_over).map(|service| service.id).collect();
+            let expired: BTreeSet<ServiceId> =
+                services.iter().filter(is_over).map(|service| service.id).collect();
             let cuts_all = is_stopping || expired.len() == services.len();
             vip.cut_expired(proxy, old_daemons, expired, cuts_all, now);
             vip.count(proxy, old_daemons.connections(), now);

@@ -41,7 +41,10 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     let closing = service.backends().iter().filter(|_| configured.close_when_backend_down);
     let down = closing.flat_map(|backend| {
         let is_in_maintenance = backend.admin() == AdminState::Maint;
-        backend.endpoints().iter().filter(move |endpoint| is_in_maintenance || endpoint.verdict() == Verdict::Down)
+        backend
+            .endpoints()
+            .iter()
+            .filter(move |endpoint| is_in_maintenance || endpoint.verdict() == Verdict::Down)
     });
     let mut ready =
         service.backends().iter().filter(|backend| backend.admin() == AdminState::Ready).peekable();
@@ -64,19 +67,24 @@ fn pool(service: &Service, configured: &config::Service) -> Pool {
     }
 }
 
-/// Whether a service with one writer has another one on `holder` than on this node. `false` while either is unknown.
+/// Whether a service with one writer has another one on `holder` than on this node. `false` while either is
+/// unknown.
 pub(super) fn has_other_writer(core: &Core, configured: &config::Service, holder: MemberId) -> bool {
     let has_one_writer = configured.close_when_backend_down && configured.close_when_backend_returns;
     let Some(service) = core.service(configured.id).filter(|_| has_one_writer) else { return false };
     let group_in_use = |verdict: &dyn Fn(&Backend) -> Verdict| {
         let has = |group: &Group<'_>, wanted| {
-            group.iter().any(|(backend, _)| backend.admin() == AdminState::Ready && verdict(backend) == wanted)
+            group
+                .iter()
+                .any(|(backend, _)| backend.admin() == AdminState::Ready && verdict(backend) == wanted)
         };
         let mut groups = groups(service, configured).enumerate();
-        let (index, group) = groups.find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
+        let (index, group) =
+            groups.find(|(_, group)| has(group, Verdict::Up) || has(group, Verdict::Unknown))?;
         has(&group, Verdict::Up).then_some(index)
     };
-    let (own, theirs) = (group_in_use(&Backend::verdict), group_in_use(&|backend| backend.views().get(holder)));
+    let (own, theirs) =
+        (group_in_use(&Backend::verdict), group_in_use(&|backend| backend.views().get(holder)));
     own.zip(theirs).is_some_and(|(own, theirs)| own != theirs)
 }
 
