@@ -4,8 +4,8 @@
 //!
 //! * Until the first check has ended, haproxy sends clients to the backend. chinthe waits for the result.
 //! * When maintenance ends, haproxy uses the backend at once. chinthe checks it first.
-//! * After a client's failed connection, chinthe checks the backend at once, and uses the others until then, but no
-//!   backup. haproxy does the first with `observe layer4`, and the second not at all.
+//! * After a client's failed connection, chinthe checks the backend at once, and uses the others until then,
+//!   but no backup. haproxy does the first with `observe layer4`, and the second not at all.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -52,6 +52,7 @@ mod names;
 mod nftables;
 mod node;
 mod notify;
+mod one_writer;
 mod overrides;
 mod page;
 mod pair;
@@ -171,6 +172,7 @@ fn main() -> ExitCode {
             quorum::TESTS,
             handover::TESTS,
             notify::TESTS,
+            one_writer::TESTS,
             paths::TESTS,
             tracking::TESTS,
             groups::TESTS,
