@@ -136,6 +136,10 @@ impl Client {
             failed.len(),
             failed.last().map_or(0.0, |last| last.duration_since(began).as_secs_f64()),
         );
+        let mut results = ended().filter(|(_, (at, _))| *at > began);
+        if let Some(error) = results.find_map(|(_, (_, result))| result.as_ref().err()) {
+            println!("  the first error: {}", error.lines().next().unwrap_or_default());
+        }
     }
 }
 

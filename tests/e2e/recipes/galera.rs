@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
+use super::beside_haproxy::Database;
 use super::client::{Client, work_through};
 use super::{await_well, install, is_root, machines, move_vip, read, serve, wait_for};
 use crate::harness::{Outcome, is_installed};
@@ -33,9 +34,10 @@ const SHOP: &str = "CREATE DATABASE shop; CREATE TABLE shop.numbers (n integer P
 const CLIENT: &str =
     "mariadb --no-defaults --host=192.168.56.69 --user=shop --password=shop --skip-column-names shop";
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+/// Starts the three servers, but no daemon. `None` if the test can't run here.
+fn start_servers(sandbox: Sandbox) -> Result<Option<Lab>, Box<dyn Error>> {
     if !is_installed("mariadbd", "mariadb-server") || !is_root(&sandbox) {
-        return Ok(());
+        return Ok(None);
     }
     let lab = machines(sandbox, "galera", 0)?;
     for node in lab.nodes() {
@@ -53,6 +55,12 @@ pub(super) fn test(sandbox: Sandbox) -> Outcome {
     for node in [ha2, ha3] {
         start_server(&lab, node, &[])?;
     }
+    Ok(Some(lab))
+}
+
+pub(super) fn test(sandbox: Sandbox) -> Outcome {
+    let Some(lab) = start_servers(sandbox)? else { return Ok(()) };
+    let [ha1, ha2, _] = lab.nodes() else { return Err("the recipe has three nodes".into()) };
     lab.nodes().iter().try_for_each(Node::start)?;
     await_well(&lab)?;
     let insert = "INSERT INTO numbers VALUES ($NUMBER); SELECT @@wsrep_node_name";
@@ -87,6 +95,35 @@ pub(super) fn test(sandbox: Sandbox) -> Outcome {
     })?;
     writer.await_answers(["ha2".into()])?;
     writer.assert_nothing_lost(|| Ok(query("SET wsrep_sync_wait = 1; SELECT n FROM numbers")?.succeed()?))
+}
+
+pub(super) fn beside_haproxy(sandbox: Sandbox) -> Outcome {
+    let Some(lab) = start_servers(sandbox)?.filter(|_| is_installed("haproxy", "haproxy")) else {
+        return Ok(());
+    };
+    let [ha1, ha2, ha3] = lab.nodes() else { return Err("the recipe has three nodes".into()) };
+    let database = Database {
+        section: "  option mysql-check user chinthe post-41
+  server ha1 192.168.56.21:3306 check on-marked-up shutdown-backup-sessions
+  server ha2 192.168.56.22:3306 check backup
+",
+        vip: "galera",
+        port: 3306,
+        client: &|host, port| format!("{CLIENT} --unbuffered --host={host} --port={port}"),
+        server: "@@wsrep_node_address",
+        sleep: "SLEEP",
+        table: "CREATE TABLE IF NOT EXISTS writes (id SERIAL PRIMARY KEY, n integer, server text, \
+                at datetime(6) DEFAULT NOW(6));",
+    };
+    database.start_nodes(&lab)?;
+    let address = |node: &Node| node.machine().address().to_string();
+    let writers = database.work_through_faults(&lab, [ha1, ha3], |writer| {
+        as_root(ha1, "SHUTDOWN").succeed()?;
+        writer.await_answers([address(ha2)])?;
+        start_server(&lab, ha1, &[])
+    })?;
+    assert_eq!(writers, [ha1, ha2, ha1, ha2].map(address));
+    Ok(())
 }
 
 /// Starts a server, and waits until it has all data.

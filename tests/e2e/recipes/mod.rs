@@ -1,6 +1,7 @@
 //! The recipes of `config/recipes`, each with its real software. A client works through the failure of a backend and the power-off of
 //! a node. The tests print the interruptions that the recipes' pages show.
 
+mod beside_haproxy;
 mod client;
 mod cloud;
 mod dns;
@@ -30,6 +31,8 @@ const TESTS: &[Test] = &[
     recipe("recipes::cloud_routes_the_floating_address_to_each_new_holder", cloud::test),
     recipe("recipes::patroni_keeps_every_acknowledged_write_and_idle_sessions", patroni::test),
     recipe("recipes::galera_has_one_writer_and_keeps_every_acknowledged_write", galera::test),
+    recipe("recipes::patroni_has_one_writer_and_frees_sessions_as_early_as_haproxy", patroni::beside_haproxy),
+    recipe("recipes::galera_has_one_writer_and_frees_sessions_as_early_as_haproxy", galera::beside_haproxy),
     recipe("recipes::kubernetes_keeps_its_api_and_every_acknowledged_object", kubernetes::test),
 ];
 

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use chinthe_lab::{Lab, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::beside_haproxy::Database;
 use super::client::{Client, work_through};
 use super::{await_well, is_root, machines, move_vip, read_for, serve, start_etcd, wait_for};
 use crate::checks::{as_postgres, postgres_programs};
@@ -20,23 +21,33 @@ use crate::program::Program;
 /// Longer than the default of `timeout.client` and `timeout.server`.
 const IDLE_SECONDS: u32 = 52;
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+/// Starts etcd and Patroni, but no daemon. Also returns the directory of psql. `None` if the test can't run
+/// here.
+fn start_servers(sandbox: Sandbox) -> Result<Option<(Lab, PathBuf)>, Box<dyn Error>> {
     let needs =
         [("patroni", "patroni"), ("etcd", "etcd-server"), ("pg_ctlcluster", "postgresql"), ("curl", "curl")];
     let is_possible =
         needs.iter().all(|(program, package)| is_installed(program, package)) && is_root(&sandbox);
-    let Some(programs) = postgres_programs().filter(|_| is_possible) else { return Ok(()) };
+    let Some(programs) = postgres_programs().filter(|_| is_possible) else { return Ok(None) };
     let lab = machines(sandbox, "patroni", 0)?;
     for node in lab.nodes() {
         host::open(node, &["tcp dport { 2379, 2380, 5432, 8008 }".into()])?;
         start_etcd(&lab, node)?;
         start_patroni(&lab, node, &programs)?;
-        node.start()?;
     }
-    let psql = |host: &str, port: u16, arguments: &str| {
-        let server = format!("host={host} port={port} user=postgres password=change-me");
-        format!("{}/psql -XAtq -v ON_ERROR_STOP=1 '{server}' {arguments}", programs.display())
-    };
+    Ok(Some((lab, programs)))
+}
+
+fn psql(programs: &Path, host: &str, port: u16) -> String {
+    let server = format!("host={host} port={port} user=postgres password=change-me");
+    format!("{}/psql -XAtq -v ON_ERROR_STOP=1 '{server}'", programs.display())
+}
+
+pub(super) fn test(sandbox: Sandbox) -> Outcome {
+    let Some((lab, programs)) = start_servers(sandbox)? else { return Ok(()) };
+    lab.nodes().iter().try_for_each(Node::start)?;
+    let psql =
+        |host: &str, port: u16, arguments: &str| format!("{} {arguments}", psql(&programs, host, port));
     let at_vip = |port, statement: &str| psql("192.168.56.69", port, &format!("-c \"{statement}\""));
     let shell = |script: String| -> Result<Command, Box<dyn Error>> {
         let mut command = lab.machine("client")?.command("sh");
@@ -97,6 +108,38 @@ pub(super) fn test(sandbox: Sandbox) -> Outcome {
     let has_survived = sessions.values_mut().any(|lines| lines.next().is_some());
     // On an overloaded machine the health check of the remaining replica can fail, too. That rightly closes its session.
     assert!(has_survived || lost_replicas() > lost_before + 1, "both idle sessions have ended");
+    Ok(())
+}
+
+pub(super) fn beside_haproxy(sandbox: Sandbox) -> Outcome {
+    let Some((lab, programs)) = start_servers(sandbox)?.filter(|_| is_installed("haproxy", "haproxy")) else {
+        return Ok(());
+    };
+    let database = Database {
+        section: "  option httpchk GET /primary
+  server ha1 192.168.56.21:5432 check port 8008
+  server ha2 192.168.56.22:5432 check port 8008
+  server ha3 192.168.56.23:5432 check port 8008
+",
+        vip: "postgres",
+        port: 5432,
+        client: &|host, port| psql(&programs, host, port),
+        server: "host(inet_server_addr())",
+        sleep: "pg_sleep",
+        table: "CREATE TABLE IF NOT EXISTS writes (n integer, server text, at timestamptz DEFAULT now());",
+    };
+    database.start_nodes(&lab)?;
+    let [primary, standby, other] = await_roles(&lab)?;
+    let writers = database.work_through_faults(&lab, [primary, other], |_| {
+        let mut patronictl = primary.machine().command("patronictl");
+        patronictl.args(["-c", "/run/chinthe/patroni.yml", "restart", "--force", "postgres", primary.name()]);
+        patronictl.succeed()?;
+        await_roles(&lab).map(drop)
+    })?;
+    // The replicas can exchange their roles during the restart.
+    let [primary, standby, other] =
+        [primary, standby, other].map(|node| node.machine().address().to_string());
+    assert!(matches!(&writers[..], [one, next] if *one == primary && [standby, other].contains(next)));
     Ok(())
 }
 
