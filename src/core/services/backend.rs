@@ -493,12 +493,13 @@ mod tests {
 
     #[test]
     fn a_new_address_needs_rise_successes_unless_the_backend_moves_while_it_is_up() {
+        type Change<'c> = &'c dyn Fn(&mut Backend);
         let named = BackendSettings { rise: 3, ..settings(Duration::ZERO) };
         let fixed = BackendSettings { address: BackendAddress::Fixed(address(2)), ..named.clone() };
         let moves = |backend: &mut Backend| _ = backend.look_up(&[(2, 0, 1)]);
         let grows = |backend: &mut Backend| _ = backend.look_up(&[(1, 0, 1), (2, 0, 1)]);
         let is_reloaded = |backend: &mut Backend| backend.reload(&fixed, ME);
-        let rows: [(_, _, &dyn Fn(&mut Backend), _); 6] = [
+        let rows: [(_, _, Change<'_>, _); 6] = [
             ("down, moves", false, &moves, 3),
             ("down, grows", false, &grows, 3),
             ("down, is reloaded", false, &is_reloaded, 3),
