@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -19,11 +19,11 @@ use crate::process::Family;
 pub(crate) enum Contender {
     /// No proxy: the limit of the load generator.
     Direct,
-    /// `option splice-auto`: the reference for all ratios.
+    /// `option splice-auto`: the reference for the ratios of TCP.
     Haproxy,
     /// `option splice-request` and `splice-response`.
     HaproxySplice,
-    /// `stream`, with `reuseport`.
+    /// `stream`, with `reuseport`: the reference for the ratios of UDP.
     Nginx,
     /// `tokio::io::copy_bidirectional` with a task per connection.
     Tokio,
@@ -127,7 +127,7 @@ impl Running {
         let address = free_address()?;
         let folder = folder.join(contender.name());
         fs::create_dir_all(&folder)?;
-        let mut command = match contender {
+        let command = match contender {
             Contender::Direct => {
                 let address = *backends.first().context("no backend")?;
                 return Ok(Self { contender, address, child: None });
@@ -136,7 +136,7 @@ impl Running {
             Contender::HaproxySplice => {
                 haproxy(&["splice-request", "splice-response"], threads, address, backends, &folder)?
             }
-            Contender::Nginx => nginx(threads, address, backends, &folder)?,
+            Contender::Nginx => nginx(["", "", "tcp_nodelay on;"], threads, address, backends, &folder)?,
             Contender::Tokio => tokio(threads, address, backends)?,
             Contender::Chinthe => chinthe(["", ""], 1, threads, address, backends, &folder)?,
             Contender::ChintheCubic => {
@@ -149,6 +149,33 @@ impl Running {
                 chinthe(["", option], number, threads, address, backends, &folder)?
             }
         };
+        Self::spawn(contender, address, command, &folder)
+    }
+
+    /// Starts nginx or chinthe as a proxy for UDP. nginx gets the configuration that is fastest for `job`.
+    pub(crate) fn start_udp(
+        contender: Contender,
+        job: Job,
+        threads: usize,
+        backends: &[SocketAddr],
+        folder: &Path,
+    ) -> Result<Self> {
+        let address = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let folder = folder.join(contender.name());
+        fs::create_dir_all(&folder)?;
+        let command = if contender == Contender::Nginx {
+            // The usual setting for DNS ends a session with its reply. Clients that keep their socket are
+            // faster without it.
+            let server = if job == Job::Connections { "proxy_responses 1;" } else { "" };
+            nginx(["multi_accept on;", "udp", server], threads, address, backends, &folder)?
+        } else {
+            let service = "protocol = \"udp\"\ncheck = { type = \"none\" }";
+            chinthe(["", service], 1, threads, address, backends, &folder)?
+        };
+        Self::spawn(contender, address, command, &folder)
+    }
+
+    fn spawn(contender: Contender, address: SocketAddr, mut command: Command, folder: &Path) -> Result<Self> {
         let words = File::create(folder.join("words"))?;
         command.stdin(Stdio::null()).stdout(words.try_clone()?).stderr(words);
         let child = command.spawn().with_context(|| format!("{} can't be started", contender.name()))?;
@@ -158,6 +185,22 @@ impl Running {
     /// The contender's processes; none for direct connections.
     pub(crate) fn family(&self) -> Option<Family> {
         self.child.as_ref().map(|child| Family::of(child.id()))
+    }
+
+    /// Waits until `serves` is true. The error has the contender's output, from its files in `folder`.
+    pub(crate) fn wait_until(
+        &mut self,
+        mut serves: impl FnMut() -> Result<bool>,
+        folder: &Path,
+    ) -> Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !serves()? {
+            if !self.is_alive() || Instant::now() > deadline {
+                let words = fs::read_to_string(folder.join(self.contender.name()).join("words"));
+                bail!("{} doesn't serve:\n{}", self.contender.name(), words.unwrap_or_default());
+            }
+        }
+        Ok(())
     }
 
     fn is_alive(&mut self) -> bool {
@@ -190,14 +233,8 @@ pub(crate) fn wait_until_up(
     folder: &Path,
 ) -> Result<()> {
     for running in all {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !serves(running.address, &mut turn)? {
-            let words = folder.join(running.contender.name()).join("words");
-            if !running.is_alive() || Instant::now() > deadline {
-                let words = fs::read_to_string(words).unwrap_or_default();
-                bail!("{} doesn't serve:\n{words}", running.contender.name());
-            }
-        }
+        let address = running.address;
+        running.wait_until(|| serves(address, &mut turn), folder)?;
     }
     Ok(())
 }
@@ -254,7 +291,14 @@ fn haproxy(
     Ok(command)
 }
 
-fn nginx(threads: usize, address: SocketAddr, backends: &[SocketAddr], folder: &Path) -> Result<Command> {
+/// The first argument has additions to the `events` block, the `listen` directive and the `server` block.
+fn nginx(
+    [events, listen, server]: [&str; 3],
+    threads: usize,
+    address: SocketAddr,
+    backends: &[SocketAddr],
+    folder: &Path,
+) -> Result<Command> {
     let servers = lines(backends.iter().map(|backend| format!("        server {backend};")));
     let module = ["/usr/lib/nginx/modules", "/usr/lib64/nginx/modules"]
         .iter()
@@ -266,9 +310,9 @@ fn nginx(threads: usize, address: SocketAddr, backends: &[SocketAddr], folder: &
     let text = format!(
         "{module}daemon off;\nworker_processes {threads};\nworker_rlimit_nofile 20000;\n\
          pid {folder}/pid;\nerror_log {folder}/errors;\n\
-         events {{\n    worker_connections 20000;\n}}\n\
-         stream {{\n    upstream web {{\n{servers}    }}\n    server {{\n        listen {address} reuseport;\n\
-         \x20       proxy_pass web;\n        tcp_nodelay on;\n        proxy_timeout 5m;\n    }}\n}}\n"
+         events {{\n    worker_connections 20000;\n    {events}\n}}\n\
+         stream {{\n    upstream web {{\n{servers}    }}\n    server {{\n        listen {address} {listen} reuseport;\n\
+         \x20       proxy_pass web;\n        {server}\n        proxy_timeout 5m;\n    }}\n}}\n"
     );
     let file = format!("{folder}/nginx.conf");
     fs::write(&file, text)?;

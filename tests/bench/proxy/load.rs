@@ -57,6 +57,11 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
+    pub(crate) fn add_exchange(&mut self, took: Duration) {
+        self.count += 1;
+        self.latencies.push(u32::try_from(took.as_nanos()).unwrap_or(u32::MAX));
+    }
+
     /// The latency at this quantile.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
         let last = self.latencies.len().saturating_sub(1);
@@ -413,7 +418,7 @@ impl Load {
                     end.warm = true;
                     self.warm += 1;
                 } else if self.running {
-                    self.note(took);
+                    self.seen.add_exchange(took);
                 }
                 if self.running && self.job == Job::Requests { self.ask(index) } else { Ok(()) }
             }
@@ -427,7 +432,7 @@ impl Load {
             let (took, received) = (end.started.elapsed(), end.received);
             self.drop_end(index);
             if received == ANSWER {
-                self.note(took);
+                self.seen.add_exchange(took);
             } else {
                 self.failure = Some(format!("a connection ended after {received} of {ANSWER} bytes"));
             }
@@ -438,11 +443,6 @@ impl Load {
         }
         self.drop_end(index);
         Ok(())
-    }
-
-    fn note(&mut self, took: Duration) {
-        self.seen.count += 1;
-        self.seen.latencies.push(u32::try_from(took.as_nanos()).unwrap_or(u32::MAX));
     }
 
     /// Sends until the socket is full.

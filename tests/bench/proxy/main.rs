@@ -1,6 +1,6 @@
 //! Compares the proxy with haproxy, nginx and a simple tokio proxy: `cargo bench --bench proxy`.
 //!
-//! All proxies run all the time, and each is measured in turn, round after round. Every ratio compares two results of the same round,
+//! All TCP proxies run all the time, and each is measured in turn, round after round. Every ratio compares two results of the same round,
 //! so it is also valid on a machine whose speed changes. Clients and backends are one thread of this program. *Pinned*, the proxy has
 //! core 0 and the load core 1. *Free*, all have all cores, and every proxy has two threads.
 //!
@@ -19,11 +19,13 @@ mod picture;
 mod process;
 mod report;
 mod scale;
+mod udp;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use chinthe_config::Transport;
 use clap::Parser;
 
 use contenders::{Contender, Running, wait_until_up};
@@ -31,20 +33,24 @@ use load::{Job, Load, Until};
 use report::{Placement, Report, Sample};
 
 /// The modes in the order of the table.
-const MODES: [Mode; 7] = [
-    Mode { name: "requests-64", job: Job::Requests, clients: 64 },
-    Mode { name: "requests-8", job: Job::Requests, clients: 8 },
-    Mode { name: "connections", job: Job::Connections, clients: 64 },
-    Mode { name: "down", job: Job::Down, clients: 4 },
-    Mode { name: "up", job: Job::Up, clients: 4 },
-    Mode { name: "ping", job: Job::Requests, clients: 1 },
-    Mode { name: "idle", job: Job::Idle, clients: 9_500 },
+const MODES: [Mode; 9] = [
+    Mode { name: "requests-64", transport: Transport::Tcp, job: Job::Requests, clients: 64 },
+    Mode { name: "requests-8", transport: Transport::Tcp, job: Job::Requests, clients: 8 },
+    Mode { name: "connections", transport: Transport::Tcp, job: Job::Connections, clients: 64 },
+    Mode { name: "down", transport: Transport::Tcp, job: Job::Down, clients: 4 },
+    Mode { name: "up", transport: Transport::Tcp, job: Job::Up, clients: 4 },
+    Mode { name: "ping", transport: Transport::Tcp, job: Job::Requests, clients: 1 },
+    Mode { name: "idle", transport: Transport::Tcp, job: Job::Idle, clients: 9_500 },
+    Mode { name: "udp", transport: Transport::Udp, job: Job::Requests, clients: 64 },
+    Mode { name: "udp-sessions", transport: Transport::Udp, job: Job::Connections, clients: 64 },
 ];
 
 /// A mode.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mode {
     pub(crate) name: &'static str,
+    pub(crate) transport: Transport,
+    /// With UDP, a session takes the place of a connection.
     pub(crate) job: Job,
     pub(crate) clients: usize,
 }
@@ -58,7 +64,7 @@ struct Options {
     /// The duration of a measurement.
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle.
+    /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle, udp, udp-sessions.
     #[arg(long = "mode", value_delimiter = ',')]
     modes: Vec<String>,
     /// Only these contenders: direct, haproxy, haproxy-splice, nginx, tokio, chinthe, chinthe-cubic, chinthe-spin.
@@ -102,6 +108,17 @@ struct Options {
     bench: bool,
 }
 
+impl Options {
+    /// The number of rounds, and the duration of a measurement.
+    fn rounds_and_window(&self) -> (usize, Duration) {
+        if self.smoke {
+            (1, Duration::from_millis(200))
+        } else {
+            (self.rounds, Duration::from_secs_f64(self.seconds))
+        }
+    }
+}
+
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if arguments.first().is_some_and(|first| first == copy::ROLE) {
@@ -112,9 +129,9 @@ fn main() -> Result<()> {
     }
     let options = Options::parse();
     if options.kernel || options.scale {
-        let (rounds, seconds) = if options.smoke { (1, 0.2) } else { (options.rounds, options.seconds) };
+        let (rounds, window) = options.rounds_and_window();
         let measure = if options.kernel { kernel::main } else { scale::main };
-        return measure(rounds, Duration::from_secs_f64(seconds));
+        return measure(rounds, window);
     }
     if options.paths {
         let (rounds, seconds) =
@@ -146,9 +163,15 @@ fn main() -> Result<()> {
         (_, true, _) | (_, _, true) => vec![Placement::Free],
         _ => vec![Placement::Pinned, Placement::Free],
     };
+    let (tcp_modes, udp_modes): (Vec<_>, Vec<_>) =
+        modes.into_iter().partition(|mode| mode.transport == Transport::Tcp);
     for placement in placements {
-        let mut bench = Bench::start(placement, &contenders, &options, descriptors)?;
-        bench.measure(&modes, &mut report)?;
+        if !tcp_modes.is_empty() {
+            Bench::start(placement, &contenders, &options, descriptors)?.measure(&tcp_modes, &mut report)?;
+        }
+        for mode in &udp_modes {
+            udp::measure(placement, *mode, &contenders, &options, &mut report)?;
+        }
     }
     print!("{}", report.table());
     let json = serde_json::to_string_pretty(&report.json())?;
@@ -210,11 +233,7 @@ impl<'a> Bench<'a> {
     }
 
     fn measure(&mut self, modes: &[Mode], report: &mut Report) -> Result<()> {
-        let (rounds, window) = if self.options.smoke {
-            (1, Duration::from_millis(200))
-        } else {
-            (self.options.rounds, Duration::from_secs_f64(self.options.seconds))
-        };
+        let (rounds, window) = self.options.rounds_and_window();
         for round in 0..rounds {
             for mode in modes.iter().filter(|mode| mode.job != Job::Idle || round == 0) {
                 // Each round starts with another contender.

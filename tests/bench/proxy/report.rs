@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use chinthe_config::Transport;
 use serde_json::{Value, json};
 
 use crate::Mode;
@@ -173,7 +174,7 @@ impl Report {
         )
     }
 
-    /// The median over all rounds of the ratio to haproxy.
+    /// The median over all rounds of the ratio to haproxy, or with UDP to nginx.
     pub(crate) fn ratio(
         &self,
         placement: Placement,
@@ -186,7 +187,11 @@ impl Report {
                 .iter()
                 .find(|row| row.placement == placement && row.mode.name == mode && row.contender == contender)
         };
-        let (own, base) = (row(contender)?, row(Contender::Haproxy)?);
+        let own = row(contender)?;
+        let base = row(match own.mode.transport {
+            Transport::Tcp => Contender::Haproxy,
+            Transport::Udp => Contender::Nginx,
+        })?;
         let ratios = own.samples.iter().filter_map(|(round, sample)| {
             let base = figure(base.samples.get(round)?);
             (base > 0.0).then(|| figure(sample) / base)
@@ -203,7 +208,7 @@ impl Report {
                 last = Some(row.placement);
                 let _ = writeln!(
                     out,
-                    "\n{}; × is the median of same-round ratios to haproxy\n",
+                    "\n{}; × is the median of same-round ratios to haproxy, with UDP to nginx\n",
                     row.placement.name()
                 );
                 out.push_str(
