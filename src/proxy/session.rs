@@ -5,12 +5,11 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mio::unix::SourceFd;
-use mio::{Interest, Token};
+use mio::Token;
+use rustix::event::epoll::{self, EventData, EventFlags};
 use socket2::{Domain, Socket, Type};
 
 use super::backend_selection::{BackendPermit, BackendSelection, Target};
@@ -97,11 +96,9 @@ impl Backend {
             let address = context.destination(service, &target, || Some(client.frontend));
             match open_socket(address).map_err(|error| start_error(&error)) {
                 Ok(socket) => {
-                    let registered = context.registry.register(
-                        &mut SourceFd(&socket.as_raw_fd()),
-                        token,
-                        Interest::READABLE,
-                    );
+                    // Level-triggered, which mio lacks, so `relay_answers` can leave datagrams in it.
+                    let data = EventData::new_u64(token.0 as u64);
+                    let registered = epoll::add(&context.registry, &socket, data, EventFlags::IN);
                     registered.map_err(|_| Rejection::Resources)?;
                     let counters = context.backend_counters(target.backend).cloned().unwrap_or_default();
                     counters.active.add(1);
@@ -184,22 +181,22 @@ impl Session {
             match self.backend.socket.recv(buffer) {
                 Ok(length) => {
                     self.unanswered = None;
+                    let is_last = self.missing_answers == 1;
                     self.missing_answers = self.missing_answers.saturating_sub(1);
                     self.selection.forget_failures();
                     let sent =
                         datagram::send(listener, &buffer[..length], frontend.ip(), address).unwrap_or(0);
                     self.count(Bytes { received: 0, sent: sent as u64 }, context);
+                    // Most queries have one reply. A further `recv` would only fail.
+                    if is_last {
+                        break;
+                    }
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => self.handle_error(&error, context)?,
             }
         }
-        // epoll then reports the remaining datagrams in the next loop.
-        let socket = self.backend.socket.as_raw_fd();
-        context
-            .registry
-            .reregister(&mut SourceFd(&socket), self.token, Interest::READABLE)
-            .map_err(|_| Rejection::Resources)
+        Ok(())
     }
 
     /// Moves to the next backend if ICMP has reported that this one can't be reached. Other errors concern one datagram.
