@@ -28,6 +28,7 @@ pub(crate) const TESTS: &[Test] = &[
     Test::inside("udp::a_datagram_waits_for_the_first_check_of_its_backend", first_check),
     Test::inside("udp::an_upgrade_and_a_planned_move_lose_no_answer", late_answers),
     Test::inside("udp::a_refused_reload_of_the_cluster_costs_no_datagram", refused_reload),
+    Test::inside("udp::all_replies_to_one_query_arrive_in_order", several_replies),
     Test::inside("udp::a_reload_changes_the_protocol_of_a_port", reload),
     Test::inside("udp::balance_source_keeps_each_client_on_its_backend_through_a_failover", failover),
 ];
@@ -94,6 +95,27 @@ fn wait_for_metric(lab: &Lab, family: &str, value: u64) -> Outcome {
     let node = lab.node("ha1")?;
     let is_reached = || sum(node, family, &[]).is_ok_and(|sum| sum as u64 == value);
     Ok(lab.wait_for(&format!("{family} to be {value}"), PATIENCE, is_reached)?)
+}
+
+fn several_replies(sandbox: Sandbox) -> Outcome {
+    const REPLIES: u8 = 100;
+    let lab = lab(sandbox, "balance = 'first'\ncheck = { type = 'none' }")?;
+    let node = lab.node("ha1")?;
+    let backend = node.machine().namespace().within(|| UdpSocket::bind("127.0.0.1:5301"))?;
+    start(&lab, node)?;
+    let client = client(node, ([127, 0, 0, 1], 53))?;
+    client.send(b"query")?;
+    let (_, session) = backend.recv_from(&mut [0; 16])?;
+    // All replies wait in the session's socket, so they cause one event.
+    node.stop_daemon()?;
+    (0..REPLIES).try_for_each(|number| backend.send_to(&[number], session).map(drop))?;
+    node.cont()?;
+    for number in 0..REPLIES {
+        let mut reply = [0];
+        client.recv(&mut reply)?;
+        assert_eq!(reply, [number]);
+    }
+    Ok(())
 }
 
 fn many(sandbox: Sandbox) -> Outcome {
