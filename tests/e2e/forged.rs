@@ -327,7 +327,7 @@ fn other_network(sandbox: Sandbox) -> Outcome {
         // A real client of that network keeps its connections.
         let mut seen = BTreeSet::new();
         cluster.lab.wait_for("the packet with the real source", PATIENCE, || {
-            packets.iter().for_each(|packet| stranger.send(packet, node).expect("the link is up"));
+            packets.iter().try_for_each(|packet| stranger.send(packet, node)).expect("the link is up");
             seen.extend(on_other_nodes.read());
             seen.contains(&1)
         })?;
