@@ -98,7 +98,7 @@ impl From<io::Error> for HealthCheckFailure {
                 | Errno::INVAL
                 | Errno::AFNOSUPPORT,
             ) => Self::Unreachable,
-            Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM | Errno::ADDRINUSE) => {
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM | Errno::ADDRINUSE | Errno::ADDRNOTAVAIL) => {
                 Self::Resources
             }
             None if error.kind() == io::ErrorKind::UnexpectedEof => Self::Closed,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::HealthCheckFailure;
 use super::connection::{self, Session, until};
 use super::steps::{Outcome, Passed};
 use super::{datagrams, http, protocols};
@@ -22,12 +23,29 @@ pub(super) struct Probe<'c> {
     pub(super) drain_status: Option<u16>,
 }
 
+/// Whether this node has no source address for packets to `address`, for example because IPv6 is switched off.
+fn lacks_source(address: SocketAddr) -> bool {
+    let socket = std::net::UdpSocket::bind((datagrams::any_address(address), 0));
+    socket.is_ok_and(|socket| socket.connect(address).is_err())
+}
+
 impl Probe<'_> {
     /// Commands are not run here: they pass.
     pub(super) async fn run(&self) -> Outcome {
-        let started_at = Instant::now();
         let ip: IpAddr = self.check.address.unwrap_or(self.address.ip());
         let address = SocketAddr::new(ip, self.check.port.unwrap_or(self.address.port()));
+        // `EADDRNOTAVAIL` means that clients have used up the source ports, or that this node has no source address.
+        // Only the second is a reason to mark the backend as down.
+        match self.ask(address).await {
+            Err(HealthCheckFailure::Resources) if lacks_source(address) => {
+                Err(HealthCheckFailure::Unreachable)
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn ask(&self, address: SocketAddr) -> Outcome {
+        let started_at = Instant::now();
         match &self.check.kind {
             HealthCheckKind::Connect => {
                 let limit = self.check.connect_timeout.unwrap_or(self.timeout);
