@@ -16,7 +16,8 @@ use chinthe_wire::to_ipv6;
 /// The backends that may receive new connections, per service. A service without an entry has none.
 pub type Pools = BTreeMap<ServiceId, Pool>;
 
-/// The backends that may receive new connections of one service.
+/// The backends that may receive new connections of one service. The node decides whether these are the primaries
+/// or a backup (`node/services/pools.rs`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Pool {
     /// How the backends share the connections.

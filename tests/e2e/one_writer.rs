@@ -3,13 +3,15 @@
 use std::error::Error;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox, TARGET};
 
 use crate::harness::{Outcome, Test};
-use crate::scene::{self, PATIENCE, POST, backend, holder};
+use crate::host;
+use crate::program::Program;
+use crate::scene::{self, PATIENCE, POST, backend, holder, sum};
 
 pub(crate) const TESTS: &[Test] = &[
     Test::inside(
@@ -17,6 +19,14 @@ pub(crate) const TESTS: &[Test] = &[
         former_holder,
     ),
     Test::inside("one_writer::a_node_that_starts_gives_the_primary_no_client_before_its_rise", starting_node),
+    Test::inside(
+        "one_writer::clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down",
+        no_ports,
+    ),
+    Test::inside(
+        "one_writer::an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes",
+        old_daemon,
+    ),
 ];
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -73,11 +83,50 @@ fn former_holder(sandbox: Sandbox) -> Outcome {
     serve(primary)?;
     ha1.machine().reject_packets_to(primary)?;
     ha1.start()?;
-    let mut session = await_session(&lab, "web2")?;
+    let session = await_session(&lab, "web2")?;
     ha2.start()?;
     await_session(&lab, "web1")?;
+    assert_ends(session);
+    Ok(())
+}
+
+fn assert_ends(mut session: TcpStream) {
     let end = session.read(&mut [0]).map_err(|error| error.kind());
     assert!(matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
+}
+
+fn no_ports(sandbox: Sandbox) -> Outcome {
+    const PORTS: usize = 40;
+    let lab = create(sandbox, 2)?;
+    let ha1 = lab.node("ha1")?;
+    serve(lab.machine("web1")?)?;
+    ha1.start()?;
+    await_session(&lab, "web1")?;
+    host::set(ha1.machine(), "ipv4/ip_local_port_range", &format!("50000 {}", 50_000 + PORTS - 1))?;
+    let _open = (0..PORTS).map(|_| await_session(&lab, "web1")).collect::<Result<Vec<_>, _>>()?;
+    let checks = || sum(ha1, "chinthe_backend_checks_total", &[]).unwrap_or_default();
+    let before = checks();
+    lab.wait_for("more checks than `fall`", PATIENCE, || checks() > before + 20.0)?;
+    assert_eq!(backend(ha1, "web1")?["health"], "up");
+    Ok(())
+}
+
+/// The primary moves to the other machine, first alone and then with another name for the service.
+fn old_daemon(sandbox: Sandbox) -> Outcome {
+    let lab = create(sandbox, 2)?;
+    let ha1 = lab.node("ha1")?;
+    serve(lab.machine("web1")?)?;
+    let first = fs::read_to_string(ha1.config())?.replace(".12:5432', backup", ".12:5433', backup");
+    let moved = first.replace(".11:5432", ".12:5432");
+    fs::write(ha1.config(), &first)?;
+    ha1.start()?;
+    for (server, next) in [("web1", moved), ("web2", first.replace("myweb", "renamed"))] {
+        let session = await_session(&lab, server)?;
+        ha1.command().arg("upgrade").succeed()?;
+        fs::write(ha1.config(), next)?;
+        ha1.command().arg("reload").succeed()?;
+        assert_ends(session);
+    }
     Ok(())
 }
 

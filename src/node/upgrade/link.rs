@@ -57,6 +57,8 @@ pub(crate) enum Message {
     Counted,
     /// For an old daemon: close the connections to these backends, which are down or replaced. Each has the id of its service.
     Close(Vec<(ServiceId, SocketAddr)>),
+    /// For an old daemon: the addresses of each service that are neither down nor removed.
+    Alive(Vec<(ServiceId, Vec<SocketAddr>)>),
     /// For an old daemon: cut the connections through these addresses, which this machine no longer has.
     Abandon(Vec<IpAddr>),
     /// For an old daemon: close the UDP listeners, which it keeps for answers.

@@ -94,6 +94,10 @@ impl OldDaemons {
     pub(crate) fn set_pools(&self, pools: &Pools) {
         let closed = pools.iter().flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
         self.send(&Message::Close(closed.collect()));
+        // An unchecked backend may have a name that is not resolved yet.
+        if !self.daemons.is_empty() && !pools.values().any(|pool| pool.has_unchecked) {
+            self.send(&Message::Alive(pools.iter().map(|(id, pool)| (*id, pool.alive.clone())).collect()));
+        }
     }
 
     /// Cuts the connections of clients that connected to one of `addresses`.
@@ -176,6 +180,15 @@ impl Replaced {
                     for (id, pool) in &mut self.pools {
                         let of_service = closed.iter().filter(|(service, _)| service == id);
                         pool.closed = of_service.map(|(_, address)| *address).collect();
+                    }
+                    proxy.set_pools(self.pools.clone());
+                }
+                Ok((Message::Alive(alive), _)) => {
+                    for (id, pool) in self.pools.iter_mut().filter(|(_, pool)| pool.closes_lost) {
+                        // A service that is gone may have another name now.
+                        let is_gone = alive.iter().all(|(service, _)| service != id);
+                        let lists = alive.iter().filter(|(service, _)| is_gone || service == id);
+                        pool.alive = lists.flat_map(|(_, addresses)| addresses.iter().copied()).collect();
                     }
                     proxy.set_pools(self.pools.clone());
                 }
