@@ -66,6 +66,7 @@ fn print_report(lines: &[import::ReportLine], is_verbose: bool) {
 }
 
 /// The files that `haproxy -f` reads: of a directory, the visible `*.cfg` in the order of their names.
+/// Without any, the result is that pattern, which can't be read.
 fn haproxy_files(path: &Path) -> Vec<PathBuf> {
     // Reading it as a file reports the error.
     let Ok(entries) = fs::read_dir(path) else { return vec![path.to_owned()] };
@@ -73,7 +74,7 @@ fn haproxy_files(path: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = visible.map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|ending| ending == "cfg") && !file.is_dir());
     files.sort();
-    files
+    if files.is_empty() { vec![path.join("*.cfg")] } else { files }
 }
 
 /// The name and the text of each file.

@@ -36,8 +36,12 @@ pub(super) fn combine(
 ) -> Cluster {
     let mut services: Vec<Service> = nodes.iter().flat_map(|node| node.services.clone()).collect();
     let mut globals = Options::default();
-    for (more, options) in proxies {
+    for (index, (more, options)) in proxies.into_iter().enumerate() {
         services.extend(more);
+        if index > 0 && options != globals {
+            let text = "`global`: the first file has other settings, which are used";
+            reports[nodes.len() + index].left_out(0, text);
+        }
         // The first file counts.
         let first = std::mem::replace(&mut globals, options);
         globals.extend(first);
@@ -64,7 +68,7 @@ pub(super) fn combine(
     // Nodes can have several addresses, so each VIP counts its own.
     let lacks_a_node = |vip: &Vip| {
         let addresses = vip.instances.iter().flat_map(|(_, node)| node.peers.iter().chain(&node.source));
-        nodes.len() < addresses.collect::<HashSet<_>>().len().max(2)
+        vip.instances.len() < addresses.collect::<HashSet<_>>().len().max(2)
     };
     if vips.iter().any(lacks_a_node) {
         let text = format!(

@@ -166,7 +166,15 @@ pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> 
         };
         // The file of another node. A node can listen on addresses of other nodes.
         let (file, line, listen) = (known.file, known.line, known.listen.clone());
-        if (Service { file, line, listen, ..service.clone() }) != *known {
+        let protection = |service: &Service| {
+            let rules = [key::SERVICE_ALLOW, key::SERVICE_DENY]
+                .map(|key| service.options.get(key).map(str::to_owned));
+            (rules, service.is_enabled())
+        };
+        if known.is_enabled() && protection(known) != protection(&service) {
+            let reason = "another node's file has other access rules, or something else to decide";
+            known.remark(line, Severity::Decide, &service.origin, reason, &mut reports[file]);
+        } else if (Service { file, line, listen, ..service.clone() }) != *known {
             let text =
                 format!("{}: the first file has other settings for it, which are used", service.origin);
             reports[service.file].left_out(service.line, text);

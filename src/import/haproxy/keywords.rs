@@ -171,6 +171,7 @@ pub(super) const BACK: &[Row] = &[
             |words, options| {
                 matches!(words, [] | ["table", _])
                     && options.set_text(key::SERVICE_WHEN_BACKEND_RETURNS, "close")
+                    && options.set_text(key::SERVICE_WHEN_BACKEND_DOWN, "close")
             },
             "all clients get the first server that is up, and the others are `backup`. Unlike haproxy, chinthe fails back when a server returns; `when_backend_returns = \"close\"` then closes the connections to its replacement, so that there is one writer",
         ),

@@ -20,6 +20,7 @@ mod service;
 mod syntax;
 
 use std::collections::HashSet;
+use std::path::Path;
 use std::time::Duration;
 
 use super::host::Host;
@@ -78,9 +79,17 @@ pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
     for (index, (_, text)) in files.iter().enumerate() {
         let proxies = syntax::proxy_titles(text);
         if let Some(repeated) = proxies.iter().find(|title| known.contains(*title)) {
+            // The files before this one in its directory belong to it, unless they have that proxy.
+            let directory = |at: usize| Path::new(&files[at].0).parent();
+            let is_of_earlier_node = |at: &usize| {
+                directory(*at) != directory(index) || syntax::proxy_titles(&files[*at].1).contains(repeated)
+            };
+            let first = (start..index).rfind(is_of_earlier_node).map(|at| at + 1);
+            let first = first.filter(|first| directory(first - 1) != directory(index));
+            end = end.min(first.unwrap_or(end));
             nodes.push((&files[start..end], reason.replace(repeated.clone())));
             start = end;
-            known.clear();
+            known = files[start..index].iter().flat_map(|(_, text)| syntax::proxy_titles(text)).collect();
         }
         // A file with only `global` and `defaults` belongs to the proxies after it.
         if !proxies.is_empty() {

@@ -1437,6 +1437,24 @@ fn several_files_of_haproxy_are_one_configuration_until_a_proxy_occurs_again() {
 }
 
 #[test]
+fn a_difference_between_the_files_of_two_nodes_is_reported_and_opens_no_service() {
+    let db = "listen db\n bind *:5000\n server a 10.0.0.3:5432\n";
+    let guarded = "defaults named\n tcp-request connection reject unless { src 10.0.0.0/8 }\n";
+    let directories = [
+        ("n1/a.cfg", db),
+        ("n2/a.cfg", guarded),
+        ("n2/b.cfg", "listen own\n bind *:5001\n server a 10.0.0.3:5432\n"),
+        ("n2/c.cfg", db),
+    ];
+    let imported = import(&[], &files(&directories)).expect("they have a service");
+    assert_eq!(config(&imported).disabled_services, ["db"], "{:?}", imported.report);
+
+    let [one, two] = [1000, 2000].map(|limit| format!("global\n maxconn {limit}\n{db}"));
+    let imported = import(&[], &files(&[("a.cfg", &one), ("b.cfg", &two)])).expect("they have a service");
+    assert!(remarks(&imported, Severity::LeftOut).iter().any(|line| line.contains("`global`")));
+}
+
+#[test]
 fn a_remark_names_the_file_and_the_line_among_several_files() {
     let haproxy =
         [("a.cfg", "defaults\n magic"), ("b.cfg", "listen db\n bind *:80\n server a 10.0.0.3:80 ssl")];
@@ -1487,7 +1505,7 @@ fn stick_on_dst_becomes_one_writer_and_the_failback_is_reported() {
     let service = only_service(&imported);
     let backends: Vec<_> = service.backends.iter().map(|backend| (&*backend.name, backend.backup)).collect();
     assert_eq!(backends, [("a", false), ("b", true), ("c", true)]);
-    assert!(service.close_when_backend_returns);
+    assert!(service.close_when_backend_returns && service.close_when_backend_down);
     assert!(
         matches!(&remarks(&imported, Severity::LeftOut)[..], [line] if line.contains("when_backend_returns"))
     );
