@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 use socket2::{Domain, Socket, Type};
 
 use crate::harness::{Outcome, Test, is_installed};
+use crate::privileges::fields;
 use crate::program::Program;
 use crate::scene::{self, PATIENCE, VIP, has_address, is_ready};
 
@@ -72,7 +73,12 @@ impl Attacker {
         let node = lab.node("ha1")?;
         lab.wait_for("the VIP", PATIENCE, || is_ready(node) && has_address(node.machine(), VIP.into()))?;
         node.stop_daemon()?;
-        let daemon = pidfd_open(node.daemon()?, PidfdFlags::empty())?;
+        // The signal takes effect later. Until then the real daemon would replace a forwarder, or read a reply.
+        let daemon = node.daemon()?;
+        let is_stopped =
+            || fields(daemon, "State").is_ok_and(|all| all.iter().all(|state| state.starts_with('T')));
+        lab.wait_for("all threads to stop", PATIENCE, is_stopped)?;
+        let daemon = pidfd_open(daemon, PidfdFlags::empty())?;
         Ok(Self { launcher: Channel::new(pidfd_getfd(daemon, 0, PidfdGetfdFlags::empty())?), lab })
     }
 

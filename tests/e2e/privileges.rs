@@ -29,7 +29,7 @@ const GUARD_CAPABILITIES: u64 = NET_ADMIN | 1 << 13;
 const NET_ADMIN: u64 = 1 << 12;
 
 /// The values of `field` of all threads of a process.
-fn fields(process: Pid, field: &str) -> Result<Vec<String>, Box<dyn std::error::Error>> {
+pub(crate) fn fields(process: Pid, field: &str) -> Result<Vec<String>, Box<dyn std::error::Error>> {
     let mut values = Vec::new();
     for thread in fs::read_dir(format!("/proc/{process}/task"))? {
         let status = fs::read_to_string(thread?.path().join("status"))?;
