@@ -11,7 +11,7 @@
 //! gets the [`files`] with which the last one ran. When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
 //! The launcher treats the daemon as hostile. It does only what the configuration names, and passes that limit on to
-//! guard and forwarder as their [`scope`].
+//! guard and forwarder as their scope (`scope.rs`).
 //!
 //! For an upgrade it starts a new daemon beside the old one, and then becomes the new program itself, with the same process id.
 
