@@ -137,7 +137,7 @@ impl Stranger {
         Ok(Self([open(Domain::IPV4)?, open(Domain::IPV6)?]))
     }
 
-    /// Sends an IP packet to the MAC address of `node`, whatever its destination is.
+    /// Sends an IP packet to the MAC address of `node`. The destination in its header can be another address.
     fn send(&self, packet: &[u8], node: IpAddr) -> io::Result<()> {
         self.0[usize::from(node.is_ipv6())].send_to(packet, &SocketAddr::new(node, 0).into()).map(drop)
     }

@@ -189,7 +189,7 @@ impl Reconciler {
     /// Handles the missing entries whose events are lost, and schedules the next comparison.
     pub(super) fn finish_comparison(&mut self, comparison: Comparison, now: Instant) {
         let Comparison { began, findings, missing } = comparison;
-        // The event of a missing entry is lost. During a flush it was probably deleted, too, and so it is added again.
+        // A missing entry has no conntrack event. After other deletions it counts as deleted, and is added again.
         let has_deletions = findings.has_deletions || self.findings.has_deletions;
         let state = if has_deletions { EntryState::Deleted } else { EntryState::Expired };
         for connection in missing {

@@ -190,7 +190,8 @@ impl LauncherProcess {
         }
     }
 
-    /// Starts a guard or a forwarder. A daemon would take its user from whatever is behind `socket`.
+    /// Starts a guard or a forwarder. Refuses the daemon roles: such a process would read its configuration,
+    /// including `user`, from `socket`, which the requesting daemon controls.
     fn start_helper(&mut self, role: Role, socket: Option<OwnedFd>) -> io::Result<()> {
         if !matches!(role, Role::Guard | Role::Forwarder) || self.helpers.count(role) >= MAX_HELPERS {
             return Err(denied());
