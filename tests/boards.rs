@@ -1,5 +1,5 @@
 //! Static checks of dashboards and rules: the rules of dashboard-linter, and that everything they refer to exists. The tests in
-//! `tests/e2e/boards.rs` run their queries.
+//! `tests/e2e/monitoring/dashboards.rs` run their queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

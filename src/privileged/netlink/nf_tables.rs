@@ -4,7 +4,7 @@
 //! 1.0.6: what a map returns is never the key of another search, and a set's key has the type of the expression that searches it.
 //!
 //! Each table and each chain has a comment that says why it is there, and so has each surprising rule. Kernels before
-//! 5.10 keep only those of rules. `tests/e2e/rulesets` has the resulting nft text.
+//! 5.10 keep only those of rules. `tests/e2e/network/rulesets` has the resulting nft text.
 //!
 //! The constants have the names and values of the kernel's `linux/netfilter/nf_tables.h`.
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::Lab;
 
 use super::wait_for;
-use crate::harness::Outcome;
+use crate::support::harness::Outcome;
 
 /// The time from the start of one request to the start of the next. A request doesn't wait for earlier ones.
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::client::{Client, work_through};
 use super::{await_well, install, machines, read};
-use crate::harness::{Outcome, is_installed};
-use crate::host;
-use crate::program::Program;
+use crate::support::harness::{Outcome, is_installed};
+use crate::support::host;
+use crate::support::program::Program;
 
 const FLOATING: &str = "203.0.113.10";
 
@@ -29,7 +29,7 @@ const NETWORK: &str = "table netdev cloud {
     }
 }";
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+pub(super) fn routes_the_floating_address_to_each_new_holder(sandbox: Sandbox) -> Outcome {
     if !is_installed("curl", "curl") || !is_installed("nft", "nftables") {
         return Ok(());
     }

@@ -4,9 +4,9 @@ use chinthe_lab::{Node, Sandbox};
 
 use super::client::{Client, work_through};
 use super::{await_well, install, machines, serve};
-use crate::harness::{Outcome, is_installed};
+use crate::support::harness::{Outcome, is_installed};
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+pub(super) fn answers_over_udp_and_tcp_through_each_fault(sandbox: Sandbox) -> Outcome {
     if !is_installed("dnsmasq", "dnsmasq-base") || !is_installed("dig", "bind9-dnsutils") {
         return Ok(());
     }

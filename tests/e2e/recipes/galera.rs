@@ -9,10 +9,10 @@ use chinthe_lab::{Lab, Node, Sandbox};
 use super::beside_haproxy::Database;
 use super::client::{Client, work_through};
 use super::{await_well, install, is_root, machines, move_vip, read, serve, wait_for};
-use crate::harness::{Outcome, is_installed};
-use crate::host;
-use crate::paths::{accept_packets, drop_packets};
-use crate::program::Program;
+use crate::support::firewall::{accept_packets, drop_packets};
+use crate::support::harness::{Outcome, is_installed};
+use crate::support::host;
+use crate::support::program::Program;
 
 /// In place of the distribution's files, which name the folders. The sizes are small, because the files are in memory.
 const SERVER: &str = "[mariadbd]
@@ -58,7 +58,7 @@ fn start_servers(sandbox: Sandbox) -> Result<Option<Lab>, Box<dyn Error>> {
     Ok(Some(lab))
 }
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+pub(super) fn has_one_writer_and_keeps_every_acknowledged_write(sandbox: Sandbox) -> Outcome {
     let Some(lab) = start_servers(sandbox)? else { return Ok(()) };
     let [ha1, ha2, _] = lab.nodes() else { return Err("the recipe has three nodes".into()) };
     lab.nodes().iter().try_for_each(Node::start)?;
@@ -97,7 +97,7 @@ pub(super) fn test(sandbox: Sandbox) -> Outcome {
     writer.assert_nothing_lost(|| Ok(query("SET wsrep_sync_wait = 1; SELECT n FROM numbers")?.succeed()?))
 }
 
-pub(super) fn beside_haproxy(sandbox: Sandbox) -> Outcome {
+pub(super) fn has_one_writer_and_frees_sessions_as_early_as_haproxy(sandbox: Sandbox) -> Outcome {
     let Some(lab) = start_servers(sandbox)?.filter(|_| is_installed("haproxy", "haproxy")) else {
         return Ok(());
     };

@@ -9,9 +9,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::client::{Client, work_through};
 use super::{await_well, install, machines, serve};
-use crate::harness::{Outcome, is_installed};
-use crate::host;
-use crate::program::Program;
+use crate::support::harness::{Outcome, is_installed};
+use crate::support::host;
+use crate::support::program::Program;
 
 /// In place of the distribution's main file, which includes that of the recipe. One process is easier to kill.
 const NGINX: &str = "
@@ -31,11 +31,11 @@ http {
 }
 ";
 
-pub(super) fn haproxy(sandbox: Sandbox) -> Outcome {
+pub(super) fn with_an_unchanged_haproxy_answers_through_each_fault(sandbox: Sandbox) -> Outcome {
     test(sandbox, "haproxy", "http/haproxy.cfg", "-db -f /run/chinthe/haproxy.cfg")
 }
 
-pub(super) fn nginx(sandbox: Sandbox) -> Outcome {
+pub(super) fn with_an_unchanged_nginx_answers_through_each_fault(sandbox: Sandbox) -> Outcome {
     test(sandbox, "nginx", "http/nginx.conf", "-p /run/chinthe -c main.conf -e stderr")
 }
 

@@ -10,14 +10,14 @@ use serde_json::Value;
 
 use super::client::{Client, work_through};
 use super::{is_root, machines, move_vip, serve, shipped, start_etcd, wait_for};
-use crate::harness::{Outcome, is_installed, peers_are_required};
-use crate::host;
-use crate::program::Program;
-use crate::scene::{CHINTHE, holder};
+use crate::support::harness::{Outcome, is_installed, peers_are_required};
+use crate::support::host;
+use crate::support::program::Program;
+use crate::support::scene::{CHINTHE, holder};
 
 const CONFIG_MAPS: &str = "https://192.168.56.69:6443/api/v1/namespaces/default/configmaps";
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+pub(super) fn keeps_its_api_and_every_acknowledged_object(sandbox: Sandbox) -> Outcome {
     if Command::new("kube-apiserver").arg("--version").succeed().is_err() {
         assert!(!peers_are_required(), "kube-apiserver is missing");
         println!(

@@ -19,21 +19,21 @@ use std::{env, fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
 
-use crate::checks::run;
-use crate::harness::{Outcome, Test};
-use crate::program::Program;
-use crate::scene::{CHINTHE, holder};
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
+use crate::support::scene::{CHINTHE, holder};
+use crate::support::servers::run;
 
 const TESTS: &[Test] = &[
-    recipe("recipes::dns_answers_over_udp_and_tcp_through_each_fault", dns::test),
-    recipe("recipes::http_with_an_unchanged_haproxy_answers_through_each_fault", http::haproxy),
-    recipe("recipes::http_with_an_unchanged_nginx_answers_through_each_fault", http::nginx),
-    recipe("recipes::cloud_routes_the_floating_address_to_each_new_holder", cloud::test),
-    recipe("recipes::patroni_keeps_every_acknowledged_write_and_idle_sessions", patroni::test),
-    recipe("recipes::galera_has_one_writer_and_keeps_every_acknowledged_write", galera::test),
-    recipe("recipes::patroni_has_one_writer_and_frees_sessions_as_early_as_haproxy", patroni::beside_haproxy),
-    recipe("recipes::galera_has_one_writer_and_frees_sessions_as_early_as_haproxy", galera::beside_haproxy),
-    recipe("recipes::kubernetes_keeps_its_api_and_every_acknowledged_object", kubernetes::test),
+    recipe(test_fn!(dns::answers_over_udp_and_tcp_through_each_fault)),
+    recipe(test_fn!(http::with_an_unchanged_haproxy_answers_through_each_fault)),
+    recipe(test_fn!(http::with_an_unchanged_nginx_answers_through_each_fault)),
+    recipe(test_fn!(cloud::routes_the_floating_address_to_each_new_holder)),
+    recipe(test_fn!(patroni::keeps_every_acknowledged_write_and_idle_sessions)),
+    recipe(test_fn!(galera::has_one_writer_and_keeps_every_acknowledged_write)),
+    recipe(test_fn!(patroni::has_one_writer_and_frees_sessions_as_early_as_haproxy)),
+    recipe(test_fn!(galera::has_one_writer_and_frees_sessions_as_early_as_haproxy)),
+    recipe(test_fn!(kubernetes::keeps_its_api_and_every_acknowledged_object)),
 ];
 
 /// The time limit for conditions. Databases start and elect slowly on a busy machine.
@@ -52,8 +52,8 @@ const FOLDERS: [&str; 6] = [
     "/var/run/postgresql",
 ];
 
-const fn recipe(name: &'static str, body: fn(Sandbox) -> Outcome) -> Test {
-    Test::inside(name, body).alone().within(Duration::from_secs(900))
+const fn recipe(test: Test) -> Test {
+    test.alone().within(Duration::from_secs(900))
 }
 
 /// The tests, if `tests/run --recipes` has selected them.

@@ -13,10 +13,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::beside_haproxy::Database;
 use super::client::{Client, work_through};
 use super::{await_well, is_root, machines, move_vip, read_for, serve, start_etcd, wait_for};
-use crate::checks::{as_postgres, postgres_programs};
-use crate::harness::{Outcome, is_installed};
-use crate::host;
-use crate::program::Program;
+use crate::support::harness::{Outcome, is_installed};
+use crate::support::host;
+use crate::support::program::Program;
+use crate::support::servers::{as_postgres, postgres_programs};
 
 /// Longer than the default of `timeout.client` and `timeout.server`.
 const IDLE_SECONDS: u32 = 52;
@@ -43,7 +43,7 @@ fn psql(programs: &Path, host: &str, port: u16) -> String {
     format!("{}/psql -XAtq -v ON_ERROR_STOP=1 '{server}'", programs.display())
 }
 
-pub(super) fn test(sandbox: Sandbox) -> Outcome {
+pub(super) fn keeps_every_acknowledged_write_and_idle_sessions(sandbox: Sandbox) -> Outcome {
     let Some((lab, programs)) = start_servers(sandbox)? else { return Ok(()) };
     lab.nodes().iter().try_for_each(Node::start)?;
     let psql =
@@ -111,7 +111,7 @@ pub(super) fn test(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-pub(super) fn beside_haproxy(sandbox: Sandbox) -> Outcome {
+pub(super) fn has_one_writer_and_frees_sessions_as_early_as_haproxy(sandbox: Sandbox) -> Outcome {
     let Some((lab, programs)) = start_servers(sandbox)?.filter(|_| is_installed("haproxy", "haproxy")) else {
         return Ok(());
     };

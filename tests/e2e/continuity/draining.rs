@@ -1,0 +1,330 @@
+//! Open connections through the proxy continue on their node when the VIP moves as planned.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ClientPlan, ConfigSource, Machine, Node, Sandbox, Sessions, TARGET, TARGET_IPV6};
+
+use crate::election::client_network;
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
+use crate::support::reload::tell;
+use crate::support::reload::{change, file};
+use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait),
+    test_fn!(open_connections_continue_while_the_vip_moves_there_and_back).alone(),
+    test_fn!(a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice),
+    test_fn!(connections_that_outlive_their_time_are_closed),
+    test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip),
+    test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes),
+    test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies),
+    test_fn!(no_new_connection_fails_or_waits_during_planned_moves).alone().within(Duration::from_secs(180)),
+    test_fn!(no_forwarded_connection_fails_or_waits_during_planned_moves)
+        .alone()
+        .within(Duration::from_secs(180)),
+    test_fn!(a_forwarded_connection_that_is_half_open_at_a_move_continues),
+    test_fn!(a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before),
+];
+
+const CONNECTIONS: usize = 100;
+
+fn start(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
+    Ok(Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?)
+}
+
+/// Open connections through the VIP that a node keeps although another one holds it.
+fn kept(node: &Node) -> f64 {
+    node.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}").ok().flatten().unwrap_or_default()
+}
+
+/// The VIP's addresses on the loopback interface, and the rules and routes for moved connections.
+fn leftovers(machine: &Machine) -> String {
+    let run =
+        |program: &str, words: &[&str]| machine.command(program).args(words).succeed().expect("it works");
+    let addresses = run("ip", &["-oneline", "address", "show", "dev", "lo"]);
+    let addresses = addresses.lines().filter(|line| line.contains(&VIP.to_string()));
+    let tables = run("nft", &["list", "tables"]);
+    let tables = tables
+        .lines()
+        .filter(|line| ["table arp", "table ip ", "table ip6"].iter().any(|family| line.starts_with(family)));
+    let routes = run("ip", &["route"]);
+    let routes = routes.lines().filter(|line| line.starts_with("254."));
+    addresses.chain(tables).chain(routes).collect::<Vec<_>>().join("\n")
+}
+
+fn assert_all_survive(sessions: Sessions) {
+    let survivors = sessions.finish();
+    eprintln!("{survivors:?}");
+    assert_eq!(survivors.survived, survivors.all);
+}
+
+fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let first = scene.lab.sessions(1000)?;
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["drain", "--node", "ha1"]))?;
+    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= 1000.0)?;
+    let status = ha1.status()?;
+    assert_eq!(status["vips"][0]["state"], "initialize");
+    assert_eq!(ha1.metric("chinthe_vip_draining{vip=\"vi_1\"}")?, Some(1.0));
+    // An alert fires if the address is present on a node that does not hold the VIP.
+    assert_eq!(ha1.metric("chinthe_vip_address_present{vip=\"vi_1\"}")?, Some(0.0));
+    tell(&scene.lab, &["status"])?;
+    let second = scene.lab.sessions(CONNECTIONS)?;
+    let moved = Instant::now();
+    scene.lab.wait_for("all connections to continue", PATIENCE, || {
+        first.have_progressed_since(moved) && second.have_progressed_since(moved)
+    })?;
+    scene.moves_to("ha1", FAILOVER, |lab| tell(lab, &["ready", "--node", "ha1"]))?;
+    scene.lab.wait_for("ha2 to count its own", PATIENCE, || kept(ha2) >= CONNECTIONS as f64)?;
+    let moved = Instant::now();
+    scene.lab.wait_for("all connections to continue", PATIENCE, || {
+        first.have_progressed_since(moved) && second.have_progressed_since(moved)
+    })?;
+    assert_all_survive(first);
+    assert_all_survive(second);
+    scene.assert_one_answerer();
+    for node in [ha1, ha2] {
+        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+    }
+    Ok(())
+}
+
+fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
+    let stopping = Instant::now();
+    scene
+        .lab
+        .wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(stopping))?;
+    assert!(ha1.daemon().is_ok(), "it waits for them");
+    assert_all_survive(sessions);
+    ha1.wait_exit(Duration::from_secs(5))?;
+    assert_eq!(leftovers(ha1.machine()), "");
+
+    scene.moves_to("ha1", PATIENCE, |_| ha1.start())?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
+    ha1.terminate()?;
+    ha1.wait_exit(Duration::from_secs(5))?;
+    assert!(sessions.finish().survived < CONNECTIONS);
+    Ok(())
+}
+
+fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let text = fs::read_to_string(ha1.config())?;
+    fs::write(ha1.config(), text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"))?;
+    tell(&scene.lab, &["reload"])?;
+    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
+    scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
+    assert!(sessions.finish().survived < CONNECTIONS);
+    Ok(())
+}
+
+fn await_progress(scene: &Scene, all: &[Sessions]) -> Outcome {
+    let since = Instant::now();
+    let have_progressed = || all.iter().all(|sessions| sessions.have_progressed_since(since));
+    Ok(scene.lab.wait_for("all connections to continue", PATIENCE, have_progressed)?)
+}
+
+fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Proxied).without_daemons().start()?;
+    // The listeners come with a reload, when the daemon has no privileges any more.
+    let text = fs::read_to_string(lab.node("ha1")?.config())?;
+    let text = text.replace("0.0.0.0:", &format!("{VIP}:")).replace("[::]:", &format!("[{TARGET_IPV6}]:"));
+    for node in lab.nodes() {
+        fs::write(node.config(), text.replace(":69]:9000", ":69]:9002").replace(".69:9000", ".69:9002"))?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let reload = |text: &str| -> Outcome {
+        for node in scene.lab.nodes() {
+            fs::write(node.config(), text)?;
+            node.command().arg("reload").succeed()?;
+        }
+        Ok(())
+    };
+    reload(&text)?;
+    let mut all = vec![scene.lab.sessions(CONNECTIONS)?];
+    reload(&text.replace("ha2 = 100", "ha2 = 110"))?;
+    scene.await_holder("ha2", PATIENCE)?;
+    for next in ["ha3", "ha2", "ha1"] {
+        all.push(scene.lab.sessions(CONNECTIONS)?);
+        await_progress(&scene, &all)?;
+        scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
+    }
+    for machine in scene.lab.machines() {
+        crate::support::host::flush_neighbours(machine)?;
+    }
+    await_progress(&scene, &all)?;
+    all.into_iter().for_each(assert_all_survive);
+    scene.assert_one_answerer();
+    for node in scene.lab.nodes() {
+        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+    }
+    Ok(())
+}
+
+fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(sandbox: Sandbox) -> Outcome {
+    let (client, lab) = client_network::start(sandbox)?;
+    let open = lab.machine("client")?.namespace().within(|| TcpStream::connect((client_network::VIP, 80)))?;
+    let began = Instant::now();
+    tell(&lab, &["move", "vi_1", "ha2"])?;
+    let ha1 = lab.node("ha1")?;
+    lab.wait_for("ha1 to count the connection", PATIENCE, || kept(ha1) > 0.0)?;
+    assert_is_answered(open)?;
+    assert_eq!(client.tally(began).failed(), 0);
+    Ok(())
+}
+
+fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let sessions = [scene.lab.sessions(CONNECTIONS)?];
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha1", FAILOVER, |_| ha2.power_off())?;
+    await_progress(&scene, &sessions)?;
+    scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
+
+    scene.moves_to("ha2", FAILOVER, |_| ha2.power_on())?;
+    await_progress(&scene, &sessions)?;
+    assert_ne!(leftovers(ha2.machine()), "");
+    ha1.kill9_daemon()?;
+    for node in [ha1, ha2] {
+        scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(node.machine()).is_empty())?;
+    }
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// Moves the VIP 100 times under 500 new connections per second.
+fn no_new_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Outcome {
+    move_under_load(start(sandbox)?)
+}
+
+fn no_forwarded_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Outcome {
+    move_under_load(Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?)
+}
+
+fn a_forwarded_connection_that_is_half_open_at_a_move_continues(sandbox: Sandbox) -> Outcome {
+    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    scene.client.finish();
+    move_while_half_open(&scene)
+}
+
+fn a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before(
+    sandbox: Sandbox,
+) -> Outcome {
+    let mut scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    scene.client.finish();
+    let client = scene.lab.machine("client")?.namespace();
+    client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
+    // The two connections get different backends.
+    tell(&scene.lab, &["drain", "myweb/web2"])?;
+    move_without_client(&scene, "ha2")?;
+    assert_is_answered(client.within(|| TcpStream::connect(TARGET))?)?;
+    tell(&scene.lab, &["ready", "myweb/web2"])?;
+    tell(&scene.lab, &["drain", "myweb/web1"])?;
+    move_without_client(&scene, "ha1")?;
+    move_while_half_open(&scene)
+}
+
+/// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't begin the connection again.
+fn move_while_half_open(scene: &Scene) -> Outcome {
+    let nft = |name: &str, rules: &str| scene.lab.machine(name)?.command("nft").arg(rules).succeed();
+    let drop_syn = "table ip test { chain input { type filter hook prerouting priority -400; \
+                    ip daddr 192.168.56.69 tcp flags == FLAGS counter drop; }; }";
+    nft("ha1", &drop_syn.replace("FLAGS", "syn | ack ip ttl 64"))?;
+    nft("ha2", &drop_syn.replace("FLAGS", "syn"))?;
+    // An open connection through the proxy lets ha1 drain for as long as the test needs.
+    let ha1 = scene.node("ha1")?;
+    let proxied = "[[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:81']\nbackend = [{ name = 'web1', address = '192.168.56.11:9000' }]\n";
+    change(ha1, &(file(ha1)? + proxied))?;
+    let client = scene.lab.machine("client")?.namespace();
+    let _proxied = client.within(|| TcpStream::connect((VIP, 81)))?;
+    let connecting =
+        std::thread::spawn(move || client.within(|| TcpStream::connect_timeout(&TARGET.into(), PATIENCE)));
+    let is_half_open = || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
+    scene.lab.wait_for("the backend to answer", PATIENCE, is_half_open)?;
+    tell(&scene.lab, &["move", "vi_1", "ha2"])?;
+    let open = connecting.join().expect("it does not panic")?;
+    let requests = "table ip test { chain output { type filter hook output priority 0; \
+                    tcp dport 80 tcp flags psh counter; }; }";
+    nft("client", requests)?;
+    assert_is_answered(open)?;
+    let counter = nft("client", "list table ip test")?;
+    assert!(counter.contains("packets 1 "), "the client had to repeat its request: {counter}");
+    Ok(())
+}
+
+/// Linux repeats a lost packet after this time at the earliest (`TCP_RTO_MIN`).
+const SHORTEST_RETRANSMISSION: Duration = Duration::from_millis(200);
+
+/// The number of packets that the client has sent again.
+fn count_repeated_packets(scene: &Scene) -> Result<u64, Box<dyn std::error::Error>> {
+    let arguments = ["--ignore", "--noupdate", "--zeros", "--json", "TcpRetransSegs"];
+    let counters = scene.lab.machine("client")?.command("nstat").args(arguments).succeed()?;
+    let counters: serde_json::Value = serde_json::from_str(&counters)?;
+    Ok(counters["kernel"]["TcpRetransSegs"].as_u64().ok_or("nstat has no such counter")?)
+}
+
+fn move_under_load(mut scene: Scene) -> Outcome {
+    scene.client =
+        scene.lab.client(ClientPlan { interval: Duration::from_millis(2), ..ClientPlan::of(TARGET) })?;
+    let (began, repeated_before) = (Instant::now(), count_repeated_packets(&scene)?);
+    for next in ["ha2", "ha1"].repeat(50) {
+        scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
+    }
+    scene.client.finish();
+    let (tally, exchanges) = (scene.client.total(), scene.client.exchanges(began));
+    let longest =
+        exchanges.iter().map(|exchange| exchange.ended - exchange.started).max().ok_or("no request")?;
+    eprintln!("{tally:?} in {:?}; the slowest took {longest:?}", began.elapsed());
+    // A connection whose SYN is lost fails, because the client waits only for a second.
+    assert_eq!(tally.failed(), 0);
+    // A busy machine delays requests, too. A lost packet also shows in the counters of the client's kernel.
+    let repeated = count_repeated_packets(&scene)? - repeated_before;
+    assert!(longest < SHORTEST_RETRANSMISSION || repeated == 0, "{repeated} packets were lost: {longest:?}");
+    Ok(())
+}
+
+fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(sandbox: Sandbox) -> Outcome {
+    let mut scene = start(sandbox)?;
+    scene.client.finish();
+    let client = scene.lab.machine("client")?.namespace();
+    client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
+    let connect = || client.within(|| TcpStream::connect(TARGET));
+    assert_is_answered(connect()?)?;
+    move_without_client(&scene, "ha2")?;
+    let open = connect()?;
+    move_without_client(&scene, "ha1")?;
+    assert_is_answered(open)
+}
+
+fn move_without_client(scene: &Scene, to: &str) -> Outcome {
+    let before = scene.arp_monitor.announcements(to);
+    tell(&scene.lab, &["move", "vi_1", to])?;
+    let has_moved =
+        || scene.arp_monitor.holder().as_deref() == Some(to) && scene.arp_monitor.announcements(to) > before;
+    Ok(scene.lab.wait_for("the move", PATIENCE, has_moved)?)
+}
+
+/// Sends a request. The server closes the connection first.
+fn assert_is_answered(mut open: TcpStream) -> Outcome {
+    open.set_read_timeout(Some(PATIENCE))?;
+    open.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut answer = String::new();
+    open.read_to_string(&mut answer)?;
+    assert!(answer.contains("web"), "{answer}");
+    Ok(())
+}

@@ -1,0 +1,11 @@
+//! Open connections continue when a VIP moves or a node dies: draining, kernel forwarding and `active = "all"`.
+
+mod active_all;
+mod draining;
+mod forward_modes;
+mod kernel_forwarding;
+
+use crate::support::harness::Test;
+
+pub(crate) const TESTS: &[&[Test]] =
+    &[active_all::TESTS, draining::TESTS, kernel_forwarding::TESTS, forward_modes::TESTS];

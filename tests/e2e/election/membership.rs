@@ -1,0 +1,284 @@
+//! Clusters of many nodes that find each other through one seed, also if that dies, and network partitions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
+
+use crate::support::cluster::{SEED, file, members};
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
+use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, Scene, VIP, holder, sum};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(five_nodes_find_each_other_by_one_seed),
+    test_fn!(a_sixth_joins_through_another_member_while_the_seed_is_dead),
+    test_fn!(five_nodes_find_each_other_without_gossip),
+    test_fn!(a_failover_needs_no_gossip_and_gossip_comes_back),
+    test_fn!(a_partition_heals_without_a_restart),
+    test_fn!(a_stopped_node_has_left_at_once),
+    test_fn!(the_younger_of_two_nodes_with_the_same_name_stops),
+];
+
+/// The longest time from the start of the last node until every node knows all others.
+const FOUND: Duration = Duration::from_secs(2);
+
+/// The longest time from a clean stop until all nodes know it.
+const FAREWELL: Duration = Duration::from_secs(1);
+
+/// More messages than a node receives from two others before it removes a silent one.
+const ROUNDS: f64 = 50.0;
+
+/// A lab with one seed, without running daemons.
+fn by_one_seed(sandbox: Sandbox, nodes: usize) -> Builder {
+    let text = file(&[SEED], "500ms", "");
+    Lab::builder(sandbox).program(CHINTHE).nodes(nodes).config(ConfigSource::Text(text)).without_daemons()
+}
+
+/// Starts the first five nodes and waits until each one knows all others.
+fn five(builder: Builder) -> Result<Scene, LabError> {
+    let lab = builder.start()?;
+    let five = &lab.nodes()[..5];
+    five.iter().try_for_each(Node::start)?;
+    await_all(&lab, five, &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+    Scene::watch(lab)
+}
+
+/// Waits until each of `nodes` sees exactly `names` as alive, and the same holder.
+fn await_all(lab: &Lab, nodes: &[Node], names: &[&str], timeout: Duration) -> Result<(), LabError> {
+    let wanted: BTreeMap<String, String> =
+        names.iter().map(|name| ((*name).to_owned(), "alive".to_owned())).collect();
+    let end = Instant::now() + timeout;
+    for node in nodes {
+        let left = end.saturating_duration_since(Instant::now());
+        let what = format!("{} to see all members alive: {:?}", node.name(), members(node));
+        lab.wait_for(&what, left, || members(node) == wanted)?;
+    }
+    lab.wait_for("one holder", end.saturating_duration_since(Instant::now()), || {
+        let holders: BTreeSet<_> = nodes.iter().map(holder).collect();
+        holders.len() == 1 && !holders.contains(&None)
+    })
+}
+
+/// Waits until `member` has this state in the status of `node`.
+fn await_state(lab: &Lab, node: &Node, member: &str, state: &str, timeout: Duration) -> Result<(), LabError> {
+    let what = format!("{} to see {member} {state}", node.name());
+    lab.wait_for(&what, timeout, || members(node).get(member).is_some_and(|now| now == state))
+}
+
+/// The number of gossip messages that `node` received.
+fn gossip_heard(node: &Node) -> Result<f64, LabError> {
+    sum(node, "chinthe_peer_messages_total", &["channel=\"gossip\"", "direction=\"in\""])
+}
+
+/// Drops the gossip that arrives at `node`: the third byte of an envelope is its channel.
+fn drop_gossip(node: &Node) -> Result<(), LabError> {
+    let table = "add table inet no_gossip; add chain inet no_gossip input { type filter hook input priority 0; }; \
+                 add rule inet no_gossip input udp dport 7780 @th,80,8 4 drop";
+    node.machine().command("nft").arg(table).succeed().map(drop)
+}
+
+fn five_nodes_find_each_other_by_one_seed(sandbox: Sandbox) -> Outcome {
+    let lab = by_one_seed(sandbox, 5).start()?;
+    lab.nodes().iter().try_for_each(Node::start)?;
+    let began = Instant::now();
+    await_all(&lab, lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5"], FOUND)?;
+    eprintln!("all members are known to all after {:?}", began.elapsed());
+    Scene::watch(lab)?.assert_one_answerer();
+    Ok(())
+}
+
+fn a_sixth_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) -> Outcome {
+    let (one, two) = (file(&[SEED], "500ms", ""), file(&[SEED, "192.168.56.24"], "500ms", ""));
+    let mut texts = vec![one; 5];
+    texts.push(two);
+    let builder = by_one_seed(sandbox, 6).config(ConfigSource::Texts(texts));
+    let scene = five(builder)?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+    let rest = &scene.lab.nodes()[1..5];
+    let but_the_seed = |node: &Node| {
+        let mut all = members(node);
+        (all.remove("ha1"), all)
+    };
+    for node in rest {
+        await_state(&scene.lab, node, "ha1", "dead", PATIENCE)?;
+        let (_, others) = but_the_seed(node);
+        assert_eq!(others.len(), 4, "{}: {others:?}", node.name());
+        assert!(others.values().all(|state| state == "alive"), "{}: {others:?}", node.name());
+    }
+    scene.await_holder("ha2", PATIENCE)?;
+    scene.node("ha6")?.start()?;
+    let began = Instant::now();
+    for node in &scene.lab.nodes()[1..] {
+        scene.lab.wait_for(&format!("{} to see five alive", node.name()), PATIENCE, || {
+            let (_, others) = but_the_seed(node);
+            others.len() == 5 && others.values().all(|state| state == "alive")
+        })?;
+    }
+    eprintln!("the sixth was known to all after {:?}", began.elapsed());
+    // The seed returns and finds all nodes, because they contact it again and again.
+    scene.node("ha1")?.power_on()?;
+    await_all(&scene.lab, scene.lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5", "ha6"], PATIENCE)?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// Members introduce the nodes that they know. Nodes that start together with one seed have to find each other before one of them
+/// takes the VIP as vacant. Gossip alone would be too slow.
+fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
+    let lab = by_one_seed(sandbox, 5).start()?;
+    for node in lab.nodes() {
+        drop_gossip(node)?;
+    }
+    let (nodes, arp_monitor) = (lab.nodes(), lab.arp_monitor(VIP)?);
+    for _round in 0..3 {
+        nodes.iter().try_for_each(Node::start)?;
+        await_all(&lab, nodes, &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+        nodes.iter().try_for_each(Node::kill9_both)?;
+    }
+    assert_eq!(arp_monitor.double_answers(), 0, "{:?}", arp_monitor.doubles());
+    Ok(())
+}
+
+fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome {
+    let scene = five(by_one_seed(sandbox, 6))?;
+    let first_five = &scene.lab.nodes()[..5];
+    for node in scene.lab.nodes() {
+        drop_gossip(node)?;
+    }
+    for node in first_five {
+        // No message for several intervals after the rule was added.
+        let (mut before, mut still) = (f64::NAN, Instant::now());
+        scene.lab.wait_for(&format!("gossip to die on {}", node.name()), PATIENCE, || {
+            let now = gossip_heard(node).unwrap_or(f64::NAN);
+            if now.to_bits() != before.to_bits() {
+                (before, still) = (now, Instant::now());
+            }
+            still.elapsed() > Duration::from_secs(2)
+        })?;
+    }
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.await_home()?;
+    let before: Vec<f64> = first_five.iter().map(gossip_heard).collect::<Result<_, _>>()?;
+    for node in scene.lab.nodes() {
+        node.machine().command("nft").arg("delete table inet no_gossip").succeed()?;
+    }
+    for (node, before) in first_five.iter().zip(before) {
+        scene.lab.wait_for(&format!("gossip to come back on {}", node.name()), PATIENCE, || {
+            gossip_heard(node).is_ok_and(|now| now > before + 5.0)
+        })?;
+    }
+    scene.node("ha6")?.start()?;
+    let all = ["ha1", "ha2", "ha3", "ha4", "ha5", "ha6"];
+    await_all(&scene.lab, scene.lab.nodes(), &all, PATIENCE)?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
+    let scene = five(by_one_seed(sandbox, 5))?;
+    let (ones, others) = scene.lab.nodes().split_at(3);
+    let cut_off = |cut_off: bool| others.iter().try_for_each(|node| node.machine().cut_off(cut_off));
+    let view = |node: &Node, web: &str, of: &str| -> Option<String> {
+        scene::backend(node, web).ok()?["views"][of].as_str().map(str::to_owned)
+    };
+    // Changes that only one side of the partition can see.
+    let lessons = [("ha3", "web2"), ("ha2", "web2")];
+    for (learner, web) in lessons {
+        cut_off(true)?;
+        scene.lab.cut(learner, web)?;
+        for (here, there) in [(ones, others), (others, ones)] {
+            for node in here {
+                for gone in there {
+                    await_state(&scene.lab, node, gone.name(), "dead", PATIENCE)?;
+                }
+                for near in here {
+                    await_state(&scene.lab, node, near.name(), "alive", PATIENCE)?;
+                }
+            }
+        }
+        // With `quorum = "none"` each side has a holder.
+        for node in others {
+            scene.lab.wait_for("a holder beyond the cut", PATIENCE, || {
+                holder(node).is_some_and(|name| name == "ha4" || name == "ha5")
+            })?;
+        }
+        for node in ones {
+            assert_eq!(holder(node).as_deref(), Some("ha1"), "{}", node.name());
+        }
+        for node in others {
+            for beyond in others {
+                scene.lab.wait_for("gossip to go on beyond the cut", PATIENCE, || {
+                    view(node, "web1", beyond.name()).is_some_and(|view| view == "down")
+                })?;
+            }
+        }
+        // Long enough for gossip to mark the other side as dead.
+        let heard = gossip_heard(&ones[0])?;
+        scene.lab.wait_for("many rounds of gossip", PATIENCE, || {
+            gossip_heard(&ones[0]).is_ok_and(|now| now > heard + ROUNDS)
+        })?;
+        cut_off(false)?;
+        await_all(&scene.lab, scene.lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+        scene.await_home()?;
+        for node in scene.lab.nodes() {
+            for seen_by in scene.lab.nodes() {
+                let what = format!("{} to hear what {} sees", node.name(), seen_by.name());
+                let web2 = if seen_by.name() == learner { "down" } else { "up" };
+                scene.lab.wait_for(&what, PATIENCE, || {
+                    view(node, "web1", seen_by.name()).is_some_and(|view| view == "up")
+                        && view(node, "web2", seen_by.name()).is_some_and(|view| view == web2)
+                })?;
+            }
+        }
+        scene.lab.heal(learner, web)?;
+    }
+    Ok(())
+}
+
+fn a_stopped_node_has_left_at_once(sandbox: Sandbox) -> Outcome {
+    let scene = five(by_one_seed(sandbox, 5))?;
+    for name in ["ha4", "ha1"] {
+        let node = scene.node(name)?;
+        node.terminate()?;
+        let end = Instant::now() + FAREWELL;
+        for other in scene.lab.nodes().iter().filter(|other| other.name() == "ha2" || other.name() == "ha5") {
+            let left = end.saturating_duration_since(Instant::now());
+            await_state(&scene.lab, other, name, "left", left)?;
+        }
+        assert_eq!(node.wait_exit(PATIENCE)?.code(), Some(0));
+    }
+    scene.await_holder("ha2", PATIENCE)?;
+    for name in ["ha4", "ha1"] {
+        scene.node(name)?.start()?;
+    }
+    await_all(&scene.lab, scene.lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcome {
+    let scene = five(by_one_seed(sandbox, 6))?;
+    let (older, younger) = (scene.node("ha3")?, scene.node("ha6")?);
+    let before = older.daemon()?;
+    younger.start_with(|command| {
+        command.args(["run", "--node", "ha3", "--config"]).arg(younger.config());
+    })?;
+    let began = Instant::now();
+    assert_eq!(younger.wait_exit(PATIENCE)?.code(), Some(2), "the host won't have it");
+    eprintln!("the younger gave up after {:?}", began.elapsed());
+    scene.lab.wait_for("the reason to be in the log", PATIENCE, || {
+        let said = younger.log_text();
+        said.contains("error: another node at 192.168.56.23 has the same name") && said.contains("hint: ")
+    })?;
+    assert_eq!(older.daemon()?, before, "the older goes on");
+    assert!(older.log_text().contains("peer.name_taken"), "{}", older.log_text());
+    let first_five = &scene.lab.nodes()[..5];
+    await_all(&scene.lab, first_five, &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! Path checks: what `status` says, and where the VIP goes, when clients can't reach a service.
+
+use std::error::Error;
+use std::fs;
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, holds_within};
+use rustix::process::{Signal, kill_process};
+
+use crate::support::firewall::{accept_packets, drop_packets};
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::{await_listed, await_none, await_problem};
+use crate::support::program::Program;
+use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, sum};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
+    test_fn!(a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_off),
+    test_fn!(a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named),
+    test_fn!(a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays),
+    test_fn!(a_service_whose_backends_fail_a_check_is_named_before_they_are_down),
+    test_fn!(an_old_holder_with_open_connections_checks_the_new_one),
+    test_fn!(no_counter_and_no_order_of_backends_shows_the_checks),
+    test_fn!(a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup),
+];
+
+/// Two more services: one that the kernel forwards, and one for UDP.
+const SERVICES: &str = "
+[[service]]
+name = 'direct'
+listen = ['0.0.0.0:81']
+forward = 'kernel'
+backend = [{ name = 'web1', address = '192.168.56.11:80' }, { name = 'web2', address = '192.168.56.12:80' }]
+[[service]]
+name = 'dns'
+listen = ['0.0.0.0:5353', '0.0.0.0:53']
+protocol = 'udp'
+check = { type = 'none' }
+backend = [{ name = 'web1', address = '192.168.56.11:53' }]
+";
+
+/// Starts two nodes, and waits until the backup has checked all services.
+fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
+    let lab = scene::post(sandbox).config(ConfigSource::Text([POST, SERVICES].concat())).start()?;
+    let ha2 = lab.node("ha2")?;
+    lab.wait_for("three path checks", PATIENCE, || {
+        sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 2.5)
+    })?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    Ok(lab)
+}
+
+fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::watch(start(sandbox)?)?;
+    let ha2 = scene.node("ha2")?;
+    scene.lab.wait_for("`explain` to show the check", PATIENCE, || {
+        ha2.command()
+            .args(["explain", "vi_1"])
+            .succeed()
+            .is_ok_and(|text| text.contains("path check succeeds from ha2"))
+    })?;
+    drop_packets(scene.lab.machine("ha1")?, "input", "tcp dport 80 tcp flags syn")?;
+    scene.await_holder("ha2", PATIENCE)?;
+    for node in ["ha1", "ha2"] {
+        await_problem(
+            &scene.lab,
+            node,
+            "path_fails",
+            &["`ha2` can't reach `myweb` on `ha1` (192.168.56.21:80)"],
+        )?;
+        await_problem(&scene.lab, node, "path_fails", &["firewall of `ha1`", "`fault drops`"])?;
+    }
+    await_listed(&scene.lab, "ha2", "path_avoided", &["`vi_1` does not return to `ha1`"])?;
+    assert!(ha2.log_text().contains("can't reach `myweb` through `vi_1` (192.168.56.69:80) on `ha1`"));
+    accept_packets(scene.lab.machine("ha1")?)?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    await_none(&scene.lab, &["ha1", "ha2"])
+}
+
+fn a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_off(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = start(sandbox)?;
+    let moves = || -> f64 {
+        let of =
+            |node| sum(node, "chinthe_vip_transitions_total", &["cause=\"path_failed\""]).unwrap_or(f64::NAN);
+        lab.nodes().iter().map(of).sum()
+    };
+    lab.nodes().iter().try_for_each(|node| drop_packets(node.machine(), "forward", ""))?;
+    for node in ["ha1", "ha2"] {
+        await_problem(&lab, node, "path_fails", &["`ha1` can't reach `direct` through `vi_1`", "on `ha2`"])?;
+    }
+    // A holder waits half a second before a hand-over.
+    assert!(!holds_within(Duration::from_secs(2), || moves() > 1.5));
+    assert_eq!(lab.node("ha1")?.metric("chinthe_vip_path_up{vip=\"vi_1\",service=\"direct\"}")?, Some(0.0));
+    for node in lab.nodes() {
+        fs::write(
+            node.config(),
+            fs::read_to_string(node.config())?.replace("forward =", "path_check = false\nforward ="),
+        )?;
+    }
+    lab.node("ha1")?.command().args(["reload", "--cluster"]).succeed()?;
+    await_none(&lab, &["ha1", "ha2"])
+}
+
+fn a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    drop_packets(lab.machine("ha2")?, "input", "udp dport 53")?;
+    drop_packets(lab.machine("web2")?, "input", &format!("ip saddr {VIP}"))?;
+    for node in ["ha1", "ha2"] {
+        await_problem(&lab, node, "path_fails", &["`ha1` can't reach `dns` on `ha2` (192.168.56.22:53)"])?;
+        await_problem(
+            &lab,
+            node,
+            "path_fails",
+            &["backend 192.168.56.12:80 of `direct` from 192.168.56.69"],
+        )?;
+    }
+    assert_eq!(scene::holder(lab.node("ha2")?).as_deref(), Some("ha1"));
+    ["ha2", "web2"].into_iter().try_for_each(|name| accept_packets(lab.machine(name)?))?;
+    await_none(&lab, &["ha1", "ha2"])
+}
+
+fn a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    drop_packets(lab.machine("ha1")?, "forward", "ip daddr 192.168.56.11")?;
+    for node in ["ha1", "ha2"] {
+        await_problem(
+            &lab,
+            node,
+            "path_fails",
+            &["`direct` through `vi_1`", "on `ha1`: a part of the attempts"],
+        )?;
+    }
+    accept_packets(lab.machine("ha1")?)?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    assert!(!lab.node("ha1")?.log_text().contains("vip.released"));
+    Ok(())
+}
+
+fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(sandbox: Sandbox) -> Outcome {
+    let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
+                   backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
+    let lab = scene::post(sandbox).config(ConfigSource::Text([POST, service].concat())).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;
+    await_problem(
+        &lab,
+        "ha1",
+        "service_without_backend",
+        &["`patient`", "`web1` has failed its last health check"],
+    )?;
+    accept_packets(lab.machine("web1")?)?;
+    await_none(&lab, &["ha1", "ha2"])
+}
+
+fn an_old_holder_with_open_connections_checks_the_new_one(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    let ha1 = lab.node("ha1")?;
+    let _open = lab.machine("client")?.namespace().within(|| TcpStream::connect((VIP, 80)))?;
+    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    drop_packets(lab.machine("ha2")?, "input", &format!("ip daddr {VIP} tcp dport 80"))?;
+    await_problem(&lab, "ha2", "path_fails", &["`ha1` can't reach `myweb` through `vi_1`"])?;
+    accept_packets(lab.machine("ha2")?)?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    assert_eq!(ha1.metric("chinthe_vip_draining_connections{vip=\"vi_1\"}")?, Some(1.0));
+    Ok(())
+}
+
+fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    let (began, interval) = (Instant::now(), Duration::from_millis(400));
+    let mut client = lab.client(ClientPlan { target: (VIP, 81).into(), interval, timeout: PATIENCE })?;
+    lab.wait_for("ten answers", PATIENCE, || client.total().answered() >= 10)?;
+    client.finish();
+    let backends: Vec<_> = client.exchanges(began).into_iter().map(|exchange| exchange.outcome).collect();
+    assert!(backends.windows(2).all(|pair| pair[0] != pair[1]), "{backends:?}");
+    for node in lab.nodes() {
+        for service in ["service=\"myweb\"", "service=\"dns\""] {
+            assert_eq!(sum(node, "chinthe_service_connections_total", &[service])? as u64, 0, "{service}");
+        }
+    }
+    let counted = || sum(&lab.nodes()[0], "chinthe_service_connections_total", &[]).ok();
+    Ok(lab.wait_for("the client's connections to be counted", PATIENCE, || {
+        counted() == Some(client.total().answered() as f64)
+    })?)
+}
+
+fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(sandbox: Sandbox) -> Outcome {
+    let lab = start(sandbox)?;
+    let processes =
+        || lab.nodes().iter().flat_map(|node| ["guard", "forwarder"].map(|role| node.processes(role)));
+    let hung: Vec<_> = processes().flatten().collect();
+    assert_eq!(hung.len(), 4);
+    hung.iter().try_for_each(|process| kill_process(*process, Signal::STOP))?;
+    lab.wait_for("new processes", PATIENCE, || {
+        processes().all(|ids| matches!(ids[..], [id] if !hung.contains(&id)))
+    })?;
+    await_none(&lab, &["ha1", "ha2"])
+}

@@ -1,0 +1,148 @@
+//! `quorum = "majority"` with three nodes: never two holders, and none without a majority.
+
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
+
+use crate::support::cluster::{SEED, file};
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
+use crate::support::reload;
+use crate::support::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, has_vip, holder};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(each_failure_of_the_holder_moves_the_vip_once),
+    test_fn!(a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it),
+    test_fn!(without_a_majority_no_node_holds_the_vip_and_the_status_reports_it),
+    test_fn!(a_witness_votes_and_holds_nothing),
+    test_fn!(a_daemon_killed_with_its_guard_is_waited_for),
+    test_fn!(reloads_to_another_hang_timeout_move_no_vip).alone(),
+];
+
+/// The configuration of three nodes with a majority.
+const MAJORITY: &str = "quorum = \"majority\"\nexpected_nodes = 3\n";
+
+fn start(sandbox: Sandbox, more: &str) -> Result<Scene, LabError> {
+    let seeds = [SEED, "192.168.56.22", "192.168.56.23"];
+    let text = file(&seeds, "500ms", &format!("{MAJORITY}{more}"));
+    Scene::of(scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)))
+}
+
+/// Drops all unicast packets between ha1 and the other nodes, or restores them.
+fn cut_ha1_off(lab: &Lab, cut: bool) -> Result<(), LabError> {
+    for other in ["ha2", "ha3"] {
+        for (from, to) in [("ha1", other), (other, "ha1")] {
+            if cut { lab.cut(from, to)? } else { lab.heal(from, to)? }
+        }
+    }
+    Ok(())
+}
+
+fn each_failure_of_the_holder_moves_the_vip_once(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "")?;
+    let status = scene.node("ha1")?.status()?;
+    assert_eq!(status["quorum"], "majority", "{status}");
+    assert_eq!(status["majority"]["needed"], 2, "{status}");
+    let granted = status["vips"][0]["grants"]["granted_by"].as_array().map_or(0, Vec::len);
+    assert!(granted >= 2, "{status}");
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.await_home()?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.await_home()?;
+    scene.moves_to("ha2", PATIENCE, |lab| lab.node("ha1")?.power_off())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "")?;
+    let ha1 = scene.node("ha1")?;
+    scene.moves_to("ha2", PATIENCE, |lab| cut_ha1_off(lab, true))?;
+    assert!(!has_vip(ha1.machine()));
+    scene.lab.wait_for("ha1 to say why", PATIENCE, || {
+        ha1.log_text().contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")
+    })?;
+    // Beacons still arrive, so ha1 knows the holder, but it gets no grants.
+    scene.lab.wait_for("ha1 to say that it doesn't hold it", PATIENCE, || {
+        holder(ha1).is_none_or(|name| name != "ha1")
+            && ha1.metric("chinthe_vip_grants{vip=\"vi_1\"}").is_ok_and(|grants| grants < Some(2.0))
+    })?;
+    scene.moves_to("ha1", PATIENCE, |lab| cut_ha1_off(lab, false))?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "")?;
+    let ha1 = scene.node("ha1")?;
+    scene.node("ha2")?.power_off()?;
+    scene.await_holder("ha1", PATIENCE)?;
+    scene.node("ha3")?.power_off()?;
+    scene.lab.wait_for("the last node to let go", PATIENCE, || !has_vip(ha1.machine()))?;
+    scene.lab.wait_for("status to say so", PATIENCE, || {
+        let output = ha1.command().arg("status").exit_with(&[3]);
+        output.is_ok_and(|text| {
+            text.contains("degraded: no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP")
+                && text.contains("degraded: no node holds `vi_1`")
+        })
+    })?;
+    assert_eq!(ha1.metric("chinthe_quorum_nodes{kind=\"present\"}")?, Some(1.0));
+    assert_eq!(ha1.metric("chinthe_quorum_nodes{kind=\"needed\"}")?, Some(2.0));
+    assert!(!has_vip(ha1.machine()), "it stays so");
+    scene.node("ha3")?.power_on()?;
+    scene.await_holder("ha1", PATIENCE)?;
+    assert_eq!(ha1.metric("chinthe_vip_grants{vip=\"vi_1\"}")?, Some(2.0));
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "witness = [\"ha3\"]\n")?;
+    let (ha1, ha3) = (scene.node("ha1")?, scene.node("ha3")?);
+    let status = ha3.status()?;
+    assert_eq!(status["vips"][0]["state"], "initialize", "{status}");
+    assert_eq!(status["services"], serde_json::json!([]), "{status}");
+    assert_eq!(status["members"][2]["witness"], true, "{status}");
+    scene.moves_to("ha2", PATIENCE, |lab| lab.node("ha1")?.power_off())?;
+    let ha2 = scene.node("ha2")?;
+    let status = ha2.status()?;
+    assert_eq!(status["vips"][0]["grants"]["granted_by"], serde_json::json!(["ha2", "ha3"]), "{status}");
+    ha2.power_off()?;
+    scene.lab.wait_for("the witness to be alone", PATIENCE, || {
+        ha3.status().is_ok_and(|status| status["majority"]["present"] == 1)
+    })?;
+    assert!(!has_vip(ha3.machine()));
+    ha1.power_on()?;
+    scene.await_holder("ha1", PATIENCE)?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_daemon_killed_with_its_guard_is_waited_for(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, "")?;
+    scene.moves_to("ha2", LEASE + Duration::from_secs(1), |lab| lab.node("ha1")?.kill9_both())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// Holder and voters disagree about the length of a grant until all have reloaded.
+fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
+    let line = |timeout| format!("hang_timeout = \"{timeout}\"\n");
+    let scene = start(sandbox, &line("250ms"))?;
+    let ha1 = scene.node("ha1")?;
+    let (original, term) = (reload::file(ha1)?, reload::term(ha1)?);
+    for order in [["ha1", "ha2", "ha3"], ["ha3", "ha2", "ha1"], ["ha2", "ha1", "ha3"]] {
+        for timeout in ["10s", "250ms"] {
+            for name in order {
+                let since = Instant::now();
+                reload::change(scene.node(name)?, &reload::with(&original, &line("250ms"), &line(timeout)))?;
+                reload::answers(&scene, since, 200)?;
+                assert_eq!(reload::term(ha1)?, term, "{timeout} on {name}");
+            }
+        }
+    }
+    scene.assert_one_answerer();
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! Tracked commands, interfaces and files. Holders and priorities are those of keepalived 2.2.7 in the same situations.
+
+use std::fs;
+
+use chinthe_lab::{ConfigSource, LabError, Sandbox};
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::{await_none, await_problem, problems};
+use crate::support::program::Program;
+use crate::support::scene::{self, PATIENCE, POST, Scene};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_command_that_hangs_loses_its_weight),
+    test_fn!(an_interface_without_a_link_lowers_the_priority_or_excludes_the_node),
+    test_fn!(the_number_in_a_file_multiplies_the_weight),
+];
+
+fn config(check: &str, weight: i16) -> String {
+    POST.replace("service = \"myweb\", weight = 2", &format!("check = 'it', weight = {weight}"))
+        .replace("[[vip]]", &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"))
+}
+
+/// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP has 0.
+fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabError> {
+    for (node, priority) in scene.lab.nodes().iter().zip(priorities) {
+        scene.lab.wait_for(&format!("priority {priority} on {}", node.name()), PATIENCE, || {
+            let vip = &node.status().unwrap_or_default()["vips"][0];
+            if vip["state"] == "initialize" { priority == 0 } else { vip["effective_priority"] == priority }
+        })?;
+    }
+    scene.await_holder(holder, PATIENCE)
+}
+
+fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
+    let check =
+        "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config(check, 2))))?;
+    expect(&scene, "ha1", [103, 102])?;
+    fs::write(scene.lab.machine("ha1")?.run_folder().join("hang"), "")?;
+    Ok(expect(&scene, "ha2", [101, 102])?)
+}
+
+fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(sandbox: Sandbox) -> Outcome {
+    let text = |weight| config("interface = 'eth2'", weight);
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text(-10))))?;
+    expect(&scene, "ha1", [91, 90])?;
+    for node in scene.lab.nodes() {
+        node.machine().add_interface("eth2")?;
+    }
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    for (weight, without_link) in [(-10, 91), (0, 0)] {
+        fs::write(ha1.config(), text(weight))?;
+        ha1.reload()?;
+        expect(&scene, "ha1", [101, 100])?;
+        // Problems arrive later than priorities. The earlier one must not count as the next one.
+        let is_over = || problems(ha2).is_ok_and(|all| all.iter().all(|(kind, _)| kind != "check_fails"));
+        scene.lab.wait_for("the earlier problem to end", PATIENCE, is_over)?;
+        ha1.machine().set_carrier("eth2", false)?;
+        expect(&scene, "ha2", [without_link, 100])?;
+        await_problem(&scene.lab, "ha2", "check_fails", &["on `ha1`: the interface `eth2`"])?;
+        ha1.machine().set_carrier("eth2", true)?;
+    }
+    Ok(expect(&scene, "ha1", [101, 100])?)
+}
+
+fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
+    let text = config("file = '/run/chinthe/number'", 2);
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))?;
+    expect(&scene, "ha1", [101, 100])?;
+    for (node, number, holder, priorities) in [
+        ("ha2", 5, "ha2", [101, 110]),
+        ("ha2", -20, "ha1", [101, 60]),
+        ("ha1", -127, "ha2", [0, 60]),
+        ("ha1", -126, "ha2", [1, 60]),
+        ("ha1", 200, "ha1", [254, 60]),
+    ] {
+        fs::write(scene.lab.machine(node)?.run_folder().join("number"), format!("{number}\n"))?;
+        expect(&scene, holder, priorities)?;
+    }
+    let ha1 = scene.node("ha1")?;
+    // A job has begun to write the file again.
+    fs::write(ha1.machine().run_folder().join("number"), "")?;
+    ha1.command().arg("upgrade").succeed()?;
+    assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254);
+    scene.lab.wait_for("ha1 to explain the priority of ha2", PATIENCE, || {
+        let output = ha1.command().args(["explain", "vi_1", "--if", "ha1 down"]).succeed();
+        output.is_ok_and(|output| output.contains("60 = 100 - 40 (it)"))
+    })?;
+    let asked = scene.arp_monitor.requests();
+    scene
+        .lab
+        .wait_for("several reads of the file", PATIENCE, || scene.arp_monitor.requests() >= asked + 25)?;
+    assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 254, "an empty file keeps its number");
+    await_none(&scene.lab, &["ha1", "ha2"])
+}

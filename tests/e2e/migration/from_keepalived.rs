@@ -1,0 +1,271 @@
+//! The migration from keepalived + haproxy to chinthe and back, as the documentation describes it.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use chinthe_import::import;
+use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, holds_within};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
+use crate::support::program::Program;
+use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_address, is_ready};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(with_the_tutorials_files_at_most_two_requests_fail_each_way).alone(),
+    test_fn!(with_version_3_and_multicast_at_most_two_requests_fail_each_way).alone(),
+    test_fn!(with_ipv6_at_most_two_requests_fail_each_way).alone(),
+    test_fn!(with_ipv6_and_unicast_at_most_two_requests_fail_each_way).alone(),
+    test_fn!(another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap),
+    test_fn!(a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup),
+];
+
+const KEEPALIVED: [(&str, &str); 2] = [
+    ("ha1", include_str!("../../fixtures/post/keepalived-ha1.conf")),
+    ("ha2", include_str!("../../fixtures/post/keepalived-ha2.conf")),
+];
+const HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
+/// How often a migration is measured at most.
+const MEASUREMENTS: usize = 3;
+
+/// keepalived and haproxy on one machine.
+struct OldPair([Child; 2]);
+
+impl OldPair {
+    /// Returns when haproxy listens and keepalived is BACKUP.
+    fn start(lab: &Lab, name: &str) -> Result<Self, Box<dyn Error>> {
+        let machine = lab.machine(name)?;
+        let file = |name: &str| machine.run_folder().join(name);
+        let haproxy = machine
+            .command("haproxy")
+            .args(["-db", "-f"])
+            .arg(file("haproxy.cfg"))
+            .stderr(Stdio::null())
+            .spawn()?;
+        let address = (machine.address(), 80);
+        let connect = || std::net::TcpStream::connect(address);
+        lab.wait_for("haproxy to listen", PATIENCE, || machine.namespace().within(connect).is_ok())?;
+        let mut keepalived = machine.command("keepalived");
+        keepalived.args(["--dont-fork", "--log-console", "--use-file"]).arg(file("keepalived.conf"));
+        for option in ["--pid", "--vrrp_pid", "--checkers_pid"] {
+            keepalived.arg(option).arg(file(&format!("keepalived{option}")));
+        }
+        let keepalived = keepalived.stderr(File::create(file("keepalived.log"))?).spawn()?;
+        let is_backup =
+            || fs::read_to_string(file("keepalived.log")).is_ok_and(|log| log.contains("BACKUP STATE"));
+        lab.wait_for("keepalived to start", PATIENCE, is_backup)?;
+        Ok(Self([keepalived, haproxy]))
+    }
+
+    /// `systemctl stop`, without systemd.
+    fn stop(self) -> Outcome {
+        for mut program in self.0 {
+            kill_process(Pid::from_child(&program), Signal::TERM)?;
+            let status = program.wait()?;
+            // haproxy ends by the signal, or with 128 and its number.
+            assert!(
+                matches!(status.code(), Some(0 | 143)) || status.signal() == Some(libc::SIGTERM),
+                "{status}"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Starts the old programs with changes to the tutorial's files, and a client with 200 requests per second. chinthe has the
+/// imported file with the same changes, but does not run yet.
+fn with_old_pair(
+    sandbox: Sandbox,
+    changes: &[(&str, &str)],
+    target: SocketAddr,
+    steps: impl FnOnce(&Scene, [OldPair; 2]) -> Outcome,
+) -> Outcome {
+    if ["keepalived", "haproxy"].iter().any(|program| !is_installed(program, program)) {
+        return Ok(());
+    }
+    let change = |(name, text): (&str, &str)| {
+        (name.to_owned(), changes.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to)))
+    };
+    let (keepalived, haproxy) = (KEEPALIVED.map(change), [change(("haproxy.cfg", HAPROXY))]);
+    let (_, text) = change(("", &import(&keepalived, &haproxy, "ha1")?.toml.replace("# vrrp", "vrrp")));
+    let lab = scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)).without_daemons().start()?;
+    // The section `global` needs users and folders of the host.
+    let proxies = &haproxy[0].1[HAPROXY.find("\ndefaults").ok_or("no defaults")?..];
+    for (name, text) in &keepalived {
+        let folder = lab.machine(name)?.run_folder();
+        fs::write(folder.join("keepalived.conf"), text)?;
+        fs::write(folder.join("haproxy.cfg"), format!("{}\n", proxies.replace("errorfile", "#")))?;
+    }
+    let old = [OldPair::start(&lab, "ha1")?, OldPair::start(&lab, "ha2")?];
+    let arp_monitor = lab.arp_monitor(target.ip())?;
+    lab.wait_for("keepalived's election", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    let client = lab.client(ClientPlan { interval: Duration::from_millis(5), ..ClientPlan::of(target) })?;
+    lab.wait_for("the client to be served", PATIENCE, || client.first_answer().is_some())?;
+    steps(&Scene { client, arp_monitor, lab }, old)
+}
+
+fn start_chinthe(scene: &Scene, name: &str) -> Outcome {
+    let node = scene.node(name)?;
+    node.start()?;
+    Ok(scene.lab.wait_for("chinthe to be ready", PATIENCE, || is_ready(node))?)
+}
+
+fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
+    scene.node(name)?.terminate()?;
+    Ok(scene.node(name)?.wait_exit(PATIENCE).map(drop)?)
+}
+
+/// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
+fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
+    let text = scene.node(node)?.command().args(["adopt", "vi_1"]).args(options).exit_with(&[status])?;
+    assert!(text.contains(part), "{text}");
+    Ok(())
+}
+
+/// The failed requests since `began`, after all that have started until now have had their time.
+fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
+    let over_at = Instant::now() + Duration::from_millis(1100);
+    scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(over_at))?;
+    let tally = scene.client.tally(began);
+    eprintln!("{tally:?}, longest gap {:?}", scene.client.gap(began));
+    assert!(scene.client.gap(began) < FAILOVER);
+    Ok(tally.failed())
+}
+
+/// Requests that are open while the address changes between the two programs can't be saved. If the machine stalls at that
+/// moment, more of them are open. So a direction that misses the limit is measured again; a real gap misses it each time.
+fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr) -> Outcome {
+    with_old_pair(sandbox, changes, target, |scene, mut old| {
+        let (mut there, mut back) = (Vec::new(), Vec::new());
+        for _ in 0..MEASUREMENTS {
+            let began = Instant::now();
+            migrate(scene, old, target)?;
+            there.push(count_failed(scene, began)?);
+            let began = Instant::now();
+            old = migrate_back(scene, target)?;
+            back.push(count_failed(scene, began)?);
+            if [&there, &back].iter().all(|failed| failed.iter().any(|count| *count <= 2)) {
+                return Ok(());
+            }
+        }
+        panic!("{there:?} requests have failed on the way there, and {back:?} on the way back");
+    })
+}
+
+fn migrate(scene: &Scene, [first, second]: [OldPair; 2], target: SocketAddr) -> Outcome {
+    second.stop()?;
+    start_chinthe(scene, "ha2")?;
+    await_only_on(scene, "ha1", target)?;
+    adopt(scene, "ha2", &[], 0, "chinthe holds `vi_1`; ")?;
+    await_only_on(scene, "ha2", target)?;
+    first.stop()?;
+    start_chinthe(scene, "ha1")?;
+    Ok(scene.await_home()?)
+}
+
+fn migrate_back(scene: &Scene, target: SocketAddr) -> Result<[OldPair; 2], Box<dyn Error>> {
+    adopt(scene, "ha1", &["--undo"], 1, "`ha2` would take `vi_1` again")?;
+    stop_chinthe(scene, "ha1")?;
+    let first = OldPair::start(&scene.lab, "ha1")?;
+    await_only_on(scene, "ha2", target)?;
+    adopt(scene, "ha2", &["--undo"], 0, "keepalived holds")?;
+    await_only_on(scene, "ha1", target)?;
+    stop_chinthe(scene, "ha2")?;
+    let second = OldPair::start(&scene.lab, "ha2")?;
+    await_only_on(scene, "ha1", target)?;
+    Ok([first, second])
+}
+
+fn await_only_on(scene: &Scene, name: &str, target: SocketAddr) -> Outcome {
+    let is_right = || scene.lab.machines().all(|one| has_address(one, target.ip()) == (one.name() == name));
+    Ok(scene.lab.wait_for(&format!("only {name} to have the address"), FAILOVER, is_right)?)
+}
+
+const VERSION_3: (&str, &str) = ("advert_int 2", "advert_int 0.2\nversion 3");
+const MULTICAST: [(&str, &str); 4] = [
+    VERSION_3,
+    ("unicast_src_ip", "#"),
+    ("unicast_peer {\n        192.168.56.21\n    }", ""),
+    ("unicast_peer {\n        192.168.56.22\n    }", ""),
+];
+
+/// keepalived needs seconds for each start and stop, so some tests only run with `tests/run --long`.
+fn runs_all() -> bool {
+    let runs_all = std::env::var_os("CHINTHE_ALL_MIGRATIONS").is_some();
+    if !runs_all {
+        eprintln!("skipped: it needs CHINTHE_ALL_MIGRATIONS=1");
+    }
+    runs_all
+}
+
+fn with_the_tutorials_files_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
+    there_and_back(sandbox, &[], TARGET.into())
+}
+
+/// The files name no node, so the chinthe nodes have to find each other by multicast, too.
+fn with_version_3_and_multicast_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    there_and_back(sandbox, &MULTICAST, TARGET.into())
+}
+
+fn with_ipv6_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    let ipv6 = [("192.168.56.69", "fe80::69/64\nfd56::69/64"), ("*:80", ":::80")];
+    let seeds = ("seeds = []", "seeds = ['192.168.56.21', '192.168.56.22']");
+    there_and_back(sandbox, &[&MULTICAST[..], &ipv6, &[seeds]].concat(), "[fd56::69]:80".parse()?)
+}
+
+fn with_ipv6_and_unicast_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    let changes =
+        [VERSION_3, ("192.168.56.69", "fd56::69/64"), ("192.168.56.2", "fd56::2"), ("*:80", ":::80")];
+    there_and_back(sandbox, &changes, "[fd56::69]:80".parse()?)
+}
+
+fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(sandbox: Sandbox) -> Outcome {
+    let changes = [("advert_int 2", "advert_int 1"), ("\"mylittle\"", "\"another\"")];
+    with_old_pair(sandbox, &changes, TARGET.into(), |scene, [first, second]| {
+        let began = Instant::now();
+        second.stop()?;
+        start_chinthe(scene, "ha2")?;
+        adopt(scene, "ha2", &[], 1, "keepalived keeps `vi_1`: it has another `auth_pass`")?;
+        assert_eq!(scene.client.tally(began).failed(), 0);
+        assert!(!scene.arp_monitor.answerers(began).contains("ha2"));
+
+        first.stop()?;
+        scene.await_holder("ha2", PATIENCE)?;
+        adopt(scene, "ha2", &["--undo"], 1, "keepalived has not taken `vi_1`")?;
+        adopt(scene, "ha2", &[], 0, "already")?;
+        assert!(scene.client.gap(began) < FAILOVER);
+        Ok(())
+    })
+}
+
+fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sandbox) -> Outcome {
+    if !runs_all() {
+        return Ok(());
+    }
+    with_old_pair(sandbox, &[VERSION_3], TARGET.into(), |scene, _| {
+        let began = Instant::now();
+        start_chinthe(scene, "ha3")?;
+        adopt(scene, "ha3", &[], 0, "after a short gap")?;
+        scene.await_holder("ha3", PATIENCE)?;
+        // Without advertisements, keepalived takes over after 3.6 s.
+        let since = Instant::now();
+        assert!(!holds_within(Duration::from_secs(4), || scene.arp_monitor.answerers(since).len() > 1));
+        eprintln!("longest gap {:?}", scene.client.gap(began));
+        assert!(scene.client.gap(began) < FAILOVER);
+        scene.moves_to("ha1", FAILOVER * 2, |lab| lab.node("ha3")?.terminate())?;
+        Ok(())
+    })
+}

@@ -1,0 +1,24 @@
+//! What an operator sees: status, page, logs, metrics, dashboards and traces.
+
+mod control_loop;
+mod dashboards;
+mod large_page;
+mod logs;
+mod page;
+mod problems;
+mod prometheus;
+mod public_dashboards;
+mod traces;
+
+use crate::support::harness::Test;
+
+pub(crate) const TESTS: &[&[Test]] = &[
+    problems::TESTS,
+    prometheus::TESTS,
+    dashboards::TESTS,
+    page::TESTS,
+    large_page::TESTS,
+    traces::TESTS,
+    logs::TESTS,
+    control_loop::TESTS,
+];

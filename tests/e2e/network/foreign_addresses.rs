@@ -1,0 +1,136 @@
+//! Addresses of VIPs that other programs add to a node or leave there, and VIPs of another subnet.
+
+use std::error::Error;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+
+use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::host;
+use crate::support::problems::await_listed;
+use crate::support::program::Program;
+use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, has_address, has_vip};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay),
+    test_fn!(connections_continue_when_a_node_takes_a_vip_that_was_left_on_it),
+    test_fn!(a_vip_that_is_added_to_a_backup_is_removed),
+    test_fn!(a_vip_brings_the_route_to_its_subnet),
+    test_fn!(a_vip_whose_subnet_no_node_knows_is_noted),
+];
+
+/// Adds the VIP as keepalived or netplan would do.
+fn add_vip(machine: &Machine) -> Outcome {
+    Ok(machine.add_address(VIP, 24)?)
+}
+
+/// Waits until the node has logged that it removed a foreign address.
+fn await_removal(lab: &Lab, node: &str) -> Outcome {
+    let node = lab.node(node)?;
+    lab.wait_for("the foreign address to be removed", PATIENCE, || {
+        node.log_text().lines().any(|line| {
+            line.contains("vip.foreign_address")
+                && line.contains(&format!("{VIP}/24"))
+                && line.contains("true")
+        })
+    })?;
+    Ok(())
+}
+
+fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let ha2 = lab.machine("ha2")?;
+    // The kernel removes the other addresses of a subnet together with the first one.
+    ha2.remove_address(ha2.address())?;
+    add_vip(ha2)?;
+    ha2.add_address(ha2.address(), 24)?;
+    lab.node("ha1")?.start()?;
+    lab.node("ha2")?.start()?;
+    await_removal(&lab, "ha2")?;
+    let scene = Scene::watch(lab)?;
+    let ha2 = scene.lab.machine("ha2")?;
+    assert!(!has_vip(ha2));
+    assert!(has_address(ha2, ha2.address().into()));
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_vip_that_is_added_to_a_backup_is_removed(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha2 = scene.lab.machine("ha2")?;
+    add_vip(ha2)?;
+    await_removal(&scene.lab, "ha2")?;
+    assert!(!has_vip(ha2));
+    scene.await_home()?;
+    add_vip(ha2)?;
+    scene.lab.wait_for("the other node to report it as a problem", PATIENCE, || {
+        let status = scene.node("ha1").and_then(chinthe_lab::Node::status).unwrap_or_default();
+        let problems = status["problems"].as_array().cloned().unwrap_or_default();
+        problems.iter().any(|problem| problem["kind"] == "vip_address_added")
+    })?;
+    assert!(!has_vip(ha2));
+    Ok(())
+}
+
+/// Sends a byte through a connection and back.
+fn echo(client: &mut TcpStream, server: &mut TcpStream) -> Result<(), Box<dyn Error>> {
+    client.write_all(b"?")?;
+    let mut byte = [0];
+    server.read_exact(&mut byte)?;
+    server.write_all(&byte)?;
+    client.read_exact(&mut byte)?;
+    Ok(())
+}
+
+fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let ha1 = lab.machine("ha1")?;
+    add_vip(ha1)?;
+    host::open(lab.node("ha1")?, &["tcp dport 9000".into()])?;
+    let address = SocketAddr::from((VIP, 9000));
+    let listener = ha1.namespace().within(move || TcpListener::bind(address))?;
+    let mut client =
+        lab.machine("client")?.namespace().within(move || TcpStream::connect_timeout(&address, PATIENCE))?;
+    let (mut server, _) = listener.accept()?;
+    for stream in [&client, &server] {
+        stream.set_read_timeout(Some(PATIENCE))?;
+    }
+    echo(&mut client, &mut server)?;
+    lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
+    await_removal(&lab, "ha1")?;
+    let scene = Scene::watch(lab)?;
+    echo(&mut client, &mut server)?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.node("ha1")?.wait_exit(PATIENCE)?;
+    assert!(!has_vip(scene.lab.machine("ha1")?));
+    Ok(())
+}
+
+fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
+    let vip = Ipv4Addr::new(203, 0, 113, 10);
+    let config = POST.replace(&format!("\"{VIP}\""), &format!("\"{vip}/24\""));
+    assert_ne!(config, POST);
+    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    lab.machine("client")?.add_address([203, 0, 113, 50], 24)?;
+    lab.machine("monitor")?.add_address([203, 0, 113, 51], 24)?;
+    lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
+    let scene = Scene::watch_at(lab, (vip, 80).into())?;
+    let has_route = |node: &str| -> Result<bool, Box<dyn Error>> {
+        let output =
+            scene.lab.machine(node)?.command("ip").args(["route", "show", "203.0.113.0/24"]).succeed()?;
+        Ok(!output.is_empty())
+    };
+    assert!(has_route("ha1")? && !has_route("ha2")?);
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.node("ha1")?.wait_exit(PATIENCE)?;
+    assert!(has_route("ha2")? && !has_route("ha1")?, "the route moves with the VIP");
+    Ok(())
+}
+
+fn a_vip_whose_subnet_no_node_knows_is_noted(sandbox: Sandbox) -> Outcome {
+    let config = POST.replace(&format!("\"{VIP}\""), "\"203.0.113.10\"");
+    let lab = scene::post(sandbox).config(ConfigSource::Text(config)).start()?;
+    await_listed(&lab, "ha2", "subnet_unknown", &["`eth1` of `ha1`", "`vi_1`"])
+}

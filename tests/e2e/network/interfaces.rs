@@ -1,0 +1,179 @@
+//! Interfaces and addresses that disappear, come back and change while the daemons run.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::await_problem;
+use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address, has_vip, sum};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
+    test_fn!(the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name),
+    test_fn!(a_new_link_layer_address_is_announced_at_once),
+    test_fn!(a_node_without_its_own_address_hands_over_until_it_is_back),
+    test_fn!(the_vip_stays_when_the_own_address_is_set_again_at_once),
+    test_fn!(a_node_whose_address_was_replaced_stays_a_member),
+    test_fn!(a_node_ends_to_get_its_name_when_its_address_arrives),
+    test_fn!(a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one),
+    test_fn!(ipv4_clients_are_served_when_no_node_has_ipv6),
+];
+
+const INTERFACE: &str = "eth1";
+
+fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::impatient(sandbox))?;
+    let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
+    // The holder's interface.
+    scene.moves_to("ha2", FAILOVER, |_| ha1.remove_interface())?;
+    scene.moves_to("ha1", FAILOVER, |_| ha1.restore_interface())?;
+    scene.await_home()?;
+    // The backup's interface.
+    ha2.remove_interface()?;
+    ha2.restore_interface()?;
+    scene.await_home()?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.lab.machine("ha1")?;
+    scene.moves_to("ha2", FAILOVER, |_| ha1.rename_interface(INTERFACE, "old"))?;
+    assert!(!has_vip(ha1), "the renamed interface has lost the VIP");
+    scene.moves_to("ha1", FAILOVER, |_| ha1.rename_interface("old", INTERFACE))?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_new_link_layer_address_is_announced_at_once(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.lab.machine("ha1")?;
+    let mac = [0x02, 0, 0, 0, 0, 0x77];
+    // Without an announcement the client would send to the old one for many seconds.
+    scene.moves_to("02:00:00:00:00:77", FAILOVER, |_| ha1.set_mac(mac))?;
+    assert!(has_vip(ha1));
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    Ok(())
+}
+
+fn a_node_without_its_own_address_hands_over_until_it_is_back(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.lab.machine("ha1")?;
+    scene.moves_to("ha2", FAILOVER, |_| {
+        ha1.remove_address(scene::VIP)?;
+        ha1.remove_address(ha1.address())
+    })?;
+    assert!(!has_vip(ha1));
+    scene.moves_to("ha1", FAILOVER, |_| ha1.add_address(ha1.address(), 24))?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn the_vip_stays_when_the_own_address_is_set_again_at_once(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let (machine, before) = (ha1.machine(), scene::transitions(ha1)?);
+    for _ in 0..5 {
+        machine.remove_address(machine.address())?;
+        machine.add_address(machine.address(), 24)?;
+    }
+    // Longer than the loss of an address may last.
+    holds_within(Duration::from_secs(1), || false);
+    let after = scene::transitions(ha1)?;
+    assert!((after - before).abs() < f64::EPSILON, "{} transitions", after - before);
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.lab.machine("ha2")?);
+    let sees_ha2_at = |address: Ipv4Addr| {
+        let status = ha1.status().unwrap_or_default();
+        let members = status["members"].as_array().cloned().unwrap_or_default();
+        members.iter().any(|member| {
+            member["name"] == "ha2" && member["state"] == "alive" && member["address"] == address.to_string()
+        })
+    };
+    let other = Ipv4Addr::new(192, 168, 56, 32);
+    ha2.remove_address(ha2.address())?;
+    ha2.add_address(other, 24)?;
+    scene.lab.wait_for("ha1 to see ha2 at its new address", PATIENCE, || sees_ha2_at(other))?;
+    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    // The configured address comes back.
+    scene.moves_to("ha1", FAILOVER, |_| ha1.start())?;
+    ha2.add_address(ha2.address(), 24)?;
+    scene.lab.wait_for("ha1 to see ha2 at its old address", PATIENCE, || sees_ha2_at(ha2.address()))?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_node_ends_to_get_its_name_when_its_address_arrives(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    let address = ha1.machine().address();
+    ha1.machine().remove_address(address)?;
+    ha1.machine().add_address(Ipv4Addr::new(192, 168, 56, 31), 24)?;
+    ha1.start_with(|command| {
+        command.args(["run", "--config"]).arg(ha1.config());
+    })?;
+    lab.wait_for("a node without an entry", PATIENCE, || ha1.log_text().contains("node.started"))?;
+    ha1.machine().add_address(address, 24)?;
+    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(2), "systemd starts it again");
+    assert!(ha1.log_text().contains("this node is `ha1`"));
+    Ok(())
+}
+
+const IPV6_VIP: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
+
+/// A VIP with an IPv4 and an IPv6 address.
+fn start_with_both(sandbox: Sandbox) -> Result<Scene, LabError> {
+    let addresses = format!("addresses = [\"192.168.56.69\", \"{IPV6_VIP}\"]");
+    let text = POST.replace("address = \"192.168.56.69\"", &addresses);
+    assert!(text.contains(&addresses));
+    Scene::of(scene::post(sandbox).config(ConfigSource::Text(text)))
+}
+
+fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
+    let scene = start_with_both(sandbox)?;
+    let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
+    ha2.set_ipv6(false)?;
+    await_problem(&scene.lab, "ha1", "interface_unusable", &["`ha2` can't hold all of `vi_1`"])?;
+    ha1.set_ipv6(false)?;
+    await_problem(&scene.lab, "ha2", "interface_unusable", &["`ha1` can't hold all of `vi_1`"])?;
+    holds_within(Duration::from_secs(2), || !has_vip(ha1) && !has_vip(ha2));
+    assert!(has_vip(ha1) || has_vip(ha2), "no node has the IPv4 address");
+    // The first node that can have both addresses again gets the VIP.
+    scene.moves_to("ha2", FAILOVER, |_| {
+        ha2.set_ipv6(true)?;
+        ha2.add_address(ha2.ipv6(), 64)
+    })?;
+    scene.lab.wait_for("ha2 to have the IPv6 address", PATIENCE, || has_address(ha2, IPV6_VIP.into()))?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> Outcome {
+    let scene = start_with_both(sandbox)?;
+    let (node, machine) = (scene.node("ha1")?, scene.lab.machine("ha1")?);
+    scene.moves_to("ha2", FAILOVER, |_| machine.set_ipv6(false))?;
+    let refused = || sum(node, "chinthe_vip_transitions_total", &["cause=\"address_refused\""]);
+    scene.lab.wait_for("the reason to be counted", PATIENCE, || refused().is_ok_and(|count| count >= 1.0))?;
+    // ha1 has the higher priority and doesn't try to take the VIP.
+    holds_within(Duration::from_secs(3), || scene.arp_monitor.holder().as_deref() != Some("ha2"));
+    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha2"));
+    scene.moves_to("ha1", FAILOVER, |_| {
+        machine.set_ipv6(true)?;
+        machine.add_address(machine.ipv6(), 64)
+    })?;
+    scene.assert_one_answerer();
+    Ok(())
+}

@@ -1,0 +1,146 @@
+//! Many addresses, VIPs and interfaces, and several daemons on one machine.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::process::{Child, Stdio};
+
+use chinthe_lab::{ConfigSource, Machine, Sandbox};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::nftables::has_table;
+use crate::support::program::{Program, WELL_OR_DEGRADED};
+use crate::support::scene::{self, PATIENCE, POST, Scene};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).alone().long(),
+    test_fn!(many_vips_are_taken_over_and_handed_back_with_one_move_each).alone().long(),
+    test_fn!(two_daemons_on_one_machine_have_a_fence_each),
+];
+
+/// The number of VIPs. An unoptimized daemon is too slow for 300: `cargo test --release --test e2e -- many_addresses:: --ignored` tests those.
+const MANY: usize = if cfg!(debug_assertions) { 60 } else { 300 };
+
+/// The configuration of a second daemon on a machine, with an address, ports and a socket of its own.
+const SECOND: &str = r#"
+[cluster]
+name = "second"
+seeds = []
+
+[cluster.nodes]
+second = "192.168.56.31"
+
+[admin]
+listen = "127.0.0.1:7791"
+socket = "/run/chinthe/second.sock"
+
+[[vip]]
+name = "vi_2"
+address = "192.168.56.79"
+interface = "eth1"
+"#;
+
+/// Adds interfaces that are connected in pairs.
+fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
+    let mut commands = String::new();
+    for number in 0..count / 2 {
+        writeln!(commands, "link add spare{number} type veth peer name other{number}")?;
+    }
+    let file = machine.run_folder().join("interfaces");
+    fs::write(&file, commands)?;
+    machine.command("ip").arg("-batch").arg(&file).succeed()?;
+    Ok(())
+}
+
+fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Outcome {
+    let addresses = (0..499).map(|number| format!(", \"10.1.{}.{}\"", number / 200, 1 + number % 200));
+    let addresses = format!("addresses = [\"192.168.56.69\"{}]", addresses.collect::<String>());
+    let config = POST.replace("address = \"192.168.56.69\"", &addresses);
+    assert_ne!(config, POST);
+    let lab = scene::impatient(sandbox).config(ConfigSource::Text(config)).without_daemons().start()?;
+    for node in lab.nodes() {
+        add_interfaces(node.machine(), 1000)?;
+        node.start()?;
+    }
+    let scene = Scene::watch(lab)?;
+    let ha1 = scene.node("ha1")?;
+    let mut status = Value::Null;
+    scene.lab.wait_for("the fence", PATIENCE, || {
+        status = ha1.status().unwrap_or_default();
+        status["vips"][0]["fence"] == "on"
+    })?;
+    scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_to("ha1", scene::FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox) -> Outcome {
+    let mut config = POST.to_owned();
+    for number in 0..MANY - 1 {
+        let address = format!("10.1.{}.{}", number / 200, 1 + number % 200);
+        write!(
+            config,
+            "\n[[vip]]\nname = \"more{number}\"\naddress = \"{address}\"\ninterface = \"eth1\"\n\
+             priority = {{ ha1 = 101, ha2 = 100 }}\ntrack = [{{ service = \"myweb\", weight = 2 }}]\n"
+        )?;
+    }
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let held = |node: &str| {
+        let output = scene.lab.machine(node).ok()?.command("ip").args(["-o", "-4", "address"]).succeed();
+        Some(output.expect("ip works").lines().filter(|line| line.contains("/32")).count())
+    };
+    scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || held("ha1") == Some(MANY))?;
+    scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || held("ha2") == Some(MANY))?;
+    assert_eq!(held("ha1"), Some(0));
+    let before = scene.node("ha2")?.log_text().len();
+    scene.moves_to("ha1", scene::FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.lab.wait_for("the hand-back", PATIENCE, || held("ha1") == Some(MANY) && held("ha2") == Some(0))?;
+    let log = scene.node("ha2")?.log_text();
+    let (_, later) = log[before..].split_once("vip.released").ok_or("ha2 has released no VIP")?;
+    assert!(!later.contains("vip.acquired"), "VIPs went back and forth: {later}");
+    assert!(!log.contains("hold_expired"), "a hold ended while others were set up: {log}");
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let machine = ha1.machine();
+    machine.add_address([192, 168, 56, 31], 24)?;
+    let file = machine.run_folder().join("second.toml");
+    fs::write(&file, SECOND)?;
+    let second = ha1
+        .command()
+        .args(["run", "--node", "second", "--config"])
+        .arg(&file)
+        .stdout(Stdio::null())
+        .spawn()?;
+    let fence = || {
+        let mut command = ha1.command();
+        let output = command
+            .args(["status", "--json", "--admin", "http://127.0.0.1:7791"])
+            .exit_with(WELL_OR_DEGRADED)
+            .ok()?;
+        let status: Value = serde_json::from_str(&output).ok()?;
+        (status["vips"][0]["state"] == "active").then(|| status["vips"][0]["fence"].clone())
+    };
+    scene
+        .lab
+        .wait_for("the fence of the second daemon", PATIENCE, || fence().is_some_and(|on| on == "on"))?;
+    stop(second)?;
+    assert!(has_table(machine)?, "the first daemon still has its fence");
+    assert_eq!(ha1.status()?["vips"][0]["fence"], "on");
+    assert!(!ha1.log_text().contains("removed the fence"), "{}", ha1.log_text());
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn stop(mut daemon: Child) -> Outcome {
+    kill_process(Pid::from_child(&daemon), Signal::TERM)?;
+    assert!(daemon.wait()?.success());
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! `chinthe reload --cluster` with nodes that can't follow.
+
+use std::fs;
+use std::net::TcpListener;
+use std::process::Command;
+
+use chinthe_lab::{LabError, Node, Sandbox};
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
+use crate::support::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(all_nodes_reload_or_none),
+    test_fn!(a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not),
+];
+
+fn reload(node: &Node) -> Command {
+    let mut command = node.command();
+    command.args(["reload", "--cluster"]);
+    command
+}
+
+fn assert_weight(nodes: &[Node], weight: u16) -> Result<(), LabError> {
+    for node in nodes {
+        assert_eq!(backend(node, "web1")?["weight"], weight, "{}", node.name());
+    }
+    Ok(())
+}
+
+fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(3))?;
+    let (nodes, ha1, ha3) = (scene.lab.nodes(), scene.node("ha1")?, scene.node("ha3")?);
+    scene.lab.wait_for("the views of ha3", PATIENCE, || {
+        backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
+    })?;
+    let file = |weight: u16| {
+        POST.replace("name = \"web1\"", &format!("name = \"web1\"\nweight = {weight}"))
+            .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
+    };
+    let write_all = |weight| nodes.iter().try_for_each(|node| fs::write(node.config(), file(weight)));
+    let assert_refused = |reason: &str| -> Outcome {
+        let errors = reload(ha1).exit_with(&[1])?;
+        assert!(errors.starts_with("error: node `ha3`: ") && errors.contains(reason), "{errors}");
+        assert!(errors.contains("\nhint: no node has reloaded"), "{errors}");
+        Ok(())
+    };
+
+    write_all(2)?;
+    let other_program = ha3.machine().namespace().within(|| TcpListener::bind("0.0.0.0:8082"))?;
+    assert_refused("0.0.0.0:8082 is in use")?;
+    drop(other_program);
+    fs::write(ha3.config(), file(2) + "mistake = 1\n")?;
+    assert_refused("unknown key `mistake`")?;
+    fs::write(ha3.config(), POST)?;
+    assert_refused("its file differs")?;
+    fs::write(ha3.config(), file(2) + "[admin]\nnode_port = 7782\n")?;
+    assert_refused("its file differs")?;
+    assert_weight(nodes, 1)?;
+
+    // All nodes have reloaded when the command ends.
+    write_all(2)?;
+    reload(ha1).succeed()?;
+    assert_weight(nodes, 2)?;
+
+    // Configuration management runs the command on all nodes at the same time.
+    write_all(3)?;
+    let commands: Vec<_> = nodes.iter().map(|node| reload(node).spawn()).collect();
+    for command in commands {
+        assert!(command?.wait()?.success());
+    }
+    assert_weight(nodes, 3)?;
+
+    // A node may have its own listeners.
+    fs::write(ha3.config(), file(3) + "[admin]\nlisten = '127.0.0.1:7799'\n")?;
+    let printed = reload(ha1).succeed()?;
+    let found: Vec<&str> = printed.lines().filter(|line| line.starts_with("note: ")).collect();
+    assert_eq!(found, ["note: the file of `ha3` differs in `admin.listen` or `admin.socket`"]);
+
+    write_all(4)?;
+    ha3.power_off()?;
+    assert_refused("it is dead")?;
+    Ok(assert_weight(&nodes[..2], 3)?)
+}
+
+fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).without_daemons().start()?;
+    let (ha1, ha2) = (lab.node("ha1")?, lab.node("ha2")?);
+    ha1.start()?;
+    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    let errors = reload(ha1).exit_with(&[1])?;
+    assert!(errors.starts_with("error: node `ha2`: "), "{errors}");
+    ha2.start()?;
+    lab.wait_for("ha2 to be ready", PATIENCE, || is_ready(ha2))?;
+    ha2.terminate()?;
+    ha2.wait_exit(PATIENCE)?;
+    ha1.command().arg("upgrade").succeed()?;
+    reload(ha1).succeed()?;
+    Ok(())
+}

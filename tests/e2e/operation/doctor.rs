@@ -1,0 +1,197 @@
+//! `chinthe doctor` on a healthy cluster, and the typical mistakes: the first command that an operator runs names the cause.
+
+use std::error::Error;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::os::unix::fs::PermissionsExt;
+
+use chinthe_lab::{Lab, LabError, Node, Sandbox};
+
+use crate::election::wall_clock;
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::scene::{self, PATIENCE, POST, VIP, has_vip, is_ready};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_host_without_mistakes_has_no_errors_before_and_after_the_start),
+    test_fn!(a_wrong_interface_is_named_by_doctor),
+    test_fn!(a_port_in_use_is_named_by_doctor),
+    test_fn!(another_secret_is_named_by_doctor),
+    test_fn!(a_clock_that_is_wrong_is_named_by_doctor),
+    test_fn!(a_typo_and_a_missing_priority_are_named_by_check),
+    test_fn!(a_vip_of_another_subnet_is_named_by_doctor),
+    test_fn!(a_firewall_between_the_nodes_is_named_by_doctor),
+    test_fn!(a_vip_that_is_used_elsewhere_is_named_by_doctor),
+    test_fn!(two_nodes_with_one_name_are_named_by_doctor),
+];
+
+/// Two nodes without running daemons.
+fn prepare(sandbox: Sandbox) -> Result<Lab, LabError> {
+    scene::post(sandbox).without_daemons().start()
+}
+
+/// Runs a command on a node. Returns its exit status and its output.
+fn run(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Error>> {
+    let output = node.command().args(words).output()?;
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    eprintln!("{} $ chinthe {}\n{text}", node.name(), words.join(" "));
+    Ok((output.status.code(), text))
+}
+
+fn doctor(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
+    let file = node.config().to_str().ok_or("the path is text")?;
+    run(node, &["doctor", "--config", file, "--node", node.name()])
+}
+
+/// `chinthe doctor` on ha1 must end with `status`, and with a line of this level that contains the words and has a hint.
+fn assert_finds(lab: &Lab, status: i32, level: &str, words: &str) -> Outcome {
+    let (code, text) = doctor(lab.node("ha1")?)?;
+    let mut lines = text.lines().skip_while(|line| !(line.starts_with(level) && line.contains(words)));
+    assert!(lines.next().is_some(), "no {level} with {words:?} in:\n{text}");
+    assert!(lines.next().is_some_and(|line| line.trim_start().starts_with("hint: ")), "{text}");
+    assert_eq!(code, Some(status), "{text}");
+    Ok(())
+}
+
+fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
+    assert!(POST.contains(from), "{from}");
+    Ok(fs::write(lab.node("ha1")?.config(), POST.replace(from, to))?)
+}
+
+/// Starts ha2 and waits until it holds the VIP.
+fn start_ha2(lab: &Lab) -> Outcome {
+    let ha2 = lab.node("ha2")?;
+    ha2.start()?;
+    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    Ok(())
+}
+
+fn a_host_without_mistakes_has_no_errors_before_and_after_the_start(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let ha1 = lab.node("ha1")?;
+    let (status, text) = doctor(ha1)?;
+    assert_eq!(status, Some(0), "{text}");
+    for words in [
+        "`eth1` is up, with 192.168.56.21/24",
+        "port 0.0.0.0:80, service `myweb`: free",
+        "node `ha2`, 192.168.56.22: chinthe doesn't run there",
+        "`vi_1`: 192.168.56.69 is free",
+        "service `myweb`: all 2 backends accept connections",
+        "no other VRRP router",
+    ] {
+        assert!(text.contains(words), "{words:?} is missing in:\n{text}");
+    }
+
+    start_ha2(&lab)?;
+    let (status, text) = doctor(ha1)?;
+    assert_eq!(status, Some(0), "{text}");
+    assert!(text.contains("datagrams pass in both directions"), "{text}");
+    assert!(text.contains("`vi_1`: 192.168.56.69 is held by node `ha2`"), "{text}");
+    assert!(text.contains("beacons of `ha2` arrive on `eth1`"), "{text}");
+
+    ha1.start()?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()) && is_ready(ha1))?;
+    for node in lab.nodes() {
+        let (status, text) = doctor(node)?;
+        assert_eq!(status, Some(0), "{text}");
+        assert!(text.contains("datagrams pass in both directions"), "{text}");
+        assert!(text.contains("port 0.0.0.0:80, service `myweb`: used by the running daemon"), "{text}");
+    }
+    Ok(())
+}
+
+fn a_wrong_interface_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    rewrite(&lab, "interface = \"eth1\"", "interface = \"eth7\"")?;
+    assert_finds(&lab, 1, "error", "this host has no interface `eth7`")
+}
+
+fn a_port_in_use_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let _web_server =
+        lab.machine("ha1")?.namespace().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))?;
+    assert_finds(&lab, 1, "error", "port 0.0.0.0:80, service `myweb`: in use by another program")
+}
+
+fn another_secret_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let ha2 = lab.node("ha2")?;
+    let secret = ha2.config().with_extension("secret");
+    fs::write(&secret, "another secret, which is long enough")?;
+    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600))?;
+    ha2.start_with(|command| {
+        command.env("CHINTHE_SECRET_FILE", &secret);
+        command.args(["run", "--node", "ha2", "--config"]).arg(ha2.config());
+    })?;
+    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    assert_finds(&lab, 1, "error", "node `ha2`, 192.168.56.22 has another secret")
+}
+
+fn a_clock_that_is_wrong_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let Some(library) = wall_clock::library() else {
+        println!("skipped: libfaketime is missing; `apt-get install faketime` has it");
+        return Ok(());
+    };
+    let lab = prepare(sandbox)?;
+    let ha2 = lab.node("ha2")?;
+    ha2.start_with(|command| {
+        command.env("LD_PRELOAD", library).env("FAKETIME", "+3600s").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        command.args(["run", "--node", "ha2", "--config"]).arg(ha2.config());
+    })?;
+    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    assert_finds(&lab, 1, "error", "the clocks of node `ha2` and this host differ by 1h")
+}
+
+fn a_typo_and_a_missing_priority_are_named_by_check(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let ha1 = lab.node("ha1")?;
+    let file = ha1.config().to_str().ok_or("the path is text")?;
+    rewrite(&lab, "interface = \"eth1\"", "interfaces = \"eth1\"")?;
+    let (status, text) = run(ha1, &["check", file])?;
+    assert!(status == Some(1) && text.contains("did you mean `interface`"), "{text}");
+    rewrite(&lab, "priority = { ha1 = 101, ha2 = 100 }\n", "")?;
+    let (status, text) = run(ha1, &["check", file])?;
+    assert!(status == Some(0) && text.contains("has no `priority`"), "{text}");
+    Ok(())
+}
+
+fn a_vip_of_another_subnet_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    rewrite(&lab, "address = \"192.168.56.69\"", "address = \"192.168.57.69\"")?;
+    assert_finds(&lab, 0, "warning", "192.168.57.69 is in no network of `eth1`")
+}
+
+fn a_firewall_between_the_nodes_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    start_ha2(&lab)?;
+    lab.cut("ha1", "ha2")?;
+    assert_finds(&lab, 1, "error", "its datagrams arrive here, but it doesn't answer")?;
+    lab.heal("ha1", "ha2")?;
+    lab.cut("ha2", "ha1")?;
+    assert_finds(&lab, 1, "error", "the machine runs, but nothing answers")
+}
+
+fn a_vip_that_is_used_elsewhere_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let web1 = lab.machine("web1")?;
+    web1.add_address(VIP, 24)?;
+    let mac = web1.mac().map(|byte| format!("{byte:02x}")).join(":");
+    assert_finds(&lab, 1, "error", &format!("`vi_1`: {VIP} is used by another machine, {mac}"))?;
+    web1.remove_address(VIP)?;
+    lab.machine("ha1")?.add_address(IpAddr::from(VIP), 24)?;
+    assert_finds(&lab, 1, "error", "on `eth1` of this host, but chinthe doesn't hold it here")
+}
+
+fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let ha2 = lab.node("ha2")?;
+    // A copy of ha1 that was given another address.
+    fs::write(
+        ha2.config(),
+        POST.replace("ha1 = \"192.168.56.21\"\nha2 =", "ha2 = \"192.168.56.21\"\nha1 ="),
+    )?;
+    ha2.start_with(|command| {
+        command.args(["run", "--node", "ha1", "--config"]).arg(ha2.config());
+    })?;
+    lab.wait_for("ha2 to hold the VIP", PATIENCE, || has_vip(ha2.machine()))?;
+    assert_finds(&lab, 1, "error", "has the same name as this node, `ha1`")
+}

@@ -1,0 +1,33 @@
+//! What an operator does: start, stop, reload, upgrade, overrides and diagnosis.
+
+mod cluster_overrides;
+mod cluster_reload;
+mod command_line;
+mod doctor;
+mod host_faults;
+mod notify;
+mod overrides;
+mod reload;
+mod reload_vips;
+mod restart;
+mod start_errors;
+mod systemd;
+mod upgrade;
+
+use crate::support::harness::Test;
+
+pub(crate) const TESTS: &[&[Test]] = &[
+    overrides::TESTS,
+    cluster_overrides::TESTS,
+    reload::TESTS,
+    reload_vips::TESTS,
+    cluster_reload::TESTS,
+    upgrade::TESTS,
+    restart::TESTS,
+    start_errors::TESTS,
+    host_faults::TESTS,
+    notify::TESTS,
+    systemd::TESTS,
+    doctor::TESTS,
+    command_line::TESTS,
+];

@@ -1,0 +1,242 @@
+//! Starts and stops of all kinds: no address stays without its daemon, and no VIP has two holders.
+
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ConfigSource, LabError, Sandbox};
+use rustix::process::{Signal, kill_process, test_kill_process};
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
+use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_vip};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_late_daemon_keeps_the_vip_and_the_status_has_a_note),
+    test_fn!(a_restart_leaves_no_stray_address),
+    test_fn!(a_start_removes_the_address_of_a_killed_daemon),
+    test_fn!(after_a_kill_of_daemon_and_guard_the_address_expires),
+    test_fn!(a_hung_daemon_loses_the_vip_and_never_shares_it).within(Duration::from_secs(90)),
+    test_fn!(a_frozen_node_loses_the_vip_and_never_shares_it),
+    test_fn!(a_killed_guard_is_replaced_and_one_node_holds_the_vip),
+    test_fn!(a_stop_takes_less_than_two_seconds),
+    test_fn!(without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too),
+    test_fn!(a_second_sigterm_ends_it_at_once),
+    test_fn!(a_cluster_that_was_killed_comes_up_again),
+    test_fn!(a_node_that_has_just_started_succeeds_a_holder_that_dies),
+];
+
+/// The longest clean stop without open connections.
+const STOP: Duration = Duration::from_secs(2);
+
+/// Waits until daemon and guard of `node` have ended.
+fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
+    let node = scene.node(node)?;
+    node.wait_exit(PATIENCE)?;
+    // The log ends when both processes have closed it.
+    scene.lab.wait_for("daemon and guard to end", PATIENCE, || node.log_text().ends_with("--- ended\n"))
+}
+
+fn a_restart_leaves_no_stray_address(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    for _ in 0..2 {
+        let (ha1, ha2) = (scene.node("ha1")?, scene.lab.machine("ha2")?);
+        scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+        await_end(&scene, "ha1")?;
+        assert!(!has_vip(ha1.machine()) && has_vip(ha2));
+        scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+        scene.await_home()?;
+        scene.await_drained()?;
+        assert!(has_vip(ha1.machine()) && !has_vip(ha2));
+    }
+    // The last node of the cluster also removes its address.
+    for node in ["ha2", "ha1"] {
+        scene.node(node)?.terminate()?;
+        await_end(&scene, node)?;
+        assert!(!has_vip(scene.lab.machine(node)?));
+    }
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_start_removes_the_address_of_a_killed_daemon(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    ha1.kill9_both()?;
+    let killed = Instant::now();
+    assert!(has_vip(ha1.machine()), "a killed guard leaves its address");
+    ha1.start()?;
+    scene
+        .lab
+        .wait_for("the new guard to remove it, or its lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+    // On a very busy machine, the lease may already have expired.
+    eprintln!("the address was gone after {:?}", killed.elapsed());
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn after_a_kill_of_daemon_and_guard_the_address_expires(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    // Stop the other node first, so that there is no takeover.
+    scene.node("ha2")?.terminate()?;
+    await_end(&scene, "ha2")?;
+    ha1.kill9_both()?;
+    let killed = Instant::now();
+    assert!(has_vip(ha1.machine()));
+    scene.lab.wait_for("the lease to end", PATIENCE, || !has_vip(ha1.machine()))?;
+    let lasted = killed.elapsed();
+    eprintln!("the lease ended after {lasted:?}");
+    assert!(lasted < scene::LEASE, "{lasted:?}");
+    let last = scene.arp_monitor.last_answer("ha1").ok_or("it never answered")?;
+    assert!(last.saturating_duration_since(killed) < scene::LEASE);
+    Ok(())
+}
+
+fn a_hung_daemon_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.stop_daemon())?;
+    assert!(!has_vip(ha1.machine()), "its guard lets go");
+    // The VIP stays where it is for the 20 seconds.
+    let until = Instant::now() + Duration::from_secs(20);
+    scene.lab.wait_for("twenty seconds to pass, or the VIP to move", PATIENCE + PATIENCE, || {
+        Instant::now() >= until || scene.arp_monitor.holder().as_deref() == Some("ha1")
+    })?;
+    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_late_daemon_keeps_the_vip_and_the_status_has_a_note(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let (term, began) = (ha1.status()?["vips"][0]["term"].clone(), Instant::now());
+    ha1.stop_both()?;
+    let late = Duration::from_millis(900);
+    scene.lab.wait_for("its kernel to answer for 0.9 s", PATIENCE, || {
+        scene.arp_monitor.last_answer("ha1").is_some_and(|at| at > began + late)
+    })?;
+    ha1.cont()?;
+    scene.lab.wait_for("the note", PATIENCE, || {
+        ha1.command().arg("status").succeed().is_ok_and(|text| text.contains("`hang_timeout`"))
+    })?;
+    assert_eq!(ha1.status()?["vips"][0]["term"], term);
+    assert_eq!(scene.arp_monitor.answerers(began).into_iter().collect::<Vec<_>>(), ["ha1"]);
+    Ok(())
+}
+
+fn a_frozen_node_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.stop_both())?;
+    scene.lab.wait_for("its lease to run out", PATIENCE, || !has_vip(ha1.machine()))?;
+    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_killed_guard_is_replaced_and_one_node_holds_the_vip(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let (daemon, guard) = (ha1.daemon()?, ha1.guard()?);
+    ha1.kill9_guard()?;
+    scene.lab.wait_for("another guard", PATIENCE, || ha1.guard().is_ok_and(|other| other != guard))?;
+    scene.await_home()?;
+    assert_eq!(ha1.daemon()?, daemon, "the daemon goes on");
+    assert!(has_vip(ha1.machine()) && !has_vip(scene.lab.machine("ha2")?));
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_stop_takes_less_than_two_seconds(sandbox: Sandbox) -> Outcome {
+    // Without the usual client, so that there are no open connections.
+    let lab = scene::post(sandbox).start()?;
+    let arp_monitor = lab.arp_monitor(scene::VIP)?;
+    lab.wait_for("ha1 to hold the VIP", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
+    for node in lab.nodes() {
+        let asked = Instant::now();
+        node.terminate()?;
+        assert_eq!(node.wait_exit(PATIENCE)?.code(), Some(0));
+        assert!(asked.elapsed() < STOP, "{} took {:?}", node.name(), asked.elapsed());
+        assert!(!has_vip(node.machine()));
+    }
+    Ok(())
+}
+
+fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(sandbox: Sandbox) -> Outcome {
+    // By default the node waits for its open connections.
+    let config = scene::POST.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"0s\"\n");
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(config)))?;
+    let ha1 = scene.node("ha1")?;
+    let _idle = scene.lab.machine("client")?.namespace().within(|| TcpStream::connect((scene::VIP, 80)))?;
+    let asked = Instant::now();
+    ha1.terminate()?;
+    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
+    assert!(asked.elapsed() < STOP, "ha1 took {:?}", asked.elapsed());
+    Ok(())
+}
+
+fn a_second_sigterm_ends_it_at_once(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    // An open connection keeps a stopping daemon until the end of its drain time.
+    let door = (ha1.machine().address(), 80);
+    let _idle = scene.lab.machine("client")?.namespace().within(move || TcpStream::connect(door))?;
+    let open = "chinthe_service_connections_active{service=\"myweb\"}";
+    scene.lab.wait_for("the connection to be counted", PATIENCE, || {
+        ha1.metric(open).is_ok_and(|value| value.is_some_and(|value| value >= 1.0))
+    })?;
+    let daemon = ha1.daemon()?;
+    ha1.terminate()?;
+    scene
+        .lab
+        .wait_for("the VIP to move", PATIENCE, || scene.arp_monitor.holder().as_deref() == Some("ha2"))?;
+    assert!(test_kill_process(daemon).is_ok() && ha1.daemon().is_ok(), "it drains");
+    let asked = Instant::now();
+    kill_process(ha1.launcher()?, Signal::TERM)?;
+    assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
+    assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+    assert!(!has_vip(ha1.machine()));
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_cluster_that_was_killed_comes_up_again(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    for node in scene.lab.nodes() {
+        node.kill9_both()?;
+    }
+    for node in scene.lab.nodes() {
+        node.start()?;
+    }
+    scene.await_home()?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_node_that_has_just_started_succeeds_a_holder_that_dies(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    for _ in 0..6 {
+        for node in ["ha1", "ha2"] {
+            scene.node(node)?.terminate()?;
+            await_end(&scene, node)?;
+        }
+        for node in scene.lab.nodes() {
+            node.start()?;
+        }
+        let answers = || scene.arp_monitor.holder().as_deref() == Some("ha1");
+        scene.lab.wait_for("ha1 to hold the VIP", PATIENCE, answers)?;
+        // Otherwise the time before both daemons started would count, too.
+        let since = Instant::now();
+        scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
+        // ha2 may still be waiting for the state of ha1, which no longer exists.
+        scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+        await_end(&scene, "ha1")?;
+        scene.node("ha1")?.start()?;
+    }
+    scene.assert_one_answerer();
+    Ok(())
+}

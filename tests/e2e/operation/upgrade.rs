@@ -1,0 +1,400 @@
+//! A new daemon replaces the running one while clients send requests and keep connections open.
+
+use std::env;
+use std::error::Error;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ConfigSource, Node, Sandbox, Sessions};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+
+use crate::operation::reload_vips::with_second_vip;
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::await_none;
+use crate::support::program::Program;
+use crate::support::reload::tell;
+use crate::support::reload::{INSTALLED, install};
+use crate::support::reload::{answers, change, digest, file, ready, term, with};
+use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, POST, Scene, backend};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(upgrades_in_a_row_and_of_all_nodes_lose_no_request_and_no_connection)
+        .within(Duration::from_secs(180)),
+    test_fn!(a_reload_that_opens_hundreds_of_ports_moves_no_vip),
+    test_fn!(the_grants_of_a_majority_stay_valid),
+    test_fn!(connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart),
+    test_fn!(a_single_node_reloads_all_options_and_keeps_overrides_and_health),
+    test_fn!(a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes),
+    test_fn!(old_connections_outlast_a_planned_move_but_not_their_drain_timeout),
+    test_fn!(a_cluster_gets_new_daemons_on_all_nodes_or_on_none),
+    test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).within(Duration::from_secs(120)),
+    test_fn!(events_and_counters_continue_through_two_upgrades),
+    test_fn!(a_long_interval_keeps_vip_and_connections),
+    test_fn!(the_previous_release_works_beside_this_one_and_upgrades_to_it),
+];
+
+/// Runs a command of this version on a node. Returns its output, or its error message.
+fn run(node: &Node, words: &[&str]) -> Result<String, String> {
+    let output = node.machine().command(CHINTHE).args(words).output().expect("the program starts");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(matches!(output.status.code(), Some(0 | 1 | 3)), "{words:?}: {}\n{text}", output.status);
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+/// Returns the old daemon.
+fn upgrade(node: &Node) -> Result<Pid, Box<dyn Error>> {
+    let old = node.daemon()?;
+    run(node, &["upgrade"])?;
+    assert_ne!(node.daemon()?, old);
+    Ok(old)
+}
+
+fn has_ended(process: Pid) -> bool {
+    test_kill_process(process).is_err()
+}
+
+fn assert_all_survive(sessions: Sessions) {
+    let survivors = sessions.finish();
+    eprintln!("{survivors:?}");
+    assert_eq!(survivors.survived, survivors.all);
+}
+
+/// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.
+fn assert_untouched(scene: &Scene, began: Instant, first_term: u64) -> Outcome {
+    answers(scene, Instant::now(), 100)?;
+    eprintln!("answers {:?}, longest gap {:?}", answers(scene, began, 100)?, scene.client.gap(began));
+    scene.await_home()?;
+    assert_eq!(term(scene.node("ha1")?)?, first_term);
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn start(
+    sandbox: Sandbox,
+    nodes: usize,
+    config: ConfigSource,
+) -> Result<(Scene, Instant, u64), Box<dyn Error>> {
+    install(CHINTHE)?;
+    let scene = Scene::of(scene::post(sandbox).program(INSTALLED).nodes(nodes).config(config))?;
+    ready(&scene)?;
+    let term = term(scene.node("ha1")?)?;
+    Ok((scene, Instant::now(), term))
+}
+
+fn upgrades_in_a_row_and_of_all_nodes_lose_no_request_and_no_connection(sandbox: Sandbox) -> Outcome {
+    let upgrades = env::var("CHINTHE_UPGRADES").map_or(Ok(3), |count| count.parse())?;
+    let (scene, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
+    let ha1 = scene.node("ha1")?;
+    let (mut sessions, mut old) = (Vec::new(), Vec::new());
+    for node in std::iter::repeat_n(ha1, upgrades).chain(scene.lab.nodes().iter().rev()) {
+        sessions.push(scene.lab.sessions(5)?);
+        old.push(upgrade(node)?);
+    }
+    let open = || scene::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
+    scene
+        .lab
+        .wait_for("the old connections to be counted", PATIENCE, || open() >= 5.0 * sessions.len() as f64)?;
+    assert_untouched(&scene, began, term)?;
+    std::thread::scope(|scope| {
+        for sessions in sessions {
+            scope.spawn(|| assert_all_survive(sessions));
+        }
+    });
+    scene.lab.wait_for("the old daemons to end", PATIENCE, || old.iter().copied().all(has_ended))?;
+    scene.lab.wait_for("a status without problems", PATIENCE, || run(ha1, &["status"]).is_ok())?;
+    scene.moves_to("ha2", FAILOVER, |_| ha1.kill9_daemon())?;
+    Ok(())
+}
+
+fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let ha1 = scene.node("ha1")?;
+    change(ha1, &with(&file(ha1)?, "\"0.0.0.0:80\"", "'0.0.0.0:80', '0.0.0.0:20000-20799'"))?;
+    upgrade(ha1)?;
+    ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:20799"))?;
+    assert_untouched(&scene, began, term)
+}
+
+fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
+    // Both nodes are needed for a majority.
+    let config = with(POST, "[cluster]\n", "[cluster]\nquorum = 'majority'\nexpected_nodes = 3\n");
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(config))?;
+    for node in scene.lab.nodes() {
+        upgrade(node)?;
+        change(node, &with_second_vip(&file(node)?))?;
+        answers(&scene, Instant::now(), 150)?;
+    }
+    assert_untouched(&scene, began, term)
+}
+
+fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Kernel)?;
+    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(20)?);
+    for node in scene.lab.nodes() {
+        change(node, &with_second_vip(&file(node)?))?;
+        upgrade(node)?;
+    }
+    assert_untouched(&scene, began, term)?;
+    let restarted = Instant::now();
+    scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
+    scene.moves_to("ha1", FAILOVER, |_| ha1.start())?;
+    // A request whose first packet is lost fails after a second.
+    answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
+    assert_eq!(scene.client.tally(restarted).failed(), 0);
+    assert_all_survive(sessions);
+    Ok(())
+}
+
+fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: Sandbox) -> Outcome {
+    let config = with(POST, "interval = \"2s\", fall = 3", "interval = \"2s\", fall = 100");
+    let udp = "[[service]]\nname = 'dns'\nprotocol = 'udp'\nlisten = ['*:53']\ncheck = { type = 'none' }\n\
+               [[service.backend]]\nname = 'local'\naddress = '127.0.0.1:5353'\n";
+    let (scene, _, term) = start(sandbox, 1, ConfigSource::Text(config + udp))?;
+    let ha1 = scene.node("ha1")?;
+    run(ha1, &["drain", "myweb/web2", "--for", "1h"])?;
+    answers(&scene, Instant::now(), 50)?;
+    // A daemon without the old health state would decide by its first check.
+    scene.lab.web("web2")?.stop()?;
+    ha1.machine().add_address([192, 168, 56, 31], 24)?;
+    let (began, original) = (Instant::now(), file(ha1)?);
+    let output = change(
+        ha1,
+        &format!(
+            "{original}[proxy]\nworkers = 5\n[metrics]\nhaproxy_compat = true\n[admin]\nlisten = '0.0.0.0:7781'\n"
+        ),
+    )?;
+    assert!(output.starts_with("reloaded: admin.listen, proxy.workers, "), "{output}");
+    assert_eq!(ha1.metric("haproxy_process_nbthread")?, Some(5.0));
+    let reaches_admin =
+        || ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:7781")).is_ok();
+    assert!(reaches_admin());
+    answers(&scene, Instant::now(), 50)?;
+
+    let other =
+        with(&with(&original, "56.21", "56.31"), "[cluster]\nname = \"myweb\"", "[cluster]\nname = 'other'");
+    change(ha1, &format!("{other}[proxy]\nworkers = 1\nbacklog = 500\n"))?;
+    let (status, web2) = (ha1.status()?, || backend(ha1, "web2"));
+    assert!(status["cluster"] == "other" && status["members"][0]["address"] == "192.168.56.31", "{status}");
+    scene.lab.wait_for("the old admin address to close", PATIENCE, || !reaches_admin())?;
+    assert!(web2()?["admin"] == "drain" && web2()?["health"] == "up", "{}", web2()?);
+    let socket = ha1.machine().namespace().within(|| UdpSocket::bind("127.0.0.1:5353"))?;
+    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.send_to(b"query", "127.0.0.1:53")?;
+    assert_eq!(socket.recv(&mut [0; 16])?, 5);
+    assert_untouched(&scene, began, term)?;
+    change(ha1, &with(&file(ha1)?, "0.0.0.0:80", "192.168.56.69:80"))?;
+    Ok(scene.await_home()?)
+}
+
+fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let ha1 = scene.node("ha1")?;
+    let (daemon, original) = (ha1.daemon()?, file(ha1)?);
+    assert!(run(ha1, &["upgrade", "--if-new"])?.starts_with("reloaded: no changes"));
+    for broken in ["/bin/false", "/nonexistent", "/etc/passwd"] {
+        install(broken)?;
+        let error = run(ha1, &["upgrade", "--if-new"]).expect_err("it is no daemon");
+        assert!(
+            error.starts_with("error: the new daemon has not taken over") && error.contains("\nhint: "),
+            "{error}"
+        );
+    }
+    // Another name of the same file: a copy would not fit into the sandbox.
+    let next = PathBuf::from("/run/next");
+    fs::write(&next, "")?;
+    ha1.machine().command("mount").args(["--bind", CHINTHE]).arg(&next).succeed()?;
+    install(&next)?;
+    fs::write(ha1.config(), "[cluster")?;
+    assert!(run(ha1, &["upgrade"]).is_err_and(|error| error.starts_with("error: ")));
+    scene.lab.wait_for("only the old daemon to be left", PATIENCE, || ha1.daemon().ok() == Some(daemon))?;
+
+    change(ha1, &format!("{original}[admin]\nnode_port = 7782\n"))?;
+    kill_process(ha1.launcher()?, Signal::USR2)?;
+    let is_new =
+        |process: Pid| fs::read_link(format!("/proc/{process}/exe")).is_ok_and(|program| program == next);
+    let are_new =
+        || [ha1.launcher(), ha1.daemon(), ha1.guard()].into_iter().all(|process| process.is_ok_and(is_new));
+    scene.lab.wait_for("all processes to be the new program", PATIENCE, || are_new() && has_ended(daemon))?;
+    assert_untouched(&scene, began, term)?;
+    assert!(ha1.is_named()?);
+    ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:7782"))?;
+
+    scene.moves_to("ha2", FAILOVER, |_| ha1.crash())?;
+    scene.await_home()?;
+    upgrade(ha1)?;
+    ha1.terminate()?;
+    assert!(ha1.wait_exit(PATIENCE)?.success());
+    Ok(())
+}
+
+fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: Sandbox) -> Outcome {
+    let (scene, ..) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let lasting = scene.lab.sessions(10)?;
+    upgrade(ha1)?;
+    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    upgrade(ha1)?;
+
+    change(ha2, &with(&file(ha2)?, "[[service]]\n", "[[service]]\ndrain_timeout = '2s'\n"))?;
+    let expiring = scene.lab.sessions(10)?;
+    let old = upgrade(ha2)?;
+    scene.lab.wait_for("the old daemon to end", PATIENCE, || has_ended(old))?;
+    assert_all_survive(lasting);
+    assert!(expiring.finish().survived < 10);
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(POST.into()))?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let (before, config) =
+        (digest(ha1)?, file(ha1)? + "[proxy]\nworkers = 3\n[admin]\nlisten = '127.0.0.1:7799'\n");
+    for node in [ha1, ha2] {
+        fs::write(node.config(), &config)?;
+    }
+    let occupied = ha2.machine().namespace().within(|| TcpListener::bind("127.0.0.1:7799"))?;
+    let error = run(ha1, &["reload", "--cluster"]).expect_err("the port is in use on ha2");
+    assert!(error.contains("ha2") && error.contains("7799"), "{error}");
+    assert!(digest(ha1)? == before && digest(ha2)? == before);
+    drop(occupied);
+    run(ha1, &["reload", "--cluster"])?;
+    assert!(digest(ha1)? != before && digest(ha2)? == digest(ha1)?);
+    assert_untouched(&scene, began, term)
+}
+
+fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandbox) -> Outcome {
+    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(POST.into()))?;
+    let ha1 = scene.node("ha1")?;
+    // The launcher has to keep the files of a reload, also when it becomes another program.
+    let working = with(&file(ha1)?, "ha1 = 101", "ha1 = 102");
+    change(ha1, &working)?;
+    upgrade(ha1)?;
+    let (before, secret) = (digest(ha1)?, fs::read_to_string(ha1.secret())?);
+    let _occupied = ha1.machine().namespace().within(|| {
+        fs::write("/proc/sys/net/ipv4/conf/eth1/forwarding", "0")?;
+        TcpListener::bind("0.0.0.0:8081")
+    })?;
+    let crash_and_expect = |reason: &str| -> Outcome {
+        let daemon = ha1.daemon()?;
+        ha1.crash()?;
+        scene.lab.wait_for("another daemon to report the file", PATIENCE, || {
+            ha1.daemon().is_ok_and(|other| other != daemon)
+                && run(ha1, &["status"])
+                    .is_err_and(|text| text.contains("has refused") && text.contains(reason))
+        })?;
+        assert_eq!(digest(ha1)?, before);
+        Ok(())
+    };
+    let kernel = "[[service]]\nname = 'k'\nforward = 'kernel'\nlisten = ['192.168.56.69:81']\n\
+                  [[service.backend]]\nname = 'b'\naddress = '192.168.56.11:80'\n";
+    for (path, content, reason) in [
+        (ha1.config(), with(&working, "priority", "priorty"), "unknown key"),
+        (ha1.secret(), "short".to_owned(), "needs at least"),
+        (ha1.config(), format!("{working}[admin]\ntoken_file = '/run/none'\n"), "/run/none"),
+        (ha1.config(), with(&working, "eth1", "eth7"), "no interface `eth7`"),
+        (ha1.config(), with(&working, "0.0.0.0:80", "0.0.0.0:8081"), "is in use"),
+        (ha1.config(), format!("{working}{kernel}"), "does not forward"),
+    ] {
+        fs::write(path, content)?;
+        for command in [&["reload"][..], &["reload", "--cluster"], &["upgrade"]] {
+            let error = run(ha1, command).expect_err("the file is refused");
+            assert!(error.contains(reason), "{command:?}: {error}");
+        }
+        crash_and_expect(reason)?;
+        fs::write(ha1.config(), &working)?;
+        fs::write(ha1.secret(), &secret)?;
+    }
+    // A crash does not apply a valid file either.
+    fs::write(ha1.config(), with(&working, "ha1 = 102", "ha1 = 103"))?;
+    crash_and_expect("the files differ")?;
+    scene.await_home()?;
+    run(ha1, &["reload"])?;
+    assert_ne!(digest(ha1)?, before);
+    Ok(())
+}
+
+fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
+    let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let (ha1, sessions) = (scene.node("ha1")?, scene.lab.sessions(5)?);
+    change(ha1, &with(&file(ha1)?, "[[vip]]\n", "[[vip]]\nadvertisement_interval = '40s'\n"))?;
+    // The fence of a new guard is open for less than this.
+    let outlast_fence = || answers(&scene, Instant::now() + Duration::from_secs(2), 1);
+    outlast_fence()?;
+    upgrade(ha1)?;
+    outlast_fence()?;
+    assert_untouched(&scene, began, term)?;
+    assert_all_survive(sessions);
+    Ok(())
+}
+
+fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbox) -> Outcome {
+    let Some(previous) = env::var_os("CHINTHE_PREVIOUS") else {
+        println!(
+            "skipped: CHINTHE_PREVIOUS names no program; `tests/run --long` sets it if there is an earlier version"
+        );
+        return Ok(());
+    };
+    install(&previous)?;
+    let scene = Scene::of(scene::post(sandbox).program(INSTALLED))?;
+    let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
+    let can_upgrade = ha1.command().args(["upgrade", "--help"]).output()?.status.success();
+    install(CHINTHE)?;
+    ha2.terminate()?;
+    ha2.start()?;
+    scene.await_home()?;
+    // Each version hands over because of an override from the other one.
+    run(ha2, &["drain", "--node", "ha1"])?;
+    scene.await_holder("ha2", PATIENCE)?;
+    run(ha1, &["ready", "--node", "ha1"])?;
+    run(ha1, &["move", "vi_1", "ha1"])?;
+    scene.await_home()?;
+    if can_upgrade {
+        answers(&scene, Instant::now() + FAILOVER * 2, 1)?;
+        let (began, term) = (Instant::now(), term(ha1)?);
+        run(ha1, &["upgrade", "--if-new"])?;
+        assert_untouched(&scene, began, term)?;
+    } else {
+        println!("the previous program has no command `upgrade`");
+    }
+    scene.moves_to("ha2", FAILOVER, |_| ha1.power_off())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+fn events_and_counters_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
+    let lab = scene::post(sandbox).start()?;
+    await_none(&lab, &["ha1", "ha2"])?;
+    let ha1 = lab.node("ha1")?;
+    let connect = || ha1.machine().namespace().within(|| TcpStream::connect("127.0.0.1:80"));
+    let ask = |mut client: TcpStream| {
+        client.write_all(b"GET / HTTP/1.0\r\n\r\n").and_then(|()| client.read_to_end(&mut Vec::new()))
+    };
+    let counts = || {
+        ["connections_total", "connection_duration_seconds_count", "bytes_total"]
+            .map(|name| scene::sum(ha1, &format!("chinthe_service_{name}"), &[]).unwrap_or_default() as usize)
+    };
+    let bytes = ask(connect()?)? + "GET / HTTP/1.0\r\n\r\n".len();
+    let open = connect()?;
+    lab.wait_for("two connections to be counted", PATIENCE, || counts() == [2, 1, bytes])?;
+    let (events, transitions) = (run(ha1, &["events"])?, scene::transitions(ha1)?);
+    assert!(events.contains("vip.acquired"), "{events}");
+    for _ in 0..2 {
+        upgrade(ha1)?;
+        assert_eq!(counts(), [2, 1, bytes]);
+    }
+    assert_eq!(ha1.status()?["services"][0]["connections_total"], 2);
+    assert!((scene::transitions(ha1)? - transitions).abs() < 0.1);
+    let mut later = String::new();
+    lab.wait_for("the events of both upgrades", PATIENCE, || {
+        later = run(ha1, &["events"]).unwrap_or_default();
+        later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
+    })?;
+    assert!(later.starts_with(&events) && later.matches("member.joined").count() == 1, "{later}");
+    // The first daemon relays this.
+    let bytes = bytes + ask(open)? + "GET / HTTP/1.0\r\n\r\n".len();
+    Ok(lab.wait_for("the old connection to be counted", PATIENCE, || counts() == [2, 2, bytes])?)
+}

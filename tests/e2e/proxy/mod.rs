@@ -1,0 +1,25 @@
+//! The proxy and the health checks of its backends.
+
+mod backend_names;
+mod backends;
+mod connections;
+mod dns;
+mod health_checks;
+mod one_writer;
+mod postgres_switchover;
+mod shared_ports;
+mod udp;
+
+use crate::support::harness::Test;
+
+pub(crate) const TESTS: &[&[Test]] = &[
+    backends::TESTS,
+    health_checks::TESTS,
+    backend_names::TESTS,
+    connections::TESTS,
+    udp::TESTS,
+    dns::TESTS,
+    shared_ports::TESTS,
+    postgres_switchover::TESTS,
+    one_writer::TESTS,
+];

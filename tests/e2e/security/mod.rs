@@ -1,0 +1,19 @@
+//! What an attacker can do on the network, as a local user, or inside the daemon.
+
+mod admin_access;
+mod forged_packets;
+mod hostile_daemon;
+mod privileges;
+mod secrets;
+mod strangers;
+
+use crate::support::harness::Test;
+
+pub(crate) const TESTS: &[&[Test]] = &[
+    admin_access::TESTS,
+    privileges::TESTS,
+    hostile_daemon::TESTS,
+    forged_packets::TESTS,
+    strangers::TESTS,
+    secrets::TESTS,
+];

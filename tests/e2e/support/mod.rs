@@ -1,0 +1,21 @@
+//! Code that several topics share: the harness, the usual cluster, its hosts, and tools that observe it.
+
+pub(crate) mod active_cluster;
+pub(crate) mod browser;
+pub(crate) mod cluster;
+pub(crate) mod firewall;
+pub(crate) mod harness;
+pub(crate) mod host;
+pub(crate) mod nftables;
+pub(crate) mod problems;
+pub(crate) mod program;
+pub(crate) mod prometheus;
+pub(crate) mod racks;
+#[allow(dead_code, reason = "the simulator uses the other functions")]
+#[path = "../../sim/random.rs"]
+pub(crate) mod random_numbers;
+pub(crate) mod reload;
+pub(crate) mod scene;
+pub(crate) mod servers;
+pub(crate) mod session_process;
+pub(crate) mod sniffer;

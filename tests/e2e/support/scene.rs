@@ -1,0 +1,198 @@
+//! The usual start of a test: the default cluster with running daemons, a client and an ARP monitor.
+
+use std::error::Error;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ArpMonitor, Sandbox, TARGET};
+use chinthe_lab::{Builder, Client, ClientPlan, ConfigSource, ExchangeFailure, Lab, LabError, Machine, Node};
+use serde_json::Value;
+
+use crate::support::program::Program;
+
+/// The time limit for conditions whose duration isn't tested.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+/// The longest gap for a client during an ordinary failover.
+pub(crate) const FAILOVER: Duration = Duration::from_secs(1);
+
+/// The longest gap if the holder hangs: the default `hang_timeout`, and a failover.
+pub(crate) const HANG: Duration = Duration::from_secs(3);
+
+/// The longest gap if an address has to expire: the lease at the default `hang_timeout`, and the kernel's delay.
+pub(crate) const LEASE: Duration = Duration::from_secs(5);
+
+/// The VIP.
+pub(crate) const VIP: Ipv4Addr = *TARGET.ip();
+
+/// The configuration that `import` writes for the example files of keepalived and haproxy.
+pub(crate) const POST: &str = include_str!("../../../config/post.toml");
+
+/// The path of the program.
+pub(crate) const CHINTHE: &str = env!("CARGO_BIN_EXE_chinthe");
+
+/// A running cluster with its client and ARP monitor.
+pub(crate) struct Scene {
+    // Dropped before the lab, because it runs on the lab's machines.
+    pub(crate) client: Client,
+    pub(crate) arp_monitor: ArpMonitor,
+    pub(crate) lab: Lab,
+}
+
+/// The default cluster with the real daemon, to be changed before it starts.
+pub(crate) fn post(sandbox: Sandbox) -> Builder {
+    Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(POST.into()))
+}
+
+/// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease ends.
+pub(crate) fn impatient(sandbox: Sandbox) -> Builder {
+    post(sandbox).hang_timeout(Duration::from_millis(250))
+}
+
+/// Starts the default cluster. Returns when ha1 holds the VIP and the client is served.
+pub(crate) fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
+    Scene::of(post(sandbox))
+}
+
+impl Scene {
+    /// Starts a cluster. Returns when ha1 holds the VIP and the client is served.
+    pub(crate) fn of(builder: Builder) -> Result<Self, LabError> {
+        Self::watch(builder.start()?)
+    }
+
+    /// Adds client and monitor to a running cluster. Returns when ha1 holds the VIP.
+    pub(crate) fn watch(lab: Lab) -> Result<Self, LabError> {
+        Self::watch_at(lab, TARGET.into())
+    }
+
+    /// The same for another VIP.
+    pub(crate) fn watch_at(lab: Lab, target: SocketAddr) -> Result<Self, LabError> {
+        let arp_monitor = lab.arp_monitor(target.ip())?;
+        let client = lab.client(ClientPlan::of(target))?;
+        let scene = Self { client, arp_monitor, lab };
+        scene.await_home()?;
+        // Another node may have been ready first.
+        scene.await_drained()?;
+        Ok(scene)
+    }
+
+    /// Waits until no node keeps a VIP on its loopback interface for connections from before a planned move.
+    pub(crate) fn await_drained(&self) -> Result<(), LabError> {
+        let is_drained = |node: &Node| {
+            let leased =
+                node.machine().command("ip").args(["address", "show", "dev", "lo", "dynamic"]).succeed();
+            leased.expect("ip works").is_empty()
+        };
+        self.lab.wait_for("the end of the draining", PATIENCE, || self.lab.nodes().iter().all(is_drained))
+    }
+
+    /// The node with this name.
+    pub(crate) fn node(&self, name: &str) -> Result<&Node, LabError> {
+        self.lab.node(name)
+    }
+
+    /// Waits until ha1 holds the VIP, all running nodes report it, and the client is served.
+    pub(crate) fn await_home(&self) -> Result<(), LabError> {
+        self.await_holder("ha1", PATIENCE)
+    }
+
+    /// Waits until `name` holds the VIP, all running nodes report it, and the client is served.
+    pub(crate) fn await_holder(&self, name: &str, timeout: Duration) -> Result<(), LabError> {
+        let answers = || self.arp_monitor.holder().as_deref() == Some(name);
+        self.lab.wait_for(&format!("{name} to answer for the VIP"), timeout, answers)?;
+        let running = self.lab.nodes().iter().filter(|node| node.daemon().is_ok());
+        for node in running {
+            let what = format!("{} to say that {name} holds the VIP", node.name());
+            self.lab.wait_for(&what, timeout, || holder(node).as_deref() == Some(name) && is_ready(node))?;
+        }
+        let since = Instant::now();
+        self.lab.wait_for("the client to be served", timeout, || self.client.answered_since(since))
+    }
+
+    /// Runs `deed` and waits until `to` holds the VIP and serves the client. The client's gap must be shorter than `limit`.
+    ///
+    /// Returns the start time and the client's gap.
+    pub(crate) fn moves_to(
+        &self,
+        to: &str,
+        limit: Duration,
+        deed: impl FnOnce(&Lab) -> Result<(), LabError>,
+    ) -> Result<(Instant, Duration), Box<dyn Error>> {
+        let began = Instant::now();
+        deed(&self.lab)?;
+        let answers = || self.arp_monitor.holder().as_deref() == Some(to);
+        self.lab.wait_for(&format!("{to} to answer for the VIP"), PATIENCE, answers)?;
+        // Requests that start from now on reach the new holder.
+        let since = Instant::now();
+        self.lab.wait_for("the client to be served", PATIENCE, || self.client.answered_since(since))?;
+        let gap = self.client.gap(began);
+        eprintln!("{to} holds the VIP; the client was without an answer for {gap:?}");
+        assert!(gap < limit, "the client was without an answer for {gap:?}");
+        Ok((began, gap))
+    }
+
+    /// Checks that since `began` no more requests have failed than are in flight during a planned move.
+    pub(crate) fn assert_only_in_flight_failed(&self, began: Instant) {
+        let failures: Vec<ExchangeFailure> = self
+            .client
+            .exchanges(began)
+            .into_iter()
+            .filter(|exchange| exchange.started >= began)
+            .filter_map(|exchange| exchange.outcome.err())
+            .collect();
+        assert!(failures.len() <= MOST_IN_FLIGHT, "{failures:?}");
+    }
+
+    /// Checks that two machines never answered the same ARP request.
+    pub(crate) fn assert_one_answerer(&self) {
+        assert!(self.arp_monitor.requests() > 0);
+        assert_eq!(self.arp_monitor.double_answers(), 0, "{:?}", self.arp_monitor.doubles());
+    }
+}
+
+/// The requests that the client sends between a release and the new holder's announcement.
+const MOST_IN_FLIGHT: usize = 5;
+
+/// The holder of the VIP in the status of `node`, if it answers and knows one.
+pub(crate) fn holder(node: &Node) -> Option<String> {
+    node.status().ok()?["vips"][0]["holder"].as_str().map(str::to_owned)
+}
+
+/// Whether `node` reports that it is ready.
+pub(crate) fn is_ready(node: &Node) -> bool {
+    node.status().is_ok_and(|status| status["ready"] == true)
+}
+
+/// A backend in the status of `node`.
+pub(crate) fn backend(node: &Node, name: &str) -> Result<Value, LabError> {
+    let status = node.status()?;
+    let backends = status["services"][0]["backends"].as_array().cloned().unwrap_or_default();
+    backends.into_iter().find(|backend| backend["name"] == name).ok_or_else(|| LabError::Answer {
+        node: node.name().into(),
+        problem: format!("no backend called {name}: {status}"),
+    })
+}
+
+/// The sum over all series of a metric with these labels, each written as `reason="key"`.
+pub(crate) fn sum(node: &Node, family: &str, labels: &[&str]) -> Result<f64, LabError> {
+    let text = node.metrics()?;
+    let all = text.lines().filter_map(|line| line.strip_prefix(family)?.strip_prefix('{')?.split_once("} "));
+    // The order of labels doesn't matter.
+    let chosen = all.filter(|(has, _)| labels.iter().all(|label| has.split(',').any(|one| one == *label)));
+    Ok(chosen.filter_map(|(_, value)| value.parse::<f64>().ok()).sum())
+}
+
+/// The number of transitions of the VIP on this node.
+pub(crate) fn transitions(node: &Node) -> Result<f64, LabError> {
+    sum(node, "chinthe_vip_transitions_total", &["vip=\"vi_1\""])
+}
+
+/// Whether the machine has the VIP. Only local addresses can be bound.
+pub(crate) fn has_vip(machine: &Machine) -> bool {
+    has_address(machine, VIP.into())
+}
+
+/// Whether the machine has this address.
+pub(crate) fn has_address(machine: &Machine, address: IpAddr) -> bool {
+    machine.namespace().within(|| UdpSocket::bind((address, 0))).is_ok()
+}
