@@ -169,7 +169,23 @@ pub struct Envelope {
     sealer: Sealer,
     /// The key of the cookies. Cookies are computed and not stored, so a flood of old datagrams can't displace one.
     cookie_key: [u8; 32],
-    senders: HashMap<MemberId, Sender>,
+    senders: HashMap<SenderKey, Sender>,
+}
+
+/// Identifies a sender. One incarnation is accepted for each key, so two nodes with the same key displace each other.
+///
+/// On the gossip channel the key includes the source address. Two nodes with the same name are then both heard, and each one
+/// finds the other's heartbeat in the gossip. The younger one stops because of that.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct SenderKey {
+    id: MemberId,
+    address: Option<IpAddr>,
+}
+
+impl From<MemberId> for SenderKey {
+    fn from(id: MemberId) -> Self {
+        Self { id, address: None }
+    }
 }
 
 /// What is remembered of another node.
@@ -236,18 +252,20 @@ impl Envelope {
     /// Accepts an incarnation without a challenge, because it was proven on another channel.
     pub fn accept_incarnation(&mut self, sender: MemberId, incarnation: Incarnation, now: Time) {
         let is_accepted = |known: &Sender| known.incarnation == Some(incarnation);
-        if sender == self.sealer.sender() || self.senders.get(&sender).is_some_and(is_accepted) {
+        if sender == self.sealer.sender() || self.senders.get(&sender.into()).is_some_and(is_accepted) {
             return;
         }
-        if let Ok(known) = self.sender(sender, now) {
+        if let Ok(known) = self.sender(sender.into(), now) {
             known.accept(incarnation);
         }
     }
 
     /// The state that a new daemon needs to continue with the same peers.
     pub fn save(&self) -> SavedEnvelope {
-        let senders =
-            self.senders.iter().filter_map(|(id, known)| Some((id.0, known.incarnation?.0, known.highest)));
+        let senders = self
+            .senders
+            .iter()
+            .filter_map(|(key, known)| Some((key.id.0, known.incarnation?.0, known.highest)));
         SavedEnvelope {
             incarnation: array(&self.sealer.header[INCARNATION]),
             counter: self.sealer.counter,
@@ -260,7 +278,7 @@ impl Envelope {
         self.sealer = self.keyring.sealer(self.channel, self.sealer.sender(), Incarnation(saved.incarnation));
         self.sealer.counter = saved.counter;
         for (id, incarnation, highest) in &saved.senders {
-            if let Ok(known) = self.sender(MemberId(*id), now) {
+            if let Ok(known) = self.sender(MemberId(*id).into(), now) {
                 known.accept(Incarnation(*incarnation));
                 (known.highest, known.received) = (*highest, u128::MAX);
             }
@@ -292,7 +310,8 @@ impl Envelope {
         if has_own_name && header[INCARNATION] == own[INCARNATION] {
             return Err(Reject::Replayed);
         }
-        let sender = sender_of(header);
+        let address = (self.channel == Channel::Gossip).then_some(route.from);
+        let sender = SenderKey { id: sender_of(header), address };
         // After this line the sender has the secret, but the datagram can still be a recording.
         let mut body = self.decrypt(sender, header, &datagram[HEADER..]).ok_or(Reject::Forged)?;
         if !body.starts_with(&route.hash()) {
@@ -309,7 +328,11 @@ impl Envelope {
             DatagramKind::Part => match self.open_data(sender, incarnation, counter, body, route, now)? {
                 Opened::Data { body, .. } => {
                     let message = self.sender(sender, now)?.reassembly.add(counter, &body)?;
-                    Ok(message.map_or(Opened::Incomplete, |body| Opened::Data { sender, incarnation, body }))
+                    Ok(message.map_or(Opened::Incomplete, |body| Opened::Data {
+                        sender: sender.id,
+                        incarnation,
+                        body,
+                    }))
                 }
                 challenge => Ok(challenge),
             },
@@ -319,7 +342,7 @@ impl Envelope {
     }
 
     /// Tries the secrets that the header's key id can mean. `None` if the datagram is sealed with none of them.
-    fn decrypt(&mut self, sender: MemberId, header: &[u8; HEADER], sealed: &[u8]) -> Option<Vec<u8>> {
+    fn decrypt(&mut self, sender: SenderKey, header: &[u8; HEADER], sealed: &[u8]) -> Option<Vec<u8>> {
         let payload = || Payload { msg: sealed, aad: header };
         let mut known = self.senders.get_mut(&sender);
         for secret in self.secrets.iter().filter(|secret| secret.key_id == header[1]) {
@@ -329,7 +352,7 @@ impl Envelope {
                 }
                 continue;
             }
-            let cipher = self.keyring.cipher(*secret, self.channel, sender);
+            let cipher = self.keyring.cipher(*secret, self.channel, sender.id);
             if let Ok(body) = cipher.decrypt(&nonce(header), payload()) {
                 if let Some(known) = &mut known {
                     known.cipher = (*secret, cipher);
@@ -342,7 +365,7 @@ impl Envelope {
 
     fn open_data(
         &mut self,
-        sender: MemberId,
+        sender: SenderKey,
         incarnation: Incarnation,
         counter: u64,
         body: Vec<u8>,
@@ -356,7 +379,7 @@ impl Envelope {
                 return Err(Reject::Replayed);
             }
             known.last_seen = now;
-            return Ok(Opened::Data { sender, incarnation, body });
+            return Ok(Opened::Data { sender: sender.id, incarnation, body });
         }
         if known
             .challenged
@@ -365,7 +388,7 @@ impl Envelope {
             return Err(Reject::Unproven);
         }
         known.challenged = Some((incarnation, now));
-        let cookie = cookie(&cookie_key, sender, incarnation, known.proofs);
+        let cookie = cookie(&cookie_key, sender.id, incarnation, known.proofs);
         // The challenge names the incarnation, so that a later run of the sender does not answer a recorded one.
         let challenge = [cookie, incarnation.0].concat();
         Ok(Opened::Reply(self.sealer.seal_as(DatagramKind::Challenge, &challenge, route.back())))
@@ -382,7 +405,7 @@ impl Envelope {
 
     fn check_proof(
         &mut self,
-        sender: MemberId,
+        sender: SenderKey,
         incarnation: Incarnation,
         counter: u64,
         body: &[u8],
@@ -390,18 +413,18 @@ impl Envelope {
     ) -> Result<Opened, Reject> {
         let known = self.senders.get_mut(&sender).ok_or(Reject::Replayed)?;
         if known.incarnation == Some(incarnation)
-            || body != cookie(&self.cookie_key, sender, incarnation, known.proofs)
+            || body != cookie(&self.cookie_key, sender.id, incarnation, known.proofs)
         {
             return Err(Reject::Replayed);
         }
         known.accept(incarnation);
         // Everything that was sent before the proof can be a recording.
         (known.highest, known.received, known.last_seen) = (counter, u128::MAX, now);
-        Ok(Opened::Proven(sender))
+        Ok(Opened::Proven(sender.id))
     }
 
     /// The entry of a sender. A new sender replaces the one that was silent for longest, if the table is full.
-    fn sender(&mut self, sender: MemberId, now: Time) -> Result<&mut Sender, Reject> {
+    fn sender(&mut self, sender: SenderKey, now: Time) -> Result<&mut Sender, Reject> {
         if !self.senders.contains_key(&sender) && self.senders.len() >= MAX_SENDERS {
             let longest_silent = self.senders.iter().min_by_key(|(id, known)| (known.last_seen, **id));
             match longest_silent.map(|(id, known)| (*id, known.last_seen)) {
@@ -410,7 +433,7 @@ impl Envelope {
             };
         }
         Ok(self.senders.entry(sender).or_insert_with(|| Sender {
-            cipher: (self.secrets[0], self.keyring.cipher(self.secrets[0], self.channel, sender)),
+            cipher: (self.secrets[0], self.keyring.cipher(self.secrets[0], self.channel, sender.id)),
             incarnation: None,
             highest: 0,
             received: 0,

@@ -64,6 +64,34 @@ fn data(body: &[u8], sender: u64, incarnation: u8) -> Result<Opened, Reject> {
 }
 
 #[test]
+fn the_gossip_of_two_nodes_with_the_same_name_is_accepted_in_turn() {
+    let envelope = |id, incarnation| {
+        let keyring = Keyring::new(SECRET, "myweb");
+        Envelope::new(
+            keyring,
+            Channel::Gossip,
+            MemberId(id),
+            Incarnation([incarnation; 16]),
+            [incarnation; 32],
+        )
+    };
+    let mut third = envelope(1, 11);
+    let mut namesakes =
+        [22, 23].map(|host| (host, envelope(2, host), Route { from: [192, 0, 2, host].into(), ..ROUTE }));
+    for (_, node, route) in &mut namesakes {
+        let hello = node.seal(b"hello", *route).concat();
+        let Ok(Opened::Reply(challenge)) = third.open(&hello, *route, NOW) else { panic!("no challenge") };
+        let Ok(Opened::Reply(proof)) = node.open(&challenge, route.back(), NOW) else { panic!("no proof") };
+        assert_eq!(third.open(&proof, *route, NOW), Ok(Opened::Proven(MemberId(2))));
+    }
+    for (incarnation, node, route) in &mut namesakes {
+        let sealed = node.seal(b"gossip", *route).concat();
+        assert_eq!(third.open(&sealed, *route, NOW), data(b"gossip", 2, *incarnation));
+        assert_eq!(third.open(&sealed, *route, NOW), Err(Reject::Replayed));
+    }
+}
+
+#[test]
 fn messages_are_accepted_after_the_sender_has_answered_a_challenge() {
     let (mut a, mut b) = (Node::new(1, 11), Node::new(2, 22));
     a.accept(&mut b);
