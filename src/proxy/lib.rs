@@ -66,8 +66,8 @@ pub use counters::{
     Forwarded, Histogram, ServiceCounters,
 };
 pub use listener::{
-    check_congestion_control, check_port_is_free, listen, listen_udp, prepare_listener,
-    raise_open_files_limit,
+    check_congestion_control, check_port_is_free, grow_descriptor_table, listen, listen_udp,
+    prepare_listener, raise_open_files_limit,
 };
 pub use report::{ConnectFailure, ProxyReport, Rejection};
 pub use sources::{Source, SourceLimits};

@@ -124,6 +124,17 @@ pub fn raise_open_files_limit() -> u64 {
     if is_raised { limit.maximum } else { limit.current }.unwrap_or(u64::MAX)
 }
 
+/// Lets the kernel allocate its table for the first 65,536 descriptors now. That takes 512 KiB of its memory.
+///
+/// The kernel doubles the table when it is full. Each time, all threads that open a descriptor wait for an RCU grace period, which
+/// lasts hundreds of milliseconds on a busy machine. A burst of clients would stall workers and driver several times in a row.
+pub fn grow_descriptor_table() {
+    const ENOUGH: u64 = 65_536;
+    let count = getrlimit(Resource::Nofile).current.map_or(ENOUGH, |limit| limit.min(ENOUGH));
+    // The table never shrinks. After an error it grows on demand.
+    drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), count.saturating_sub(1) as i32));
+}
+
 /// Each connection needs two descriptors.
 fn connections_for(descriptors: u64, reserved: u64) -> usize {
     let connections = descriptors.saturating_sub(reserved) / 2;

@@ -77,6 +77,7 @@ fn run_daemon(
     old_daemon: &mut Option<Link>,
 ) -> Result<(), RunError> {
     chinthe_proxy::raise_open_files_limit();
+    chinthe_proxy::grow_descriptor_table();
     let inherited = old_daemon.as_mut().map(Inherited::receive).transpose();
     let mut inherited = inherited.map_err(|error| upgrade::failure(&error))?.unwrap_or_default();
     let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
