@@ -2,7 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The shortest and the longest pause between two checks of a condition.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+
+/// A pause is so many times as long as the check before it. A check that starts a program or asks a daemon would otherwise take
+/// the CPU time that the daemon needs to make the condition true.
+const PAUSE_PER_CHECK: u32 = 8;
 
 /// Waits until `condition` is true, for at most `timeout`. Returns whether it became true.
 pub fn holds_within(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
@@ -13,12 +19,13 @@ pub fn holds_within(timeout: Duration, mut condition: impl FnMut() -> bool) -> b
 pub(super) fn found_within<T>(timeout: Duration, mut find: impl FnMut() -> Option<T>) -> Option<T> {
     let end = Instant::now() + timeout;
     loop {
+        let began = Instant::now();
         let found = find();
         let left = end.saturating_duration_since(Instant::now());
         if found.is_some() || left.is_zero() {
             return found;
         }
-        pause(left.min(POLL_INTERVAL));
+        pause((began.elapsed() * PAUSE_PER_CHECK).clamp(SHORTEST_PAUSE, LONGEST_PAUSE).min(left));
     }
 }
 

@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         proxy::TESTS,
         security::TESTS,
         lab::TESTS,
-        &[recipes::tests()],
+        &[recipes::TESTS],
     ];
     harness::main(&topics.concat().concat())
 }

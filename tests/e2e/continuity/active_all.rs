@@ -15,20 +15,18 @@ use crate::support::program::Program;
 use crate::support::racks::{self, Speaker, on_hub};
 use crate::support::scene::{self, PATIENCE, VIP};
 
-const LONG: Duration = Duration::from_secs(300);
-
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300).alone().within(LONG),
-    test_fn!(only_a_power_off_ends_connections_with_frr_and_mtu_1300).alone().within(LONG).long(),
-    test_fn!(only_a_power_off_ends_connections_with_bird).alone().within(LONG).long(),
+    test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300).heavy(),
+    test_fn!(only_a_power_off_ends_connections_with_frr_and_mtu_1300).heavy(),
+    test_fn!(only_a_power_off_ends_connections_with_bird).heavy(),
     test_fn!(syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall),
-    test_fn!(a_node_that_clients_would_not_reach_gets_no_share).within(LONG),
-    test_fn!(status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip).within(LONG),
+    test_fn!(a_node_that_clients_would_not_reach_gets_no_share),
+    test_fn!(status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip),
     test_fn!(the_connections_of_a_removed_port_continue_on_all_nodes),
-    test_fn!(the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger).within(LONG),
-    test_fn!(one_holder_with_a_route_keeps_its_connections_when_the_vip_moves).within(LONG),
+    test_fn!(the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger),
+    test_fn!(one_holder_with_a_route_keeps_its_connections_when_the_vip_moves),
     test_fn!(routed_vips_come_and_go_also_in_the_subnet_of_the_nodes),
-    test_fn!(outside in_the_lab_a_node_joins_and_leaves_under_open_connections).alone(),
+    test_fn!(outside in_the_lab_a_node_joins_and_leaves_under_open_connections).heavy(),
 ];
 
 fn only_a_power_off_ends_connections_on_a_segment_with_mtu_1300(sandbox: Sandbox) -> Outcome {
@@ -299,7 +297,11 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(sandb
         || ha2.machine().command("ip").arg("address").succeed().is_ok_and(|all| all.contains("10.99.0.1/"));
     lab.wait_for("another tunnel", PATIENCE, has_vip)?;
     cluster.await_shares(&[1, 2, 3])?;
+    // A FIN that arrives during one of the faults below may never reach its node. That node would then wait for the connection
+    // when it stops, as it does for any idle client.
     drop(open);
+    let are_closed = || cluster.count("active", "echo", &[1, 2, 3]).is_ok_and(|open| open == [0; 3]);
+    lab.wait_for("the connections to end", PATIENCE, are_closed)?;
 
     for node in [2, 1] {
         cluster.node(node).stop_daemon()?;

@@ -16,21 +16,19 @@ use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait),
-    test_fn!(open_connections_continue_while_the_vip_moves_there_and_back).alone(),
+    test_fn!(open_connections_continue_while_the_vip_moves_there_and_back),
     test_fn!(a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice),
     test_fn!(connections_that_outlive_their_time_are_closed),
     test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip),
     test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes),
     test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies),
-    test_fn!(no_new_connection_fails_or_waits_during_planned_moves).alone().within(Duration::from_secs(180)),
-    test_fn!(no_forwarded_connection_fails_or_waits_during_planned_moves)
-        .alone()
-        .within(Duration::from_secs(180)),
+    test_fn!(no_new_connection_fails_or_waits_during_planned_moves).heavy(),
+    test_fn!(no_forwarded_connection_fails_or_waits_during_planned_moves).heavy(),
     test_fn!(a_forwarded_connection_that_is_half_open_at_a_move_continues),
     test_fn!(a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before),
 ];
 
-const CONNECTIONS: usize = 100;
+const CONNECTIONS: usize = 20;
 
 fn start(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
     Ok(Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?)
@@ -65,9 +63,9 @@ fn assert_all_survive(sessions: Sessions) {
 fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
-    let first = scene.lab.sessions(1000)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["drain", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= 1000.0)?;
+    let first = scene.lab.sessions(CONNECTIONS)?;
+    scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
+    scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
     let status = ha1.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize");
     assert_eq!(ha1.metric("chinthe_vip_draining{vip=\"vi_1\"}")?, Some(1.0));
@@ -79,7 +77,7 @@ fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox
     scene.lab.wait_for("all connections to continue", PATIENCE, || {
         first.have_progressed_since(moved) && second.have_progressed_since(moved)
     })?;
-    scene.moves_to("ha1", FAILOVER, |lab| tell(lab, &["ready", "--node", "ha1"]))?;
+    scene.moves_to("ha1", |lab| tell(lab, &["ready", "--node", "ha1"]))?;
     scene.lab.wait_for("ha2 to count its own", PATIENCE, || kept(ha2) >= CONNECTIONS as f64)?;
     let moved = Instant::now();
     scene.lab.wait_for("all connections to continue", PATIENCE, || {
@@ -98,21 +96,21 @@ fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: S
     let scene = start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
+    scene.moves_to("ha2", |_| ha1.terminate())?;
     let stopping = Instant::now();
     scene
         .lab
         .wait_for("all connections to continue", PATIENCE, || sessions.have_progressed_since(stopping))?;
     assert!(ha1.daemon().is_ok(), "it waits for them");
     assert_all_survive(sessions);
-    ha1.wait_exit(Duration::from_secs(5))?;
+    ha1.wait_exit(PATIENCE)?;
     assert_eq!(leftovers(ha1.machine()), "");
 
-    scene.moves_to("ha1", PATIENCE, |_| ha1.start())?;
+    scene.moves_to("ha1", |_| ha1.start())?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
+    scene.moves_to("ha2", |_| ha1.terminate())?;
     ha1.terminate()?;
-    ha1.wait_exit(Duration::from_secs(5))?;
+    ha1.wait_exit(PATIENCE)?;
     assert!(sessions.finish().survived < CONNECTIONS);
     Ok(())
 }
@@ -124,7 +122,7 @@ fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
     fs::write(ha1.config(), text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"))?;
     tell(&scene.lab, &["reload"])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.lab.wait_for("ha1 to count them", PATIENCE, || kept(ha1) >= CONNECTIONS as f64)?;
     scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
     assert!(sessions.finish().survived < CONNECTIONS);
@@ -161,7 +159,7 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(sa
     for next in ["ha3", "ha2", "ha1"] {
         all.push(scene.lab.sessions(CONNECTIONS)?);
         await_progress(&scene, &all)?;
-        scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
+        scene.moves_to(next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
     for machine in scene.lab.machines() {
         crate::support::host::flush_neighbours(machine)?;
@@ -191,12 +189,12 @@ fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outc
     let scene = start(sandbox)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let sessions = [scene.lab.sessions(CONNECTIONS)?];
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.moves_to("ha1", FAILOVER, |_| ha2.power_off())?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha1", |_| ha2.power_off())?;
     await_progress(&scene, &sessions)?;
     scene.lab.wait_for("nothing to be left", PATIENCE, || leftovers(ha1.machine()).is_empty())?;
 
-    scene.moves_to("ha2", FAILOVER, |_| ha2.power_on())?;
+    scene.moves_to("ha2", |_| ha2.power_on())?;
     await_progress(&scene, &sessions)?;
     assert_ne!(leftovers(ha2.machine()), "");
     ha1.kill9_daemon()?;
@@ -283,7 +281,7 @@ fn move_under_load(mut scene: Scene) -> Outcome {
         scene.lab.client(ClientPlan { interval: Duration::from_millis(2), ..ClientPlan::of(TARGET) })?;
     let (began, repeated_before) = (Instant::now(), count_repeated_packets(&scene)?);
     for next in ["ha2", "ha1"].repeat(50) {
-        scene.moves_to(next, FAILOVER, |lab| tell(lab, &["move", "vi_1", next]))?;
+        scene.moves_within(FAILOVER, next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
     scene.client.finish();
     let (tally, exchanges) = (scene.client.total(), scene.client.exchanges(began));

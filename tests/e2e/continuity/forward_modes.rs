@@ -4,26 +4,32 @@ use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::change;
-use crate::support::scene::{self, FAILOVER, PATIENCE, VIP, has_vip, sum};
+use crate::support::scene::{self, PATIENCE, VIP, has_vip, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_proxy_passes_all_scenarios),
-    test_fn!(the_kernel_passes_all_scenarios).within(Duration::from_secs(160)),
+    test_fn!(the_kernel_passes_all_scenarios),
+    test_fn!(the_reply_of_a_backend_that_a_reload_has_just_removed_reaches_its_client).heavy(),
 ];
 
 fn the_proxy_passes_all_scenarios(sandbox: Sandbox) -> Outcome {
-    run(sandbox, "proxy")
+    run(sandbox, "proxy", &[SCENARIOS, UDP_SCENARIOS].concat())
 }
 
 fn the_kernel_passes_all_scenarios(sandbox: Sandbox) -> Outcome {
-    run(sandbox, "kernel")
+    run(sandbox, "kernel", &[SCENARIOS, &UDP_SCENARIOS[..1]].concat())
+}
+
+/// A session waits for a second, so the reload has to take less.
+fn the_reply_of_a_backend_that_a_reload_has_just_removed_reaches_its_client(sandbox: Sandbox) -> Outcome {
+    run(sandbox, "proxy", &[("a late reply", late_answer)])
 }
 
 type Scenario = fn(&Service<'_>) -> Outcome;
@@ -43,7 +49,6 @@ const UDP_SCENARIOS: &[(&str, Scenario)] = &[
         "a session stays with a drained backend, and leaves one that is in maintenance or removed",
         moved_sessions,
     ),
-    ("the answer of a backend that a reload has just removed reaches its client", late_answer),
     (
         "no datagram is lost while the backend that replaces another one waits for its first check",
         replaced_backend,
@@ -55,14 +60,13 @@ const UDP: &str = "protocol = 'udp'";
 /// The time between two datagrams of a client that repeats them.
 const REPEAT: Duration = Duration::from_millis(100);
 
-fn run(sandbox: Sandbox, mode: &'static str) -> Outcome {
+fn run(sandbox: Sandbox, mode: &'static str, scenarios: &[(&str, Scenario)]) -> Outcome {
     let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
     let node = lab.node("ha1")?;
     std::fs::write(node.config(), cluster())?;
     node.start()?;
     lab.wait_for("the VIP", PATIENCE, || has_vip(node.machine()))?;
-    let udp = if mode == "proxy" { UDP_SCENARIOS } else { &UDP_SCENARIOS[..1] };
-    for (port, (name, scenario)) in (7000..).zip(SCENARIOS.iter().chain(udp)) {
+    for (port, (name, scenario)) in (7000..).zip(scenarios) {
         eprintln!("{mode}: {name}");
         scenario(&Service { lab: &lab, node, mode, port }).map_err(|error| format!("{name}: {error}"))?;
     }
@@ -274,7 +278,7 @@ fn moved_sessions(service: &Service<'_>) -> Outcome {
         let reaches = |sender: UdpSocket| exchange(&sender).is_ok_and(|backend| backend == 2);
         (0..4).all(|_| service.sender(Ipv4Addr::UNSPECIFIED, 0).is_ok_and(reaches))
     })?;
-    session.set_read_timeout(Some(FAILOVER))?;
+    session.set_read_timeout(Some(PATIENCE))?;
     assert_eq!(exchange(&session)?, 1);
     service.tell("maint", 1)?;
     service.await_answer(&session, 2)?;
@@ -289,36 +293,25 @@ fn late_answer(service: &Service<'_>) -> Outcome {
     let server = web1.within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))?;
     server.set_read_timeout(Some(REPEAT))?;
     service.start_backend(2)?;
-    // A session waits for a second. On a busy machine a reload can take longer.
-    for _ in 0..10 {
-        service.configure(&options, &[1])?;
-        let (mut asked, mut began) = (None, Instant::now());
-        service.lab.wait_for("a question for web1", PATIENCE, || {
-            let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else { return false };
-            began = Instant::now();
-            asked = client
-                .send(b"?")
-                .and_then(|_| server.recv_from(&mut [0]))
-                .ok()
-                .map(|(_, from)| (client, from));
-            asked.is_some()
-        })?;
-        let (client, session) = asked.ok_or("no question")?;
-        // The session has had an answer before, and the client keeps its socket.
-        server.send_to(&[1], session)?;
-        client.set_read_timeout(Some(PATIENCE))?;
-        client.recv(&mut [0])?;
-        client.send(b"?").and_then(|_| server.recv(&mut [0]))?;
-        service.configure(&options, &[2])?;
-        service.session(2)?;
-        server.send_to(&[1], session)?;
-        client.set_read_timeout(Some(FAILOVER))?;
-        if client.recv(&mut [0]).is_ok() {
-            return Ok(());
-        }
-        eprintln!("the answer after {:?} is lost", began.elapsed());
-    }
-    Err("each answer was lost".into())
+    service.configure(&options, &[1])?;
+    let mut asked = None;
+    service.lab.wait_for("a question for web1", PATIENCE, || {
+        let Ok(client) = service.sender(Ipv4Addr::UNSPECIFIED, 0) else { return false };
+        asked =
+            client.send(b"?").and_then(|_| server.recv_from(&mut [0])).ok().map(|(_, from)| (client, from));
+        asked.is_some()
+    })?;
+    let (client, session) = asked.ok_or("no question")?;
+    // The session has had an answer before, and the client keeps its socket.
+    server.send_to(&[1], session)?;
+    client.set_read_timeout(Some(PATIENCE))?;
+    client.recv(&mut [0])?;
+    client.send(b"?").and_then(|_| server.recv(&mut [0]))?;
+    service.configure(&options, &[2])?;
+    service.session(2)?;
+    server.send_to(&[1], session)?;
+    client.recv(&mut [0])?;
+    Ok(())
 }
 
 fn replaced_backend(service: &Service<'_>) -> Outcome {

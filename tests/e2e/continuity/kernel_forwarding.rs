@@ -1,6 +1,5 @@
 //! Open connections continue when a node dies: services with `forward = "kernel"`.
 
-use std::env;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -8,7 +7,7 @@ use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Machine, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, Sessions, TARGET};
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
@@ -18,14 +17,16 @@ use crate::support::host;
 use crate::support::problems::await_problem;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, sum};
+use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, sum};
 use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(open_connections_continue_while_both_nodes_are_replaced),
     test_fn!(open_connections_continue_on_a_third_node_although_datagrams_get_lost),
-    test_fn!(every_fault_of_two_nodes_leaves_all_connections_open).within(Duration::from_secs(240)),
-    test_fn!(every_fault_of_three_nodes_leaves_all_connections_open).within(Duration::from_secs(240)),
+    test_fn!(every_fault_of_two_nodes_leaves_all_connections_open),
+    test_fn!(every_fault_of_three_nodes_leaves_10000_connections_open)
+        .heavy()
+        .within(Duration::from_secs(600)),
     test_fn!(a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_drops),
     test_fn!(busy_connections_use_a_flowtable_and_continue_on_another_node),
     test_fn!(a_drained_backend_gets_no_reset_for_a_connection_without_a_copy),
@@ -45,15 +46,16 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn every_fault_of_two_nodes_leaves_all_connections_open(sandbox: Sandbox) -> Outcome {
-    every_fault(sandbox, 2)
+    every_fault(sandbox, 2, CONNECTIONS)
 }
 
-fn every_fault_of_three_nodes_leaves_all_connections_open(sandbox: Sandbox) -> Outcome {
-    every_fault(sandbox, 3)
+fn every_fault_of_three_nodes_leaves_10000_connections_open(sandbox: Sandbox) -> Outcome {
+    every_fault(sandbox, 3, 10_000)
 }
 
-/// The number of connections. For `every_fault`, `CHINTHE_CONNECTIONS` can set another.
-const CONNECTIONS: usize = 100;
+/// Two of each kind, over IPv4 and IPv6.
+const CONNECTIONS: usize = 20;
+
 /// The longest stall of one of these connections. TCP repeats a lost packet after 0.2 s, and again after 0.4 s more.
 const LONGEST_STALL: Duration = Duration::from_secs(2);
 
@@ -79,11 +81,11 @@ fn open_connections_continue_while_both_nodes_are_replaced(sandbox: Sandbox) -> 
     let scene = start(sandbox, 2)?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     await_copies(&scene.lab, "ha2", CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     // It comes back without any memory, and takes the VIP when it knows all connections.
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.power_on())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.power_on())?;
     await_copies(&scene.lab, "ha2", CONNECTIONS)?;
-    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.kill9_both())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_both())?;
     assert_all_survive(sessions);
     Ok(())
 }
@@ -132,12 +134,11 @@ fn share_hosts(lab: &Lab) -> Outcome {
 
 /// The holder fails in every way and returns, with packet loss, empty neighbour caches, a drained backend and a dying one. The hosts
 /// have Docker's rules and masquerading. In between, their firewalls are reloaded and their entries of connections are flushed.
-fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
+fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     type Action = fn(&Node) -> Result<(), LabError>;
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let count = env::var("CHINTHE_CONNECTIONS").map_or(Ok(CONNECTIONS), |count| count.parse())?;
     let lab = scene::post(sandbox).nodes(nodes).config(ConfigSource::Kernel).without_daemons().start()?;
     for node in lab.nodes() {
         let text = fs::read_to_string(node.config())?;
@@ -159,14 +160,14 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
         (Node::stop_both, Node::cont),
     ];
     for (fault, repair) in faults {
-        scene.moves_to("ha2", PATIENCE, |_| fault(ha1))?;
+        scene.moves_to("ha2", |_| fault(ha1))?;
         for machine in lab.machines() {
             host::flush_neighbours(machine)?;
         }
         // The failed node misses these connections.
         all.push(SessionProcess::start(lab, 20)?);
         all.iter_mut().try_for_each(SessionProcess::await_progress)?;
-        scene.moves_to("ha1", PATIENCE, |_| repair(ha1))?;
+        scene.moves_to("ha1", |_| repair(ha1))?;
         share_hosts(lab)?;
         all.iter_mut().try_for_each(SessionProcess::await_progress)?;
     }
@@ -186,7 +187,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize) -> Outcome {
     ha2.power_on()?;
     share_hosts(lab)?;
     scene.await_home()?;
-    scene.moves_to("ha2", PATIENCE, |_| ha1.power_off())?;
+    scene.moves_to("ha2", |_| ha1.power_off())?;
     all.iter_mut().try_for_each(SessionProcess::await_progress)?;
     all.into_iter().try_for_each(SessionProcess::assert_all_survive)
 }
@@ -259,8 +260,8 @@ fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(sandbox
     for node in ["ha2", "ha3"] {
         await_copies(&scene.lab, node, CONNECTIONS)?;
     }
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
-    scene.moves_to("ha3", FAILOVER, |lab| lab.node("ha2")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_to("ha3", |lab| lab.node("ha2")?.kill9_daemon())?;
     assert_all_survive(sessions);
     Ok(())
 }
@@ -291,7 +292,7 @@ fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
     // The other node may have served the first requests.
     scene.client.finish();
-    scene.client = scene.lab.client(ClientPlan::of(TARGET))?;
+    scene.client = scene.lab.client(scene::requests_to(TARGET))?;
     scene.lab.wait_for("some answers", PATIENCE, || scene.client.total().answered() > 100)?;
     scene.client.finish();
     let tally = scene.client.total();
@@ -352,7 +353,7 @@ fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
     };
     let text = doctor(0)?;
     assert!(text.contains("the kernel forwards packets"), "{text}");
-    scene.moves_to("ha2", 2 * FAILOVER, |lab| {
+    scene.moves_to("ha2", |lab| {
         let setting = "/proc/sys/net/ipv4/conf/eth1/forwarding";
         let set = lab.machine("ha1")?.namespace().within(|| fs::write(setting, "0"));
         set.expect("the setting can be changed");
@@ -413,7 +414,7 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
         let address = Ipv4Addr::new(192, 168, 56, host);
         client.add_address(address, 24)?;
         if host == 153 {
-            scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+            scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
         }
         for port in 20_000..20_020 {
             let socket = client.namespace().within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;

@@ -61,11 +61,11 @@ enum Place {
     Backends,
 }
 
-/// Causes a random fault, checks the status, and repairs the fault. `is_alone`: no other test runs on this machine.
-pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random, is_alone: bool) -> Outcome {
+/// Causes a random fault, checks the status, and repairs the fault.
+pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Outcome {
     let factor = if env::var("CHINTHE_STRICT").is_ok_and(|value| value == "1") { 1 } else { 4 };
-    let has_table = is_alone && table_size()? <= LARGEST_TABLE;
-    if is_alone && !has_table {
+    let has_table = table_size()? <= LARGEST_TABLE;
+    if !has_table {
         eprintln!("no step fills the table of connections: it has more than {LARGEST_TABLE} entries");
     }
     let (name, places, cause, repair) = random.pick(&FAULTS[..FAULTS.len() - usize::from(!has_table)]);

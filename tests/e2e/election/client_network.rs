@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{Client, ClientPlan, ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{Client, ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, PATIENCE, POST, holder};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s),
+    test_fn!(a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s).heavy(),
     test_fn!(the_vip_stays_where_it_is_when_no_node_reaches_another_machine_there),
 ];
 
@@ -31,7 +31,7 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
         node.machine().add_second_network(INTERFACE, Ipv4Addr::new(10, 9, 0, host))?;
         node.start()?;
     }
-    let client = lab.client(ClientPlan::of((VIP, 80)))?;
+    let client = lab.client(scene::requests_to((VIP, 80)))?;
     lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
         lab.nodes().iter().all(|node| holder(node).as_deref() == Some("ha1"))
     })?;

@@ -9,7 +9,7 @@ use chinthe_lab::{ConfigSource, Sandbox};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_none;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP};
+use crate::support::scene::{self, PATIENCE, POST, Scene, VIP};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -24,7 +24,7 @@ fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome
     let scene = Scene::of(scene::post(sandbox).nodes(3).config(ConfigSource::Text(text)))?;
     await_none(&scene.lab, &["ha1", "ha2", "ha3"])?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha3", FAILOVER, |_| ha1.kill9_daemon())?;
+    scene.moves_to("ha3", |_| ha1.kill9_daemon())?;
     scene.assert_one_answerer();
     // A VIP that is left on the host must not keep the node from finding its own address.
     ha1.machine().add_address(VIP, 32)?;

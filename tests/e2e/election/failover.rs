@@ -6,7 +6,9 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, Scene, has_vip, sum};
+use crate::support::scene::{
+    self, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, PATIENCE, Scene, WITHOUT_TIMEOUT, has_vip, sum,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_daemon_that_is_asked_to_stop_hands_the_vip_over),
@@ -18,8 +20,11 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_loses_its_backends_silently_hands_over),
     test_fn!(the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard),
     test_fn!(a_removed_interface_moves_the_vip),
-    test_fn!(three_nodes_succeed_each_other_by_priority),
 ];
+
+fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
+    Scene::of(scene::post(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
+}
 
 /// Restores ha1 and waits until it holds the VIP. Only requests that were in flight may fail.
 fn comes_home(
@@ -27,7 +32,7 @@ fn comes_home(
     bring_back: impl FnOnce(&Lab) -> Result<(), LabError>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let began = Instant::now();
-    scene.moves_to("ha1", FAILOVER, bring_back)?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha1", bring_back)?;
     scene.await_home()?;
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
@@ -38,8 +43,8 @@ fn comes_home(
 }
 
 fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcome {
-    let mut scene = scene::start(sandbox)?;
-    let (began, _) = scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    let mut scene = start(sandbox)?;
+    let (began, _) = scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.node("ha1")?.terminate())?;
     let ha1 = scene.node("ha1")?;
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
     assert!(!has_vip(ha1.machine()));
@@ -51,20 +56,20 @@ fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcom
     assert!(resigned > 0.0, "its word is what moved the VIP");
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
-    scene.client = scene.lab.client(chinthe_lab::ClientPlan::of(chinthe_lab::TARGET))?;
+    scene.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 
 fn a_killed_daemon_loses_the_vip_at_once(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    let scene = start(sandbox)?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     assert!(!has_vip(scene.lab.machine("ha1")?));
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 
 fn a_pulled_cable_moves_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.machine("ha1")?.unplug())?;
+    let scene = start(sandbox)?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.machine("ha1")?.unplug())?;
     let ha1 = scene.lab.machine("ha1")?;
     scene.lab.wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
     comes_home(scene, |lab| lab.machine("ha1")?.plug())
@@ -73,21 +78,21 @@ fn a_pulled_cable_moves_the_vip(sandbox: Sandbox) -> Outcome {
 fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outcome {
     let text = cluster::file(&["192.168.56.21", "192.168.56.22"], "100ms", "");
     let builder = Lab::builder(sandbox).program(CHINTHE).config(ConfigSource::Text(text));
-    let mut scene = Scene::of(builder)?;
+    let mut scene = Scene::of(builder.hang_timeout(LONG_HANG_TIMEOUT))?;
     for _ in 0..3 {
-        scene.moves_to("ha2", FAILOVER, |lab| lab.machine("ha1")?.unplug())?;
+        scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.machine("ha1")?.unplug())?;
         let ha1 = scene.lab.machine("ha1")?;
         scene.lab.wait_for("the cut-off node to let go", PATIENCE, || !has_vip(ha1))?;
         let taken = || sum(scene.node("ha2")?, "chinthe_vip_transitions_total", &["to=\"active\""]);
         let before = taken()?;
         let began = Instant::now();
-        scene.moves_to("ha1", FAILOVER, |lab| lab.machine("ha1")?.plug())?;
+        scene.moves_within(WITHOUT_TIMEOUT, "ha1", |lab| lab.machine("ha1")?.plug())?;
         scene.await_home()?;
         // The kernel of ha1 now sends old advertisements, from before ha1 noticed the missing cable.
         assert!(taken()? <= before, "ha2 let go of it, and took it back");
         scene.client.finish();
         scene.assert_only_in_flight_failed(began);
-        scene.client = scene.lab.client(chinthe_lab::ClientPlan::of(chinthe_lab::TARGET))?;
+        scene.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
         scene.await_home()?;
     }
     scene.assert_one_answerer();
@@ -95,13 +100,13 @@ fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outco
 }
 
 fn a_machine_without_power_loses_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+    let scene = start(sandbox)?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.node("ha1")?.power_off())?;
     comes_home(scene, |lab| lab.node("ha1")?.power_on())
 }
 
 fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let scene = start(sandbox)?;
     let both = |lab: &Lab, refuse: bool| {
         let ha1 = lab.machine("ha1")?;
         for web in ["web1", "web2"] {
@@ -110,14 +115,14 @@ fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Ou
         }
         Ok(())
     };
-    scene.moves_to("ha2", FAILOVER, |lab| both(lab, true))?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| both(lab, true))?;
     assert_eq!(scene.node("ha1")?.status()?["vips"][0]["effective_priority"], 101);
     comes_home(scene, |lab| both(lab, false))
 }
 
 fn a_holder_that_loses_its_backends_silently_hands_over(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", FAILOVER, |lab| {
+    let scene = start(sandbox)?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| {
         lab.cut("ha1", "web1")?;
         lab.cut("ha1", "web2")
     })?;
@@ -129,15 +134,15 @@ fn a_holder_that_loses_its_backends_silently_hands_over(sandbox: Sandbox) -> Out
 
 fn the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::impatient(sandbox))?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_both())?;
+    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
     assert!(has_vip(scene.lab.machine("ha1")?), "its lease runs on");
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 
 fn a_removed_interface_moves_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let scene = start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |_| ha1.machine().remove_interface())?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |_| ha1.machine().remove_interface())?;
     assert_eq!(ha1.get("/livez")?, "ok\n", "the daemon lives on");
     scene.lab.wait_for("ha1 to say that it can't hold it", PATIENCE, || {
         ha1.status().is_ok_and(|status| status["vips"][0]["state"] == "initialize")
@@ -146,14 +151,4 @@ fn a_removed_interface_moves_the_vip(sandbox: Sandbox) -> Outcome {
     assert_eq!(ha1.wait_exit(PATIENCE)?.code(), Some(0));
     scene.assert_one_answerer();
     Ok(())
-}
-
-fn three_nodes_succeed_each_other_by_priority(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(chinthe_lab::ConfigSource::Default).nodes(3))?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.moves_to("ha3", FAILOVER, |lab| lab.node("ha2")?.power_off())?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha2")?.power_on())?;
-    scene.moves_to("ha3", FAILOVER, |lab| lab.machine("ha2")?.unplug())?;
-    scene.lab.machine("ha2")?.plug()?;
-    comes_home(scene, |lab| lab.node("ha1")?.start())
 }

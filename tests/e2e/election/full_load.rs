@@ -8,21 +8,18 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
-use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::harness::{Outcome, Test, endurance, test_fn};
 use crate::support::scene::{self, POST, Scene, VIP, sum};
 
 pub(super) const TESTS: &[Test] =
-    &[test_fn!(a_holder_at_full_load_misses_no_advertisement).within(Duration::from_secs(900)).alone()];
+    &[test_fn!(a_holder_at_full_load_misses_no_advertisement).within(Duration::from_secs(900)).heavy()];
 
-/// The environment variable with the duration in seconds. Default: [`USUALLY`].
-const SECONDS: &str = "CHINTHE_FULL_RATE_SECONDS";
-const USUALLY: u64 = 4;
 /// The port and the number of parallel streams.
 const PORT: u16 = 81;
 const STREAMS: usize = 4;
 
 fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
-    let seconds = std::env::var(SECONDS).ok().and_then(|text| text.parse().ok()).unwrap_or(USUALLY);
+    let seconds = endurance()?.as_secs();
     let service = "\n[[service]]\nname = \"flood\"\nlisten = [\"0.0.0.0:81\"]\n\
                    [[service.backend]]\nname = \"web1\"\naddress = \"192.168.56.11:81\"\n";
     let config = ConfigSource::Text(format!("{POST}{service}"));

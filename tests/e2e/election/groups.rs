@@ -6,7 +6,7 @@ use chinthe_lab::{ConfigSource, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address};
+use crate::support::scene::{self, PATIENCE, POST, Scene, has_address};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(two_vips_on_two_interfaces_move_together_for_every_reason)];
 
@@ -26,20 +26,20 @@ fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -
     let both_on = |name| {
         scene.await_holder(name, PATIENCE)?;
         let machine = scene.lab.machine(name)?;
-        scene.lab.wait_for("the second VIP to follow", FAILOVER, || has_address(machine, INNER.into()))
+        scene.lab.wait_for("the second VIP to follow", PATIENCE, || has_address(machine, INNER.into()))
     };
     both_on("ha1")?;
 
     let ha1 = scene.node("ha1")?;
     for (has_carrier, holder) in [(false, "ha2"), (true, "ha1")] {
-        scene.moves_to(holder, FAILOVER, |_| ha1.machine().set_carrier("eth2", has_carrier))?;
+        scene.moves_to(holder, |_| ha1.machine().set_carrier("eth2", has_carrier))?;
         both_on(holder)?;
     }
     for (target, holder) in [("ha2", "ha2"), ("--home", "ha1")] {
         ha1.command().args(["move", "vi_2", target]).succeed()?;
         both_on(holder)?;
     }
-    scene.moves_to("ha2", FAILOVER, |_| ha1.power_off())?;
+    scene.moves_to("ha2", |_| ha1.power_off())?;
     both_on("ha2")?;
     scene.assert_one_answerer();
     Ok(())

@@ -9,14 +9,13 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::reload::tell;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene};
+use crate::support::scene::{self, PATIENCE, POST, Scene};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot),
     test_fn!(a_move_only_loses_requests_in_flight_and_can_be_ended),
     test_fn!(a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip),
     test_fn!(repeated_hand_backs_are_delayed_but_not_after_a_clean_restart),
-    test_fn!(a_node_that_returns_waits_for_its_preempt_delay),
     test_fn!(a_hand_back_waits_until_connections_have_ended),
     test_fn!(a_wrong_name_in_a_move_changes_nothing),
 ];
@@ -35,15 +34,15 @@ fn say(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Err
 
 fn a_move_only_loses_requests_in_flight_and_can_be_ended(sandbox: Sandbox) -> Outcome {
     let mut scene = scene::start(sandbox)?;
-    let (began, _) = scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    let (began, _) = scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     let ha1 = scene.node("ha1")?;
     assert!(ha1.log_text().contains("from=\"active\" to=\"backup\" cause=\"moved\""), "{}", ha1.log_text());
     let words = ha1.get("/api/v1/administration")?;
     assert!(words.contains("\"target\":{\"vip\":\"vi_1\"},\"holder\":\"ha2\""), "{words}");
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
-    scene.client = scene.lab.client(chinthe_lab::ClientPlan::of(TARGET))?;
-    let (began, _) = scene.moves_to("ha1", FAILOVER, |lab| tell(lab, &["move", "vi_1", "--home"]))?;
+    scene.client = scene.lab.client(scene::requests_to(TARGET))?;
+    let (began, _) = scene.moves_to("ha1", |lab| tell(lab, &["move", "vi_1", "--home"]))?;
     scene.client.finish();
     scene.assert_only_in_flight_failed(began);
     scene.assert_one_answerer();
@@ -90,10 +89,10 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
 
 fn a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2", "--for", "15s"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2", "--for", "15s"]))?;
     let pinned = Instant::now();
-    scene.moves_to("ha1", FAILOVER, |lab| tell(lab, &["drain", "--node", "ha2"]))?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["ready", "--node", "ha2"]))?;
+    scene.moves_to("ha1", |lab| tell(lab, &["drain", "--node", "ha2"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["ready", "--node", "ha2"]))?;
     // After the override has expired, the better node holds the VIP again.
     scene.await_holder("ha1", PATIENCE)?;
     assert!(pinned.elapsed() > Duration::from_secs(10), "it ended too soon");
@@ -105,11 +104,11 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     let scene = scene::start(sandbox)?;
     let ha2 = scene.node("ha2")?;
     for _ in 0..3 {
-        scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-        scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+        scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+        scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
         scene.await_home()?;
     }
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.node("ha1")?.start()?;
     scene.lab.wait_for("ha2 to say that it waits", PATIENCE, || {
         ha2.status().is_ok_and(|status| status["vips"][0]["damped"]["ha1"].as_u64() > Some(0))
@@ -127,36 +126,14 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     let ha1 = scene.node("ha1")?;
     ha1.terminate()?;
     ha1.wait_exit(PATIENCE)?;
-    scene.moves_to("ha1", PATIENCE, |lab| lab.node("ha1")?.start())?;
-    scene.assert_one_answerer();
-    Ok(())
-}
-
-fn a_node_that_returns_waits_for_its_preempt_delay(sandbox: Sandbox) -> Outcome {
-    let scene = with(sandbox, "preempt_delay = { ha1 = \"3s\" }")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-    let began = Instant::now();
-    scene.node("ha1")?.start()?;
-    scene.await_home()?;
-    assert!(began.elapsed() >= Duration::from_secs(3), "after {:?}", began.elapsed());
-    // A silent holder isn't waited for.
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.node("ha1")?.start()?;
-    let ha2 = scene.node("ha2")?;
-    scene.lab.wait_for("ha1 to be a candidate", PATIENCE, || {
-        ha2.status().is_ok_and(|status| {
-            let first = &status["vips"][0]["candidates"][0];
-            first["node"] == "ha1" && first["eligible"] == true
-        })
-    })?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha2")?.kill9_daemon())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     scene.assert_one_answerer();
     Ok(())
 }
 
 fn a_hand_back_waits_until_connections_have_ended(sandbox: Sandbox) -> Outcome {
     let mut scene = with(sandbox, "preempt_when_connections_below = 5")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     // The lab's client opens and closes connections all the time.
     scene.client.finish();
     let space = scene.lab.machine("client")?.namespace();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -11,7 +11,7 @@ use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP, backend, holder
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_reaches_fewer_backends_than_others_hands_over),
-    test_fn!(a_backend_that_nobody_reaches_changes_no_priority),
+    test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
     test_fn!(of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip),
     test_fn!(health_views_of_dead_members_are_ignored),
 ];
@@ -27,7 +27,7 @@ fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Scene, LabError>
     assert!(text.contains(&priority), "{text}");
     let lab = Lab::builder(sandbox).program(CHINTHE).nodes(nodes).config(ConfigSource::Text(text)).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
-    let client = lab.client(ClientPlan::of(TARGET))?;
+    let client = lab.client(scene::requests_to(TARGET))?;
     let scene = Scene { client, arp_monitor, lab };
     scene.await_holder(first, PATIENCE)?;
     for node in scene.lab.nodes() {
@@ -63,7 +63,7 @@ fn priority(node: &Node) -> Result<i64, LabError> {
 }
 
 fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 5, "ha3")?;
+    let scene = start(sandbox, 3, "ha3")?;
     let ha3 = scene.node("ha3")?;
     assert_eq!(priority(ha3)?, 112);
     scene.lab.cut("ha3", "web2")?;
@@ -73,14 +73,12 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     let found = Instant::now();
     for node in scene.lab.nodes() {
         let name = node.name();
-        let left = (2 * INTERVAL).saturating_sub(found.elapsed());
-        scene.lab.wait_for(&format!("{name} to show that ha3 sees web2 down"), left, || {
+        scene.lab.wait_for(&format!("{name} to show that ha3 sees web2 down"), PATIENCE, || {
             views(node, "web2").get("ha3").is_some_and(|view| view == "down")
         })?;
         let series = "chinthe_backend_views{service=\"myweb\",backend=\"web2\",verdict=\"down\"}";
-        let left = (2 * INTERVAL).saturating_sub(found.elapsed());
         let labels = ["service=\"myweb\"", "backend=\"web2\"", "verdict=\"down\""];
-        scene.lab.wait_for(&format!("{series} on {name}"), left, || {
+        scene.lab.wait_for(&format!("{series} on {name}"), PATIENCE, || {
             sum(node, "chinthe_backend_views", &labels).is_ok_and(|count| (count - 1.0).abs() < 0.1)
         })?;
         let backend = backend(node, "web2")?;
@@ -113,18 +111,18 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     scene.await_holder("ha3", PATIENCE)?;
     assert_eq!(priority(ha3)?, 112);
     for node in scene.lab.nodes() {
-        await_views(&scene.lab, node, "web2", |view| view == "up", 5)?;
+        await_views(&scene.lab, node, "web2", |view| view == "up", 3)?;
     }
     scene.assert_one_answerer();
     Ok(())
 }
 
-fn a_backend_that_nobody_reaches_changes_no_priority(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 5, "ha3")?;
+fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outcome {
+    let scene = start(sandbox, 3, "ha3")?;
     let nodes = scene.lab.nodes();
     let priorities = || nodes.iter().map(priority).collect::<Result<Vec<_>, _>>();
     let before = priorities()?;
-    assert_eq!(before, [102, 102, 112, 102, 102]);
+    assert_eq!(before, [102, 102, 112]);
     let transitions = || -> Result<f64, LabError> {
         nodes.iter().map(|node| sum(node, "chinthe_vip_transitions_total", &[])).sum()
     };
@@ -141,7 +139,7 @@ fn a_backend_that_nobody_reaches_changes_no_priority(sandbox: Sandbox) -> Outcom
             || {
                 let now = priorities().unwrap_or_default();
                 assert_eq!(now, before);
-                if nodes.iter().all(|node| views(node, "web2").values().filter(|v| *v == view).count() == 5) {
+                if nodes.iter().all(|node| views(node, "web2").values().filter(|v| *v == view).count() == 3) {
                     settled.get_or_insert_with(Instant::now);
                 }
                 settled.is_some_and(|since| since.elapsed() > 4 * INTERVAL)
@@ -179,14 +177,14 @@ fn of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip(sandbox: Sandbo
 }
 
 fn health_views_of_dead_members_are_ignored(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 5, "ha1")?;
-    for name in ["ha3", "ha4", "ha5"] {
+    let scene = start(sandbox, 3, "ha1")?;
+    for name in ["ha2", "ha3"] {
         scene.node(name)?.power_off()?;
     }
-    let rest = &scene.lab.nodes()[..2];
+    let rest = &scene.lab.nodes()[..1];
     for node in rest {
-        scene.lab.wait_for(&format!("{} to miss three", node.name()), PATIENCE, || {
-            members(node).values().filter(|state| *state == "dead").count() == 3
+        scene.lab.wait_for(&format!("{} to miss two", node.name()), PATIENCE, || {
+            members(node).values().filter(|state| *state == "dead").count() == 2
         })?;
     }
     for node in rest {

@@ -14,8 +14,7 @@ use crate::support::cluster::members;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{CHINTHE, PATIENCE, VIP, holder};
 
-pub(super) const TESTS: &[Test] =
-    &[test_fn!(thirty_nodes_converge_with_little_cpu_time).within(Duration::from_secs(120)).long()];
+pub(super) const TESTS: &[Test] = &[test_fn!(thirty_nodes_converge_with_little_cpu_time).heavy()];
 
 const NODES: usize = 30;
 

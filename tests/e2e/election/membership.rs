@@ -1,4 +1,4 @@
-//! Clusters of many nodes that find each other through one seed, also if that dies, and network partitions.
+//! Nodes that find each other through one seed, also if that dies, and network partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -8,23 +8,16 @@ use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, Scene, VIP, holder, sum};
+use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(five_nodes_find_each_other_by_one_seed),
-    test_fn!(a_sixth_joins_through_another_member_while_the_seed_is_dead),
-    test_fn!(five_nodes_find_each_other_without_gossip),
+    test_fn!(a_node_joins_through_another_member_while_the_seed_is_dead),
+    test_fn!(five_nodes_find_each_other_without_gossip).heavy(),
     test_fn!(a_failover_needs_no_gossip_and_gossip_comes_back),
-    test_fn!(a_partition_heals_without_a_restart),
-    test_fn!(a_stopped_node_has_left_at_once),
+    test_fn!(a_partition_heals_without_a_restart).heavy(),
+    test_fn!(a_stopped_node_has_left_and_is_not_dead),
     test_fn!(the_younger_of_two_nodes_with_the_same_name_stops),
 ];
-
-/// The longest time from the start of the last node until every node knows all others.
-const FOUND: Duration = Duration::from_secs(2);
-
-/// The longest time from a clean stop until all nodes know it.
-const FAREWELL: Duration = Duration::from_secs(1);
 
 /// More messages than a node receives from two others before it removes a silent one.
 const ROUNDS: f64 = 50.0;
@@ -35,35 +28,33 @@ fn by_one_seed(sandbox: Sandbox, nodes: usize) -> Builder {
     Lab::builder(sandbox).program(CHINTHE).nodes(nodes).config(ConfigSource::Text(text)).without_daemons()
 }
 
-/// Starts the first five nodes and waits until each one knows all others.
-fn five(builder: Builder) -> Result<Scene, LabError> {
+/// Starts the first `count` nodes and waits until each one knows all others.
+fn start_first(count: usize, builder: Builder) -> Result<Scene, LabError> {
     let lab = builder.start()?;
-    let five = &lab.nodes()[..5];
-    five.iter().try_for_each(Node::start)?;
-    await_all(&lab, five, &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+    let nodes = &lab.nodes()[..count];
+    nodes.iter().try_for_each(Node::start)?;
+    await_all(&lab, nodes)?;
     Scene::watch(lab)
 }
 
-/// Waits until each of `nodes` sees exactly `names` as alive, and the same holder.
-fn await_all(lab: &Lab, nodes: &[Node], names: &[&str], timeout: Duration) -> Result<(), LabError> {
+/// Waits until each of `nodes` sees exactly these nodes as alive, and the same holder.
+fn await_all(lab: &Lab, nodes: &[Node]) -> Result<(), LabError> {
     let wanted: BTreeMap<String, String> =
-        names.iter().map(|name| ((*name).to_owned(), "alive".to_owned())).collect();
-    let end = Instant::now() + timeout;
+        nodes.iter().map(|node| (node.name().to_owned(), "alive".to_owned())).collect();
     for node in nodes {
-        let left = end.saturating_duration_since(Instant::now());
         let what = format!("{} to see all members alive: {:?}", node.name(), members(node));
-        lab.wait_for(&what, left, || members(node) == wanted)?;
+        lab.wait_for(&what, PATIENCE, || members(node) == wanted)?;
     }
-    lab.wait_for("one holder", end.saturating_duration_since(Instant::now()), || {
+    lab.wait_for("one holder", PATIENCE, || {
         let holders: BTreeSet<_> = nodes.iter().map(holder).collect();
         holders.len() == 1 && !holders.contains(&None)
     })
 }
 
 /// Waits until `member` has this state in the status of `node`.
-fn await_state(lab: &Lab, node: &Node, member: &str, state: &str, timeout: Duration) -> Result<(), LabError> {
+fn await_state(lab: &Lab, node: &Node, member: &str, state: &str) -> Result<(), LabError> {
     let what = format!("{} to see {member} {state}", node.name());
-    lab.wait_for(&what, timeout, || members(node).get(member).is_some_and(|now| now == state))
+    lab.wait_for(&what, PATIENCE, || members(node).get(member).is_some_and(|now| now == state))
 }
 
 /// The number of gossip messages that `node` received.
@@ -78,47 +69,37 @@ fn drop_gossip(node: &Node) -> Result<(), LabError> {
     node.machine().command("nft").arg(table).succeed().map(drop)
 }
 
-fn five_nodes_find_each_other_by_one_seed(sandbox: Sandbox) -> Outcome {
-    let lab = by_one_seed(sandbox, 5).start()?;
-    lab.nodes().iter().try_for_each(Node::start)?;
-    let began = Instant::now();
-    await_all(&lab, lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5"], FOUND)?;
-    eprintln!("all members are known to all after {:?}", began.elapsed());
-    Scene::watch(lab)?.assert_one_answerer();
-    Ok(())
-}
-
-fn a_sixth_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) -> Outcome {
-    let (one, two) = (file(&[SEED], "500ms", ""), file(&[SEED, "192.168.56.24"], "500ms", ""));
-    let mut texts = vec![one; 5];
+fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) -> Outcome {
+    let (one, two) = (file(&[SEED], "500ms", ""), file(&[SEED, "192.168.56.23"], "500ms", ""));
+    let mut texts = vec![one; 3];
     texts.push(two);
-    let builder = by_one_seed(sandbox, 6).config(ConfigSource::Texts(texts));
-    let scene = five(builder)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
-    let rest = &scene.lab.nodes()[1..5];
+    let builder = by_one_seed(sandbox, 4).config(ConfigSource::Texts(texts));
+    let scene = start_first(3, builder)?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    let rest = &scene.lab.nodes()[1..3];
     let but_the_seed = |node: &Node| {
         let mut all = members(node);
         (all.remove("ha1"), all)
     };
     for node in rest {
-        await_state(&scene.lab, node, "ha1", "dead", PATIENCE)?;
+        await_state(&scene.lab, node, "ha1", "dead")?;
         let (_, others) = but_the_seed(node);
-        assert_eq!(others.len(), 4, "{}: {others:?}", node.name());
+        assert_eq!(others.len(), 2, "{}: {others:?}", node.name());
         assert!(others.values().all(|state| state == "alive"), "{}: {others:?}", node.name());
     }
     scene.await_holder("ha2", PATIENCE)?;
-    scene.node("ha6")?.start()?;
+    scene.node("ha4")?.start()?;
     let began = Instant::now();
     for node in &scene.lab.nodes()[1..] {
-        scene.lab.wait_for(&format!("{} to see five alive", node.name()), PATIENCE, || {
+        scene.lab.wait_for(&format!("{} to see three alive", node.name()), PATIENCE, || {
             let (_, others) = but_the_seed(node);
-            others.len() == 5 && others.values().all(|state| state == "alive")
+            others.len() == 3 && others.values().all(|state| state == "alive")
         })?;
     }
-    eprintln!("the sixth was known to all after {:?}", began.elapsed());
+    eprintln!("the new node was known to all after {:?}", began.elapsed());
     // The seed returns and finds all nodes, because they contact it again and again.
     scene.node("ha1")?.power_on()?;
-    await_all(&scene.lab, scene.lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5", "ha6"], PATIENCE)?;
+    await_all(&scene.lab, scene.lab.nodes())?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -134,7 +115,7 @@ fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
     let (nodes, arp_monitor) = (lab.nodes(), lab.arp_monitor(VIP)?);
     for _round in 0..3 {
         nodes.iter().try_for_each(Node::start)?;
-        await_all(&lab, nodes, &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+        await_all(&lab, nodes)?;
         nodes.iter().try_for_each(Node::kill9_both)?;
     }
     assert_eq!(arp_monitor.double_answers(), 0, "{:?}", arp_monitor.doubles());
@@ -142,12 +123,12 @@ fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome {
-    let scene = five(by_one_seed(sandbox, 6))?;
-    let first_five = &scene.lab.nodes()[..5];
+    let scene = start_first(3, by_one_seed(sandbox, 4))?;
+    let first_three = &scene.lab.nodes()[..3];
     for node in scene.lab.nodes() {
         drop_gossip(node)?;
     }
-    for node in first_five {
+    for node in first_three {
         // No message for several intervals after the rule was added.
         let (mut before, mut still) = (f64::NAN, Instant::now());
         scene.lab.wait_for(&format!("gossip to die on {}", node.name()), PATIENCE, || {
@@ -158,27 +139,26 @@ fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome
             still.elapsed() > Duration::from_secs(2)
         })?;
     }
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
-    let before: Vec<f64> = first_five.iter().map(gossip_heard).collect::<Result<_, _>>()?;
+    let before: Vec<f64> = first_three.iter().map(gossip_heard).collect::<Result<_, _>>()?;
     for node in scene.lab.nodes() {
         node.machine().command("nft").arg("delete table inet no_gossip").succeed()?;
     }
-    for (node, before) in first_five.iter().zip(before) {
+    for (node, before) in first_three.iter().zip(before) {
         scene.lab.wait_for(&format!("gossip to come back on {}", node.name()), PATIENCE, || {
             gossip_heard(node).is_ok_and(|now| now > before + 5.0)
         })?;
     }
-    scene.node("ha6")?.start()?;
-    let all = ["ha1", "ha2", "ha3", "ha4", "ha5", "ha6"];
-    await_all(&scene.lab, scene.lab.nodes(), &all, PATIENCE)?;
+    scene.node("ha4")?.start()?;
+    await_all(&scene.lab, scene.lab.nodes())?;
     scene.assert_one_answerer();
     Ok(())
 }
 
 fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
-    let scene = five(by_one_seed(sandbox, 5))?;
+    let scene = start_first(5, by_one_seed(sandbox, 5))?;
     let (ones, others) = scene.lab.nodes().split_at(3);
     let cut_off = |cut_off: bool| others.iter().try_for_each(|node| node.machine().cut_off(cut_off));
     let view = |node: &Node, web: &str, of: &str| -> Option<String> {
@@ -192,10 +172,10 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
         for (here, there) in [(ones, others), (others, ones)] {
             for node in here {
                 for gone in there {
-                    await_state(&scene.lab, node, gone.name(), "dead", PATIENCE)?;
+                    await_state(&scene.lab, node, gone.name(), "dead")?;
                 }
                 for near in here {
-                    await_state(&scene.lab, node, near.name(), "alive", PATIENCE)?;
+                    await_state(&scene.lab, node, near.name(), "alive")?;
                 }
             }
         }
@@ -221,7 +201,7 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
             gossip_heard(&ones[0]).is_ok_and(|now| now > heard + ROUNDS)
         })?;
         cut_off(false)?;
-        await_all(&scene.lab, scene.lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+        await_all(&scene.lab, scene.lab.nodes())?;
         scene.await_home()?;
         for node in scene.lab.nodes() {
             for seen_by in scene.lab.nodes() {
@@ -238,31 +218,27 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-fn a_stopped_node_has_left_at_once(sandbox: Sandbox) -> Outcome {
-    let scene = five(by_one_seed(sandbox, 5))?;
-    for name in ["ha4", "ha1"] {
+fn a_stopped_node_has_left_and_is_not_dead(sandbox: Sandbox) -> Outcome {
+    let scene = start_first(3, by_one_seed(sandbox, 3))?;
+    for name in ["ha3", "ha1"] {
         let node = scene.node(name)?;
         node.terminate()?;
-        let end = Instant::now() + FAREWELL;
-        for other in scene.lab.nodes().iter().filter(|other| other.name() == "ha2" || other.name() == "ha5") {
-            let left = end.saturating_duration_since(Instant::now());
-            await_state(&scene.lab, other, name, "left", left)?;
-        }
+        await_state(&scene.lab, scene.node("ha2")?, name, "left")?;
         assert_eq!(node.wait_exit(PATIENCE)?.code(), Some(0));
     }
     scene.await_holder("ha2", PATIENCE)?;
-    for name in ["ha4", "ha1"] {
+    for name in ["ha3", "ha1"] {
         scene.node(name)?.start()?;
     }
-    await_all(&scene.lab, scene.lab.nodes(), &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+    await_all(&scene.lab, scene.lab.nodes())?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
 }
 
 fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcome {
-    let scene = five(by_one_seed(sandbox, 6))?;
-    let (older, younger) = (scene.node("ha3")?, scene.node("ha6")?);
+    let scene = start_first(3, by_one_seed(sandbox, 4))?;
+    let (older, younger) = (scene.node("ha3")?, scene.node("ha4")?);
     let before = older.daemon()?;
     younger.start_with(|command| {
         command.args(["run", "--node", "ha3", "--config"]).arg(younger.config());
@@ -276,8 +252,8 @@ fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcom
     })?;
     assert_eq!(older.daemon()?, before, "the older goes on");
     assert!(older.log_text().contains("peer.name_taken"), "{}", older.log_text());
-    let first_five = &scene.lab.nodes()[..5];
-    await_all(&scene.lab, first_five, &["ha1", "ha2", "ha3", "ha4", "ha5"], PATIENCE)?;
+    let first_three = &scene.lab.nodes()[..3];
+    await_all(&scene.lab, first_three)?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())

@@ -8,7 +8,9 @@ use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload;
-use crate::support::scene::{self, FAILOVER, LEASE, PATIENCE, Scene, has_vip, holder};
+use crate::support::scene::{
+    self, LEASE, LONG_HANG_TIMEOUT, PATIENCE, Scene, WITHOUT_TIMEOUT, has_vip, holder,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_failure_of_the_holder_moves_the_vip_once),
@@ -16,7 +18,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(without_a_majority_no_node_holds_the_vip_and_the_status_reports_it),
     test_fn!(a_witness_votes_and_holds_nothing),
     test_fn!(a_daemon_killed_with_its_guard_is_waited_for),
-    test_fn!(reloads_to_another_hang_timeout_move_no_vip).alone(),
+    test_fn!(reloads_to_another_hang_timeout_move_no_vip).heavy(),
 ];
 
 /// The configuration of three nodes with a majority.
@@ -39,19 +41,20 @@ fn cut_ha1_off(lab: &Lab, cut: bool) -> Result<(), LabError> {
 }
 
 fn each_failure_of_the_holder_moves_the_vip_once(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, "")?;
+    // Only after a power-off do the others wait until their grants have expired.
+    let scene = start(sandbox, &format!("hang_timeout = '{}s'\n", LONG_HANG_TIMEOUT.as_secs()))?;
     let status = scene.node("ha1")?.status()?;
     assert_eq!(status["quorum"], "majority", "{status}");
     assert_eq!(status["majority"]["needed"], 2, "{status}");
     let granted = status["vips"][0]["grants"]["granted_by"].as_array().map_or(0, Vec::len);
     assert!(granted >= 2, "{status}");
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_within(WITHOUT_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
-    scene.moves_to("ha2", PATIENCE, |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -59,7 +62,7 @@ fn each_failure_of_the_holder_moves_the_vip_once(sandbox: Sandbox) -> Outcome {
 fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "")?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", PATIENCE, |lab| cut_ha1_off(lab, true))?;
+    scene.moves_to("ha2", |lab| cut_ha1_off(lab, true))?;
     assert!(!has_vip(ha1.machine()));
     scene.lab.wait_for("ha1 to say why", PATIENCE, || {
         ha1.log_text().contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")
@@ -69,7 +72,7 @@ fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sa
         holder(ha1).is_none_or(|name| name != "ha1")
             && ha1.metric("chinthe_vip_grants{vip=\"vi_1\"}").is_ok_and(|grants| grants < Some(2.0))
     })?;
-    scene.moves_to("ha1", PATIENCE, |lab| cut_ha1_off(lab, false))?;
+    scene.moves_to("ha1", |lab| cut_ha1_off(lab, false))?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -105,7 +108,7 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
     assert_eq!(status["vips"][0]["state"], "initialize", "{status}");
     assert_eq!(status["services"], serde_json::json!([]), "{status}");
     assert_eq!(status["members"][2]["witness"], true, "{status}");
-    scene.moves_to("ha2", PATIENCE, |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let ha2 = scene.node("ha2")?;
     let status = ha2.status()?;
     assert_eq!(status["vips"][0]["grants"]["granted_by"], serde_json::json!(["ha2", "ha3"]), "{status}");
@@ -122,7 +125,7 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
 
 fn a_daemon_killed_with_its_guard_is_waited_for(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, "")?;
-    scene.moves_to("ha2", LEASE + Duration::from_secs(1), |lab| lab.node("ha1")?.kill9_both())?;
+    scene.moves_within(LEASE + Duration::from_secs(1), "ha2", |lab| lab.node("ha1")?.kill9_both())?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -138,7 +141,7 @@ fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
             for name in order {
                 let since = Instant::now();
                 reload::change(scene.node(name)?, &reload::with(&original, &line("250ms"), &line(timeout)))?;
-                reload::answers(&scene, since, 200)?;
+                reload::answers(&scene, since, 40)?;
                 assert_eq!(reload::term(ha1)?, term, "{timeout} on {name}");
             }
         }

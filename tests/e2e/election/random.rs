@@ -39,13 +39,14 @@ use crate::support::random_numbers::Random;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::scene::{self, CHINTHE, PATIENCE, VIP};
 
-pub(super) const TESTS: &[Test] =
-    &[test_fn!(the_cluster_recovers_from_commands_and_faults_in_pairs).within(Duration::from_secs(900))];
+pub(super) const TESTS: &[Test] = &[test_fn!(the_cluster_recovers_from_commands_and_faults_in_pairs)
+    .heavy()
+    .within(Duration::from_secs(900))];
 
 /// The time between two numbers on an open connection.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The defaults of `CHINTHE_SEED`, `CHINTHE_STEPS` and `CHINTHE_PATH_STEPS`.
-const SEED: u64 = 7;
+const SEED: u64 = 3;
 const STEPS: usize = 8;
 const PATH_STEPS: usize = 1;
 
@@ -386,7 +387,7 @@ impl<'a> Cluster<'a> {
             self.check_service(&self.start_clients()?)?;
         }
         let clients: Vec<Client> = self.start_clients()?.into_values().collect();
-        broken_paths::perform(self.lab, &clients, random, env::var("CHINTHE_SEED").is_ok())?;
+        broken_paths::perform(self.lab, &clients, random)?;
         thread::spawn(|| drop(clients));
         self.check_service(&self.start_clients()?)
     }

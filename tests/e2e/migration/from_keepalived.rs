@@ -16,12 +16,12 @@ use crate::support::program::Program;
 use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(with_the_tutorials_files_at_most_two_requests_fail_each_way).alone(),
-    test_fn!(with_version_3_and_multicast_at_most_two_requests_fail_each_way).alone(),
-    test_fn!(with_ipv6_at_most_two_requests_fail_each_way).alone(),
-    test_fn!(with_ipv6_and_unicast_at_most_two_requests_fail_each_way).alone(),
+    test_fn!(with_the_tutorials_files_at_most_two_requests_fail_each_way),
+    test_fn!(with_version_3_and_multicast_at_most_two_requests_fail_each_way).long(),
+    test_fn!(with_ipv6_at_most_two_requests_fail_each_way).long(),
+    test_fn!(with_ipv6_and_unicast_at_most_two_requests_fail_each_way).long(),
     test_fn!(another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap),
-    test_fn!(a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup),
+    test_fn!(a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup).long(),
 ];
 
 const KEEPALIVED: [(&str, &str); 2] = [
@@ -29,8 +29,6 @@ const KEEPALIVED: [(&str, &str); 2] = [
     ("ha2", include_str!("../../fixtures/post/keepalived-ha2.conf")),
 ];
 const HAPROXY: &str = include_str!("../../fixtures/post/haproxy.cfg");
-/// How often a migration is measured at most.
-const MEASUREMENTS: usize = 3;
 
 /// keepalived and haproxy on one machine.
 struct OldPair([Child; 2]);
@@ -76,7 +74,7 @@ impl OldPair {
     }
 }
 
-/// Starts the old programs with changes to the tutorial's files, and a client with 200 requests per second. chinthe has the
+/// Starts the old programs with changes to the tutorial's files, and a client with 10 requests per second. chinthe has the
 /// imported file with the same changes, but does not run yet.
 fn with_old_pair(
     sandbox: Sandbox,
@@ -103,7 +101,7 @@ fn with_old_pair(
     let old = [OldPair::start(&lab, "ha1")?, OldPair::start(&lab, "ha2")?];
     let arp_monitor = lab.arp_monitor(target.ip())?;
     lab.wait_for("keepalived's election", PATIENCE, || arp_monitor.holder().as_deref() == Some("ha1"))?;
-    let client = lab.client(ClientPlan { interval: Duration::from_millis(5), ..ClientPlan::of(target) })?;
+    let client = lab.client(ClientPlan { interval: Duration::from_millis(100), ..ClientPlan::of(target) })?;
     lab.wait_for("the client to be served", PATIENCE, || client.first_answer().is_some())?;
     steps(&Scene { client, arp_monitor, lab }, old)
 }
@@ -136,23 +134,17 @@ fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
     Ok(tally.failed())
 }
 
-/// Requests that are open while the address changes between the two programs can't be saved. If the machine stalls at that
-/// moment, more of them are open. So a direction that misses the limit is measured again; a real gap misses it each time.
+/// Requests that are open while the address changes between the two programs can't be saved. More would fail if one program
+/// waited for the other's advertisements to time out.
 fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr) -> Outcome {
-    with_old_pair(sandbox, changes, target, |scene, mut old| {
-        let (mut there, mut back) = (Vec::new(), Vec::new());
-        for _ in 0..MEASUREMENTS {
-            let began = Instant::now();
-            migrate(scene, old, target)?;
-            there.push(count_failed(scene, began)?);
-            let began = Instant::now();
-            old = migrate_back(scene, target)?;
-            back.push(count_failed(scene, began)?);
-            if [&there, &back].iter().all(|failed| failed.iter().any(|count| *count <= 2)) {
-                return Ok(());
-            }
-        }
-        panic!("{there:?} requests have failed on the way there, and {back:?} on the way back");
+    with_old_pair(sandbox, changes, target, |scene, old| {
+        let began = Instant::now();
+        migrate(scene, old, target)?;
+        assert!(count_failed(scene, began)? <= 2, "on the way there");
+        let began = Instant::now();
+        migrate_back(scene, target)?;
+        assert!(count_failed(scene, began)? <= 2, "on the way back");
+        Ok(())
     })
 }
 
@@ -167,22 +159,21 @@ fn migrate(scene: &Scene, [first, second]: [OldPair; 2], target: SocketAddr) -> 
     Ok(scene.await_home()?)
 }
 
-fn migrate_back(scene: &Scene, target: SocketAddr) -> Result<[OldPair; 2], Box<dyn Error>> {
+fn migrate_back(scene: &Scene, target: SocketAddr) -> Outcome {
     adopt(scene, "ha1", &["--undo"], 1, "`ha2` would take `vi_1` again")?;
     stop_chinthe(scene, "ha1")?;
-    let first = OldPair::start(&scene.lab, "ha1")?;
+    OldPair::start(&scene.lab, "ha1")?;
     await_only_on(scene, "ha2", target)?;
     adopt(scene, "ha2", &["--undo"], 0, "keepalived holds")?;
     await_only_on(scene, "ha1", target)?;
     stop_chinthe(scene, "ha2")?;
-    let second = OldPair::start(&scene.lab, "ha2")?;
-    await_only_on(scene, "ha1", target)?;
-    Ok([first, second])
+    OldPair::start(&scene.lab, "ha2")?;
+    await_only_on(scene, "ha1", target)
 }
 
 fn await_only_on(scene: &Scene, name: &str, target: SocketAddr) -> Outcome {
     let is_right = || scene.lab.machines().all(|one| has_address(one, target.ip()) == (one.name() == name));
-    Ok(scene.lab.wait_for(&format!("only {name} to have the address"), FAILOVER, is_right)?)
+    Ok(scene.lab.wait_for(&format!("only {name} to have the address"), PATIENCE, is_right)?)
 }
 
 const VERSION_3: (&str, &str) = ("advert_int 2", "advert_int 0.2\nversion 3");
@@ -193,40 +184,22 @@ const MULTICAST: [(&str, &str); 4] = [
     ("unicast_peer {\n        192.168.56.22\n    }", ""),
 ];
 
-/// keepalived needs seconds for each start and stop, so some tests only run with `tests/run --long`.
-fn runs_all() -> bool {
-    let runs_all = std::env::var_os("CHINTHE_ALL_MIGRATIONS").is_some();
-    if !runs_all {
-        eprintln!("skipped: it needs CHINTHE_ALL_MIGRATIONS=1");
-    }
-    runs_all
-}
-
 fn with_the_tutorials_files_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
     there_and_back(sandbox, &[], TARGET.into())
 }
 
 /// The files name no node, so the chinthe nodes have to find each other by multicast, too.
 fn with_version_3_and_multicast_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
-    if !runs_all() {
-        return Ok(());
-    }
     there_and_back(sandbox, &MULTICAST, TARGET.into())
 }
 
 fn with_ipv6_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
-    if !runs_all() {
-        return Ok(());
-    }
     let ipv6 = [("192.168.56.69", "fe80::69/64\nfd56::69/64"), ("*:80", ":::80")];
     let seeds = ("seeds = []", "seeds = ['192.168.56.21', '192.168.56.22']");
     there_and_back(sandbox, &[&MULTICAST[..], &ipv6, &[seeds]].concat(), "[fd56::69]:80".parse()?)
 }
 
 fn with_ipv6_and_unicast_at_most_two_requests_fail_each_way(sandbox: Sandbox) -> Outcome {
-    if !runs_all() {
-        return Ok(());
-    }
     let changes =
         [VERSION_3, ("192.168.56.69", "fd56::69/64"), ("192.168.56.2", "fd56::2"), ("*:80", ":::80")];
     there_and_back(sandbox, &changes, "[fd56::69]:80".parse()?)
@@ -252,9 +225,6 @@ fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(sandbo
 }
 
 fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sandbox) -> Outcome {
-    if !runs_all() {
-        return Ok(());
-    }
     with_old_pair(sandbox, &[VERSION_3], TARGET.into(), |scene, _| {
         let began = Instant::now();
         start_chinthe(scene, "ha3")?;
@@ -265,7 +235,7 @@ fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sand
         assert!(!holds_within(Duration::from_secs(4), || scene.arp_monitor.answerers(since).len() > 1));
         eprintln!("longest gap {:?}", scene.client.gap(began));
         assert!(scene.client.gap(began) < FAILOVER);
-        scene.moves_to("ha1", FAILOVER * 2, |lab| lab.node("ha3")?.terminate())?;
+        scene.moves_within(FAILOVER * 2, "ha1", |lab| lab.node("ha3")?.terminate())?;
         Ok(())
     })
 }

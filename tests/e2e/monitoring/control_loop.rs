@@ -10,7 +10,8 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, PATIENCE, is_ready};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(health_endpoints_and_status_report_within_2_s_that_it_hangs)];
+pub(super) const TESTS: &[Test] =
+    &[test_fn!(health_endpoints_and_status_report_within_2_s_that_it_hangs).heavy()];
 
 const DETECTION: Duration = Duration::from_secs(2);
 

@@ -21,16 +21,14 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
 use crate::support::reload::{change, with};
-use crate::support::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
+use crate::support::scene::{CHINTHE, PATIENCE, Scene};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(every_query_has_a_result).within(LONG),
-    test_fn!(routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green).within(LONG).long(),
+    test_fn!(every_query_has_a_result),
+    test_fn!(routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green).long(),
     test_fn!(every_member_lists_the_same_targets_also_dead_ones),
 ];
 
-/// The time limit for several scrapes, and for screenshots.
-const LONG: Duration = Duration::from_secs(180);
 /// The shortest time range of a screenshot.
 const SHOWN: Duration = Duration::from_secs(90);
 
@@ -117,9 +115,9 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
         scene.lab.wait_for("a past", SHOWN, || began.elapsed() > SHOWN / 2)?;
     }
 
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     sees("ha1 down", "up{node=\"ha1\"}", 0.0)?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     sees("ha1 up again", "up{node=\"ha1\"}", 1.0)?;
     sees("ha1 holding", "chinthe_vip_active{node=\"ha1\"}", 1.0)?;
     scene.lab.web("web1")?.stop()?;

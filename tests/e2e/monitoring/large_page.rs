@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use chinthe_lab::Sandbox;
 use chinthe_report::admin::{
@@ -27,11 +26,7 @@ use crate::support::browser::Browser;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene;
 
-pub(super) const TESTS: &[Test] =
-    &[test_fn!(with_100_members_it_updates_within_2_s).within(LONG).alone().long()];
-
-/// On a busy machine, a browser needs many seconds to start.
-const LONG: Duration = Duration::from_secs(120);
+pub(super) const TESTS: &[Test] = &[test_fn!(with_100_members_it_updates_within_2_s).heavy()];
 
 const MEMBERS: usize = 100;
 const VIPS: usize = 10;

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, sum};
+use crate::support::scene::{self, PATIENCE, Scene, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_transition_is_one_line_with_vip_from_to_and_cause),
@@ -38,8 +38,8 @@ fn transitions(node: &Node) -> Vec<String> {
 
 fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     scene.await_home()?;
     let ha2 = scene.node("ha2")?;
     let steps = [
@@ -67,7 +67,7 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
 
 fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     let ha1 = scene.node("ha1")?;
     ha1.wait_exit(PATIENCE)?;
     scene.lab.wait_for("the log's end", PATIENCE, || ha1.log_text().contains("--- ended"))?;
@@ -138,7 +138,7 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
         }
     };
     hear(" node.started node=\"ha2\"")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let line = hear(" vip.acquired vip=\"vi_1\"")?;
     assert!(ha2.log_text().lines().any(|logged| logged == line), "the log has the same line: {line}");
     hear(" failover.complete vip=\"vi_1\"")?;

@@ -15,15 +15,12 @@ use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_failover_shows_within_a_second).within(LONG).alone().long(),
-    test_fn!(a_drain_needs_the_right_token).within(LONG).alone().long(),
-    test_fn!(a_vip_can_be_moved_to_another_node_and_back).within(LONG).alone().long(),
-    test_fn!(old_data_is_marked_when_the_node_does_not_answer).within(LONG).alone().long(),
-    test_fn!(without_scripts_it_shows_tables_and_reloads_itself).within(LONG).alone().long(),
+    test_fn!(a_failover_shows_within_a_second).heavy(),
+    test_fn!(a_drain_needs_the_right_token).heavy(),
+    test_fn!(a_vip_can_be_moved_to_another_node_and_back).heavy(),
+    test_fn!(old_data_is_marked_when_the_node_does_not_answer).heavy(),
+    test_fn!(without_scripts_it_shows_tables_and_reloads_itself).heavy(),
 ];
-
-/// On a busy machine, a browser needs many seconds to start.
-const LONG: Duration = Duration::from_secs(120);
 
 /// The page must show a new holder within this time, in milliseconds.
 const MAX_DELAY: u64 = 1000;

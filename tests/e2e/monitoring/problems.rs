@@ -16,7 +16,7 @@ use rustix::thread::{set_thread_gid, set_thread_uid};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP};
+use crate::support::scene::{self, PATIENCE, POST, Scene, VIP};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_that_is_well_has_none_from_its_start_through_a_move),
@@ -57,7 +57,7 @@ fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbo
         });
     };
     watch(Duration::from_secs(6));
-    scene.moves_to("ha2", FAILOVER, |lab| {
+    scene.moves_to("ha2", |lab| {
         operate(lab.node("ha1")?, &["move", "vi_1", "ha2"])
             .map_err(|error| LabError::Answer { node: "ha1".into(), problem: error.to_string() })
     })?;

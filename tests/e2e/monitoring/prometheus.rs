@@ -5,7 +5,6 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
@@ -13,12 +12,12 @@ use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
-use crate::support::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
+use crate::support::scene::{CHINTHE, PATIENCE, Scene};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(one_active_node_of_five_before_and_after_a_failover),
     test_fn!(promtool_accepts_the_metrics),
-    test_fn!(outside the_rules_pass_their_own_tests).within(Duration::from_secs(180)),
+    test_fn!(outside the_rules_pass_their_own_tests),
 ];
 
 fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outcome {
@@ -54,11 +53,11 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
     sees("ha1 active", "sum(chinthe_vip_active{instance=\"192.168.56.21:7781\"})", 1.0)?;
     sees("five members on each node", "min(chinthe_cluster_members{state=\"alive\"})", 5.0)?;
 
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     sees("ha2 active", "sum(chinthe_vip_active{instance=\"192.168.56.22:7781\"})", 1.0)?;
     sees("four nodes", "count(up == 1)", 4.0)?;
     sees("one active node", "sum(chinthe_vip_active)", 1.0)?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     sees("all five nodes again", "count(up == 1)", 5.0)?;
     sees("ha1 active again", "sum(chinthe_vip_active{instance=\"192.168.56.21:7781\"})", 1.0)?;
     sees("one active node", "sum(chinthe_vip_active)", 1.0)?;

@@ -1,7 +1,6 @@
 //! Traces of failovers in a real OpenTelemetry collector, and failovers without a working one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env;
 use std::error::Error;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -14,26 +13,21 @@ use chinthe_report::telemetry::FailoverTrace;
 use serde_json::Value;
 
 use crate::support::cluster::{SEED, file};
-use crate::support::harness::{self, Outcome, Test, test_fn};
+use crate::support::harness::{self, Outcome, Test, endurance, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, FAILOVER, PATIENCE, Scene};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_reports_the_trace_of_the_latest_failover),
-    test_fn!(a_failover_is_one_trace_of_all_nodes).within(LONG),
-    test_fn!(a_collector_that_never_answers_delays_nothing).within(Duration::from_secs(900)),
+    test_fn!(a_failover_is_one_trace_of_all_nodes),
+    test_fn!(a_collector_that_never_answers_delays_nothing).heavy().within(Duration::from_secs(900)),
 ];
-
-const LONG: Duration = Duration::from_secs(120);
 
 /// The address of the collector in the lab's hub.
 const PORT: u16 = 4318;
 
 /// The program and its package.
 const COLLECTOR: &str = "rotel-agent";
-
-/// The number of moves without a working collector, unless the variable sets more.
-const MOVES: &str = "CHINTHE_TRACED_MOVES";
 
 /// A running collector that prints its spans. It ends on drop.
 struct Collector {
@@ -114,9 +108,6 @@ fn read(output: &str) -> Vec<BTreeMap<String, String>> {
     spans
 }
 
-/// The variable with the duration in minutes. By default the moves follow each other directly.
-const MINUTES: &str = "CHINTHE_TRACED_MINUTES";
-
 /// A cluster that exports its traces to the hub's collector with a short delay.
 const UNDAMPED: &str = "[[vip]]\npreempt_damping = false\n";
 
@@ -168,7 +159,7 @@ fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outc
     let text = file(&[SEED], "2s", "");
     let lab = Lab::builder(sandbox).program(CHINTHE).nodes(3).config(ConfigSource::Text(text)).start()?;
     let scene = Scene::watch(lab)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let term = term_of(&scene, "ha2")?;
     let trace = FailoverTrace::of("myweb", "vi_1", term);
     for name in ["ha2", "ha3"] {
@@ -190,7 +181,7 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     let lab = traced(sandbox, 4)?;
     let Some(collector) = Collector::start(&lab.logs().with_file_name("collector"))? else { return Ok(()) };
     let scene = Scene::watch(lab)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let phases = ["failover", "detect", "elect", "assign", "announce", "first_connection"];
     let of_ha2 = phases.map(|name| (name, "ha2"));
     let crash = [&of_ha2[..], &[("observe", "ha3"), ("observe", "ha4")]].concat();
@@ -209,7 +200,7 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     seen.inspect_err(|_| eprintln!("{:#?}", collector.spans()))?;
 
     // In a planned move the old holder also has a span. It isn't lost when the daemon stops.
-    scene.moves_to("ha4", FAILOVER, |lab| lab.node("ha2")?.terminate())?;
+    scene.moves_to("ha4", |lab| lab.node("ha2")?.terminate())?;
     let of_ha4 = phases.map(|name| (name, "ha4"));
     let planned = [&of_ha4[..], &[("release", "ha2"), ("observe", "ha3")]].concat();
     await_trace(&scene.lab, &collector, term_of(&scene, "ha4")?, &planned)?;
@@ -228,9 +219,8 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
 
 /// A listener that never accepts its connections.
 fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
-    let asked = |variable: &str| env::var(variable).ok().and_then(|n| n.parse::<u32>().ok());
-    let (moves, minutes) = (asked(MOVES).unwrap_or(10), asked(MINUTES).unwrap_or(0));
-    let (began, whole) = (Instant::now(), Duration::from_secs(60) * minutes);
+    // Enough moves to fill the queue of spans.
+    let (moves, began, whole) = (600_u32, Instant::now(), endurance()?);
     let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
     let scene = Scene::watch(traced(sandbox, 2)?)?;
     let say = |word: &'static str| {
@@ -239,11 +229,11 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     let memory = |node: &Node| node.metric("process_resident_memory_bytes").map(Option::unwrap_or_default);
     let (mut longest, mut before) = (Duration::ZERO, [0.0; 2]);
     for round in 0..moves / 2 {
-        let (_, away) = scene.moves_to("ha2", FAILOVER, say("drain"))?;
-        let (_, home) = scene.moves_to("ha1", FAILOVER, say("ready"))?;
+        let (_, away) = scene.moves_within(FAILOVER, "ha2", say("drain"))?;
+        let (_, home) = scene.moves_within(FAILOVER, "ha1", say("ready"))?;
         scene.await_home()?;
         longest = longest.max(away).max(home);
-        let turn = began + whole * (round + 1) / (moves / 2).max(1);
+        let turn = began + whole * (round + 1) / (moves / 2);
         scene.lab.wait_for("the next move's turn", whole + PATIENCE, || Instant::now() >= turn)?;
         if round == moves / 10 {
             before = [memory(scene.node("ha1")?)?, memory(scene.node("ha2")?)?];

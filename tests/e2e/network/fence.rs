@@ -52,7 +52,7 @@ fn silent_after(scene: &Scene, machine: &str, began: Instant) -> Duration {
 
 fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome {
     let scene = fenced(sandbox)?;
-    let (began, _) = scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    let (began, _) = scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     let silent = silent_after(&scene, "ha1", began);
     eprintln!("ha1 answered for another {silent:?}");
     assert!(silent < FAILOVER);
@@ -65,7 +65,7 @@ fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome
     scene.lab.wait_for("the lease to end", PATIENCE, || {
         scene.lab.machine("ha1").is_ok_and(|machine| !has_vip(machine))
     })?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -89,12 +89,12 @@ fn a_short_hang_has_no_effect(sandbox: Sandbox) -> Outcome {
 
 fn without_the_table_the_lease_ends_the_vip_of_a_hung_node(sandbox: Sandbox) -> Outcome {
     let scene = fenced(sandbox)?;
-    scene.moves_to("ha2", LEASE, |lab| {
+    scene.moves_within(LEASE, "ha2", |lab| {
         lab.node("ha1")?.stop_both()?;
         delete(lab, "ha1")
     })?;
     assert!(!has_vip(scene.lab.machine("ha1")?), "its lease has run out");
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -107,7 +107,7 @@ fn a_flushed_table_is_restored(sandbox: Sandbox) -> Outcome {
     scene.lab.wait_for("the table to be back", PATIENCE, || has_table(machine).unwrap_or(false))?;
     assert!(is_fenced(&scene.lab, "ha1")?);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
-    let (began, _) = scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    let (began, _) = scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     assert!(silent_after(&scene, "ha1", began) < FAILOVER, "and it is as good as the first");
     scene.assert_one_answerer();
     Ok(())

@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, file, with};
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, VIP};
+use crate::support::scene::{self, PATIENCE, Scene, VIP};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(forwarded_connections_continue_while_saved_listings_are_loaded),
@@ -110,7 +110,7 @@ fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbo
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     await_table(&scene, ha1, "arp chinthe_spare")?;
     await_table(&scene, ha2, "ip6 chinthe_spare")?;
     reload_firewalls(&scene, &sessions)?;
@@ -190,7 +190,7 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
 
     // The guard can replace a table of another shape.
     let other_shape = "delete table arp chinthe; add table arp chinthe; \
@@ -230,7 +230,7 @@ fn an_output_chain_that_stalls_draining_connections_is_reported(sandbox: Sandbox
                   add rule inet firewall output meta nfproto ipv4 ct state untracked accept";
     nft(ha2.machine(), &[strict])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     scene.lab.wait_for("both nodes to report it", PATIENCE, || is_reported_by(ha1) && is_reported_by(ha2))?;
 
     // The rule of the hint.

@@ -10,7 +10,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, VIP, has_address, has_vip};
+use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, has_address, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay),
@@ -52,7 +52,7 @@ fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(sandb
     let ha2 = scene.lab.machine("ha2")?;
     assert!(!has_vip(ha2));
     assert!(has_address(ha2, ha2.address().into()));
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -102,7 +102,7 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     await_removal(&lab, "ha1")?;
     let scene = Scene::watch(lab)?;
     echo(&mut client, &mut server)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     scene.node("ha1")?.wait_exit(PATIENCE)?;
     assert!(!has_vip(scene.lab.machine("ha1")?));
     Ok(())
@@ -123,7 +123,7 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
         Ok(!output.is_empty())
     };
     assert!(has_route("ha1")? && !has_route("ha2")?);
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     scene.node("ha1")?.wait_exit(PATIENCE)?;
     assert!(has_route("ha2")? && !has_route("ha1")?, "the route moves with the VIP");
     Ok(())

@@ -43,7 +43,7 @@ fn a_guard_that_hangs_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Outcome
     let scene = scene::start(sandbox)?;
     lose_guard(&scene, "ha1", Signal::STOP)?;
     // The new guard works: it removes the VIP of a killed daemon.
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     assert!(!has_vip(scene.lab.machine("ha1")?));
     Ok(())
 }
@@ -52,7 +52,7 @@ fn a_guard_that_is_killed_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Out
     let scene = Scene::of(scene::impatient(sandbox))?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -63,7 +63,7 @@ fn a_guard_of_a_backup_that_hangs_is_replaced(sandbox: Sandbox) -> Outcome {
     let guard = ha2.guard()?;
     kill_process(guard, Signal::STOP)?;
     // The daemon only notices a hanging guard when it needs it.
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     assert!(ha2.guard()? != guard);
     scene.assert_one_answerer();
     Ok(())
@@ -90,7 +90,7 @@ fn a_removed_address_is_restored_at_once_and_counted(sandbox: Sandbox) -> Outcom
 fn a_node_whose_address_is_removed_repeatedly_hands_over(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |_| {
+    scene.moves_to("ha2", |_| {
         for _ in 0..3 {
             scene.lab.wait_for("the address", PATIENCE, || has_vip(ha1.machine()))?;
             ha1.machine().remove_address(VIP)?;

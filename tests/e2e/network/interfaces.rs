@@ -27,14 +27,14 @@ fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -
     let scene = Scene::of(scene::impatient(sandbox))?;
     let (ha1, ha2) = (scene.lab.machine("ha1")?, scene.lab.machine("ha2")?);
     // The holder's interface.
-    scene.moves_to("ha2", FAILOVER, |_| ha1.remove_interface())?;
-    scene.moves_to("ha1", FAILOVER, |_| ha1.restore_interface())?;
+    scene.moves_to("ha2", |_| ha1.remove_interface())?;
+    scene.moves_to("ha1", |_| ha1.restore_interface())?;
     scene.await_home()?;
     // The backup's interface.
     ha2.remove_interface()?;
     ha2.restore_interface()?;
     scene.await_home()?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -42,9 +42,9 @@ fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -
 fn the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |_| ha1.rename_interface(INTERFACE, "old"))?;
+    scene.moves_to("ha2", |_| ha1.rename_interface(INTERFACE, "old"))?;
     assert!(!has_vip(ha1), "the renamed interface has lost the VIP");
-    scene.moves_to("ha1", FAILOVER, |_| ha1.rename_interface("old", INTERFACE))?;
+    scene.moves_to("ha1", |_| ha1.rename_interface("old", INTERFACE))?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -55,21 +55,21 @@ fn a_new_link_layer_address_is_announced_at_once(sandbox: Sandbox) -> Outcome {
     let ha1 = scene.lab.machine("ha1")?;
     let mac = [0x02, 0, 0, 0, 0, 0x77];
     // Without an announcement the client would send to the old one for many seconds.
-    scene.moves_to("02:00:00:00:00:77", FAILOVER, |_| ha1.set_mac(mac))?;
+    scene.moves_to("02:00:00:00:00:77", |_| ha1.set_mac(mac))?;
     assert!(has_vip(ha1));
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     Ok(())
 }
 
 fn a_node_without_its_own_address_hands_over_until_it_is_back(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |_| {
+    scene.moves_to("ha2", |_| {
         ha1.remove_address(scene::VIP)?;
         ha1.remove_address(ha1.address())
     })?;
     assert!(!has_vip(ha1));
-    scene.moves_to("ha1", FAILOVER, |_| ha1.add_address(ha1.address(), 24))?;
+    scene.moves_to("ha1", |_| ha1.add_address(ha1.address(), 24))?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -106,9 +106,9 @@ fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome
     ha2.remove_address(ha2.address())?;
     ha2.add_address(other, 24)?;
     scene.lab.wait_for("ha1 to see ha2 at its new address", PATIENCE, || sees_ha2_at(other))?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     // The configured address comes back.
-    scene.moves_to("ha1", FAILOVER, |_| ha1.start())?;
+    scene.moves_to("ha1", |_| ha1.start())?;
     ha2.add_address(ha2.address(), 24)?;
     scene.lab.wait_for("ha1 to see ha2 at its old address", PATIENCE, || sees_ha2_at(ha2.address()))?;
     scene.await_home()?;
@@ -152,7 +152,7 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
     holds_within(Duration::from_secs(2), || !has_vip(ha1) && !has_vip(ha2));
     assert!(has_vip(ha1) || has_vip(ha2), "no node has the IPv4 address");
     // The first node that can have both addresses again gets the VIP.
-    scene.moves_to("ha2", FAILOVER, |_| {
+    scene.moves_to("ha2", |_| {
         ha2.set_ipv6(true)?;
         ha2.add_address(ha2.ipv6(), 64)
     })?;
@@ -164,13 +164,13 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
 fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> Outcome {
     let scene = start_with_both(sandbox)?;
     let (node, machine) = (scene.node("ha1")?, scene.lab.machine("ha1")?);
-    scene.moves_to("ha2", FAILOVER, |_| machine.set_ipv6(false))?;
+    scene.moves_to("ha2", |_| machine.set_ipv6(false))?;
     let refused = || sum(node, "chinthe_vip_transitions_total", &["cause=\"address_refused\""]);
     scene.lab.wait_for("the reason to be counted", PATIENCE, || refused().is_ok_and(|count| count >= 1.0))?;
     // ha1 has the higher priority and doesn't try to take the VIP.
     holds_within(Duration::from_secs(3), || scene.arp_monitor.holder().as_deref() != Some("ha2"));
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha2"));
-    scene.moves_to("ha1", FAILOVER, |_| {
+    scene.moves_to("ha1", |_| {
         machine.set_ipv6(true)?;
         machine.add_address(machine.ipv6(), 64)
     })?;

@@ -3,7 +3,7 @@
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, has_address, sum};
@@ -37,7 +37,7 @@ fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
 }
 
 fn comes_home(scene: &Scene, bring_back: impl FnOnce(&Lab) -> Result<(), LabError>) -> Outcome {
-    scene.moves_to("ha1", FAILOVER, bring_back)?;
+    scene.moves_to("ha1", bring_back)?;
     scene.await_home()?;
     let ha2 = scene.lab.machine("ha2")?;
     scene.await_drained()?;
@@ -51,13 +51,13 @@ fn a_vip_moves_whatever_happens_to_its_holder_and_comes_home(sandbox: Sandbox) -
     assert!(has_address(ha1, VIP.into()) && scene.arp_monitor.announcements("ha1") > 0);
     assert!(sum(scene.node("ha1")?, "chinthe_vip_announcements_total", &["kind=\"na\""])? > 0.0);
 
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     comes_home(&scene, |lab| lab.node("ha1")?.start())?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     comes_home(&scene, |lab| lab.node("ha1")?.start())?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.machine("ha1")?.unplug())?;
+    scene.moves_to("ha2", |lab| lab.machine("ha1")?.unplug())?;
     comes_home(&scene, |lab| lab.machine("ha1")?.plug())?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     comes_home(&scene, |lab| lab.node("ha1")?.power_on())?;
     scene.assert_one_answerer();
     Ok(())
@@ -66,11 +66,11 @@ fn a_vip_moves_whatever_happens_to_its_holder_and_comes_home(sandbox: Sandbox) -
 fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox)?;
     let ha1 = scene.lab.machine("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     assert!(has_address(ha1, VIP.into()), "its kernel has the address still, and says nothing");
     scene.lab.wait_for("its lease to end", PATIENCE, || !has_address(ha1, VIP.into()))?;
     comes_home(&scene, |lab| lab.node("ha1")?.cont())?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_both())?;
+    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
     comes_home(&scene, |lab| lab.node("ha1")?.start())?;
     scene.assert_one_answerer();
     Ok(())
@@ -79,7 +79,7 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
 fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
     let config = with_addresses("\"192.168.56.69/24\", \"fd56::69/64\"");
     let lab = scene::impatient(sandbox).config(config).start()?;
-    let other = (lab.arp_monitor(VIP)?, lab.client(ClientPlan::of(target()))?);
+    let other = (lab.arp_monitor(VIP)?, lab.client(scene::requests_to(target()))?);
     let scene = Scene::watch(lab)?;
     let follows = |to: &str| -> Outcome {
         scene
@@ -90,11 +90,11 @@ fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
         Ok(())
     };
     follows("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     follows("ha2")?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     follows("ha1")?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     follows("ha2")?;
     scene.assert_one_answerer();
     assert_eq!(other.0.double_answers(), 0, "{:?}", other.0.doubles());

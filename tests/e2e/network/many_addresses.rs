@@ -14,8 +14,8 @@ use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::scene::{self, PATIENCE, POST, Scene};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).alone().long(),
-    test_fn!(many_vips_are_taken_over_and_handed_back_with_one_move_each).alone().long(),
+    test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
+    test_fn!(many_vips_are_taken_over_and_handed_back_with_one_move_each).heavy(),
     test_fn!(two_daemons_on_one_machine_have_a_fence_each),
 ];
 
@@ -70,8 +70,8 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "on"
     })?;
-    scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.stop_both())?;
-    scene.moves_to("ha1", scene::FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.moves_within(scene::FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.assert_one_answerer();
     Ok(())
 }
@@ -92,11 +92,11 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
         Some(output.expect("ip works").lines().filter(|line| line.contains("/32")).count())
     };
     scene.lab.wait_for("ha1 to hold all VIPs", PATIENCE, || held("ha1") == Some(MANY))?;
-    scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     scene.lab.wait_for("ha2 to hold all VIPs", PATIENCE, || held("ha2") == Some(MANY))?;
     assert_eq!(held("ha1"), Some(0));
     let before = scene.node("ha2")?.log_text().len();
-    scene.moves_to("ha1", scene::FAILOVER, |lab| lab.node("ha1")?.start())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     scene.lab.wait_for("the hand-back", PATIENCE, || held("ha1") == Some(MANY) && held("ha2") == Some(0))?;
     let log = scene.node("ha2")?.log_text();
     let (_, later) = log[before..].split_once("vip.released").ok_or("ha2 has released no VIP")?;

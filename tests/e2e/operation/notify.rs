@@ -14,7 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, term};
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene};
+use crate::support::scene::{self, PATIENCE, POST, Scene};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop),
@@ -63,7 +63,7 @@ fn a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop(sandbox:
     let ha1 = scene.node("ha1")?;
     fs::write(file(ha1, "calls"), "")?;
     ha1.command().arg("upgrade").succeed()?;
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     await_last_call(&scene, "ha2", "INSTANCE vi_1 MASTER 102 ha2 192.168.56.69")?;
     await_last_call(&scene, "ha1", "INSTANCE vi_1 FAULT 103 ha1 192.168.56.69")?;
     let calls = fs::read_to_string(file(ha1, "calls"))?;
@@ -107,7 +107,7 @@ fn a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next(sandbox: S
     await_last_call(&scene, "ha2", "BACKUP")?;
     let upgrade = scene.node("ha2")?.command().arg("upgrade").exit_with(&[1])?;
     assert!(upgrade.starts_with("error: a command of `notify` still runs"), "{upgrade:?}");
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     await_last_call(&scene, "ha2", "MASTER")?;
 
     let ha2 = scene.node("ha2")?;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, backend, is_ready};
+use crate::support::scene::{self, PATIENCE, POST, Scene, backend, is_ready};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -223,7 +223,7 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
             said.map(drop).map_err(|e| LabError::Answer { node: "ha1".into(), problem: e.to_string() })
         }
     };
-    let (began, _) = scene.moves_to("ha2", FAILOVER, say(&["drain", "--node", "ha1"]))?;
+    let (began, _) = scene.moves_to("ha2", say(&["drain", "--node", "ha1"]))?;
     scene.assert_only_in_flight_failed(began);
     let ha1 = scene.node("ha1")?;
     let status = ha1.status()?;
@@ -236,7 +236,7 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
     assert!(ha1.log_text().contains("to=\"initialize\" cause=\"drain\""), "{}", ha1.log_text());
     let (code, table) = self::say(ha1, &["status"])?;
     assert!(code.is_some() && table.contains("alive (drain)"), "{table}");
-    scene.moves_to("ha1", FAILOVER, say(&["ready", "--node", "ha1"]))?;
+    scene.moves_to("ha1", say(&["ready", "--node", "ha1"]))?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())

@@ -4,18 +4,18 @@ use std::error::Error;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, LabError, Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term, with};
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).within(Duration::from_secs(120)),
+    test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
     test_fn!(a_lower_priority_hands_over_and_the_old_one_takes_back),
     test_fn!(backends_come_go_and_change_their_share_while_clients_ask),
     test_fn!(an_open_connection_outlives_the_removal_of_its_backend),
@@ -34,7 +34,8 @@ fn reloads(node: &Node, result: &str) -> Result<Option<f64>, LabError> {
 /// Each reload changes a weight. Every tenth one is triggered by a signal.
 fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox) -> Outcome {
     const MANY: u32 = 100;
-    let scene = scene::start(sandbox)?;
+    let mut scene = scene::start(sandbox)?;
+    scene.client = scene.lab.client(ClientPlan::of(TARGET))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
@@ -90,7 +91,7 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
         assert!(said.starts_with("reloaded: vi_1: priority (config "), "{said}");
         Ok(())
     };
-    let (began, _) = scene.moves_to("ha2", FAILOVER, lowered)?;
+    let (began, _) = scene.moves_to("ha2", lowered)?;
     scene.assert_only_in_flight_failed(began);
     let now = digest(ha1)?;
     assert_ne!(before, now);
@@ -103,7 +104,7 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
     scene.lab.wait_for("ha1 to know what ha2 sees", PATIENCE, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
     })?;
-    scene.moves_to("ha1", FAILOVER, |lab| {
+    scene.moves_to("ha1", |lab| {
         change(lab.node("ha1")?, &original)
             .map_err(|error| LabError::Answer { node: "ha1".into(), problem: error.to_string() })?;
         Ok(())

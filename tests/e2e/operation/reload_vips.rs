@@ -1,11 +1,10 @@
 //! Reloads that add, change and remove VIPs while clients use another one.
 
-use std::env;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -13,7 +12,8 @@ use crate::support::reload::{answers, change, file, ready, reload, term, with};
 use crate::support::scene::{self, PATIENCE, Scene, has_address};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(vips_and_services_come_and_go_without_a_loss_or_a_leak).within(Duration::from_secs(360)),
+    test_fn!(vips_and_services_come_and_go_without_a_loss),
+    test_fn!(a_hundred_reloads_of_vips_and_services_leak_nothing).long(),
     test_fn!(a_vip_gets_other_addresses_and_another_interface),
 ];
 
@@ -37,8 +37,15 @@ fn resources(node: &Node) -> [f64; 2] {
     [memory, targets.filter(|target| !target.to_string_lossy().starts_with("pipe:")).count() as f64]
 }
 
-fn vips_and_services_come_and_go_without_a_loss_or_a_leak(sandbox: Sandbox) -> Outcome {
-    let reloads: u32 = env::var("CHINTHE_RELOADS").map_or(Ok(8), |count| count.parse())?;
+fn vips_and_services_come_and_go_without_a_loss(sandbox: Sandbox) -> Outcome {
+    add_and_remove(sandbox, 8)
+}
+
+fn a_hundred_reloads_of_vips_and_services_leak_nothing(sandbox: Sandbox) -> Outcome {
+    add_and_remove(sandbox, 100)
+}
+
+fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Proxied))?;
     ready(&scene)?;
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
@@ -59,7 +66,7 @@ fn vips_and_services_come_and_go_without_a_loss_or_a_leak(sandbox: Sandbox) -> O
         assert!(change(ha1, &larger)?.contains("vip vi_2 added, service more added"));
         change(ha2, &larger)?;
         scene.lab.wait_for("ha1 to hold the new VIP", PATIENCE, || has_address(ha1.machine(), SECOND))?;
-        let client = scene.lab.client(ClientPlan::of((SECOND, 81)))?;
+        let client = scene.lab.client(scene::requests_to((SECOND, 81)))?;
         scene.lab.wait_for("an answer through it", PATIENCE, || client.first_answer().is_some())?;
         drop(client);
         change(ha2, &original)?;

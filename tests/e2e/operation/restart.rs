@@ -12,17 +12,17 @@ use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_late_daemon_keeps_the_vip_and_the_status_has_a_note),
+    test_fn!(the_descriptor_table_is_large_from_the_start),
     test_fn!(a_restart_leaves_no_stray_address),
     test_fn!(a_start_removes_the_address_of_a_killed_daemon),
     test_fn!(after_a_kill_of_daemon_and_guard_the_address_expires),
-    test_fn!(a_hung_daemon_loses_the_vip_and_never_shares_it).within(Duration::from_secs(90)),
+    test_fn!(a_hung_daemon_loses_the_vip_and_never_shares_it),
     test_fn!(a_frozen_node_loses_the_vip_and_never_shares_it),
-    test_fn!(a_killed_guard_is_replaced_and_one_node_holds_the_vip),
-    test_fn!(a_stop_takes_less_than_two_seconds),
-    test_fn!(without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too),
-    test_fn!(a_second_sigterm_ends_it_at_once),
+    test_fn!(a_stop_takes_less_than_two_seconds).heavy(),
+    test_fn!(without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too).heavy(),
+    test_fn!(a_second_sigterm_ends_it_at_once).heavy(),
     test_fn!(a_cluster_that_was_killed_comes_up_again),
-    test_fn!(a_node_that_has_just_started_succeeds_a_holder_that_dies),
+    test_fn!(a_node_that_has_just_started_succeeds_a_holder_that_dies).heavy(),
 ];
 
 /// The longest clean stop without open connections.
@@ -36,14 +36,23 @@ fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
     scene.lab.wait_for("daemon and guard to end", PATIENCE, || node.log_text().ends_with("--- ended\n"))
 }
 
+/// Its growth would stall all threads of the daemon during a burst of clients.
+fn the_descriptor_table_is_large_from_the_start(sandbox: Sandbox) -> Outcome {
+    let scene = Scene::of(scene::post(sandbox).nodes(1))?;
+    let status = std::fs::read_to_string(format!("/proc/{}/status", scene.node("ha1")?.daemon()?))?;
+    let size = status.lines().find_map(|line| line.strip_prefix("FDSize:")).ok_or("no FDSize")?;
+    assert!(size.trim().parse::<u32>()? >= 1024, "{size}");
+    Ok(())
+}
+
 fn a_restart_leaves_no_stray_address(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     for _ in 0..2 {
         let (ha1, ha2) = (scene.node("ha1")?, scene.lab.machine("ha2")?);
-        scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.terminate())?;
+        scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
         await_end(&scene, "ha1")?;
         assert!(!has_vip(ha1.machine()) && has_vip(ha2));
-        scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.start())?;
+        scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
         scene.await_home()?;
         scene.await_drained()?;
         assert!(has_vip(ha1.machine()) && !has_vip(ha2));
@@ -96,14 +105,14 @@ fn after_a_kill_of_daemon_and_guard_the_address_expires(sandbox: Sandbox) -> Out
 fn a_hung_daemon_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.stop_daemon())?;
+    scene.moves_within(scene::HANG, "ha2", |lab| lab.node("ha1")?.stop_daemon())?;
     assert!(!has_vip(ha1.machine()), "its guard lets go");
     // The VIP stays where it is for the 20 seconds.
     let until = Instant::now() + Duration::from_secs(20);
     scene.lab.wait_for("twenty seconds to pass, or the VIP to move", PATIENCE + PATIENCE, || {
         Instant::now() >= until || scene.arp_monitor.holder().as_deref() == Some("ha1")
     })?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
@@ -130,23 +139,10 @@ fn a_late_daemon_keeps_the_vip_and_the_status_has_a_note(sandbox: Sandbox) -> Ou
 fn a_frozen_node_loses_the_vip_and_never_shares_it(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", scene::HANG, |lab| lab.node("ha1")?.stop_both())?;
+    scene.moves_within(scene::HANG, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     scene.lab.wait_for("its lease to run out", PATIENCE, || !has_vip(ha1.machine()))?;
-    scene.moves_to("ha1", FAILOVER, |lab| lab.node("ha1")?.cont())?;
+    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
     scene.await_home()?;
-    scene.assert_one_answerer();
-    Ok(())
-}
-
-fn a_killed_guard_is_replaced_and_one_node_holds_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let (daemon, guard) = (ha1.daemon()?, ha1.guard()?);
-    ha1.kill9_guard()?;
-    scene.lab.wait_for("another guard", PATIENCE, || ha1.guard().is_ok_and(|other| other != guard))?;
-    scene.await_home()?;
-    assert_eq!(ha1.daemon()?, daemon, "the daemon goes on");
-    assert!(has_vip(ha1.machine()) && !has_vip(scene.lab.machine("ha2")?));
     scene.assert_one_answerer();
     Ok(())
 }
@@ -233,7 +229,7 @@ fn a_node_that_has_just_started_succeeds_a_holder_that_dies(sandbox: Sandbox) ->
         let since = Instant::now();
         scene.lab.wait_for("the client to be served", PATIENCE, || scene.client.answered_since(since))?;
         // ha2 may still be waiting for the state of ha1, which no longer exists.
-        scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+        scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
         await_end(&scene, "ha1")?;
         scene.node("ha1")?.start()?;
     }

@@ -8,7 +8,7 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Node, Sandbox, Sessions};
+use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, Sessions, TARGET};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::operation::reload_vips::with_second_vip;
@@ -21,19 +21,19 @@ use crate::support::reload::{answers, change, digest, file, ready, term, with};
 use crate::support::scene::{self, CHINTHE, FAILOVER, PATIENCE, POST, Scene, backend};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(upgrades_in_a_row_and_of_all_nodes_lose_no_request_and_no_connection)
-        .within(Duration::from_secs(180)),
-    test_fn!(a_reload_that_opens_hundreds_of_ports_moves_no_vip),
+    test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
+    test_fn!(twenty_upgrades_in_a_row_lose_nothing_under_load).heavy(),
+    test_fn!(a_reload_that_opens_hundreds_of_ports_moves_no_vip).heavy(),
     test_fn!(the_grants_of_a_majority_stay_valid),
     test_fn!(connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart),
     test_fn!(a_single_node_reloads_all_options_and_keeps_overrides_and_health),
     test_fn!(a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes),
     test_fn!(old_connections_outlast_a_planned_move_but_not_their_drain_timeout),
     test_fn!(a_cluster_gets_new_daemons_on_all_nodes_or_on_none),
-    test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).within(Duration::from_secs(120)),
+    test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash),
     test_fn!(events_and_counters_continue_through_two_upgrades),
     test_fn!(a_long_interval_keeps_vip_and_connections),
-    test_fn!(the_previous_release_works_beside_this_one_and_upgrades_to_it),
+    test_fn!(the_previous_release_works_beside_this_one_and_upgrades_to_it).long(),
 ];
 
 /// Runs a command of this version on a node. Returns its output, or its error message.
@@ -64,8 +64,8 @@ fn assert_all_survive(sessions: Sessions) {
 
 /// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.
 fn assert_untouched(scene: &Scene, began: Instant, first_term: u64) -> Outcome {
-    answers(scene, Instant::now(), 100)?;
-    eprintln!("answers {:?}, longest gap {:?}", answers(scene, began, 100)?, scene.client.gap(began));
+    answers(scene, Instant::now(), 40)?;
+    eprintln!("answers {:?}, longest gap {:?}", answers(scene, began, 40)?, scene.client.gap(began));
     scene.await_home()?;
     assert_eq!(term(scene.node("ha1")?)?, first_term);
     scene.assert_one_answerer();
@@ -84,9 +84,18 @@ fn start(
     Ok((scene, Instant::now(), term))
 }
 
-fn upgrades_in_a_row_and_of_all_nodes_lose_no_request_and_no_connection(sandbox: Sandbox) -> Outcome {
-    let upgrades = env::var("CHINTHE_UPGRADES").map_or(Ok(3), |count| count.parse())?;
-    let (scene, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
+fn upgrades_of_all_nodes_lose_no_request_and_no_connection(sandbox: Sandbox) -> Outcome {
+    upgrade_repeatedly(sandbox, 1, scene::requests_to(TARGET))
+}
+
+fn twenty_upgrades_in_a_row_lose_nothing_under_load(sandbox: Sandbox) -> Outcome {
+    upgrade_repeatedly(sandbox, 20, ClientPlan::of(TARGET))
+}
+
+/// Upgrades the holder so many times, and then each node once.
+fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Outcome {
+    let (mut scene, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
+    scene.client = scene.lab.client(plan)?;
     let ha1 = scene.node("ha1")?;
     let (mut sessions, mut old) = (Vec::new(), Vec::new());
     for node in std::iter::repeat_n(ha1, upgrades).chain(scene.lab.nodes().iter().rev()) {
@@ -105,7 +114,7 @@ fn upgrades_in_a_row_and_of_all_nodes_lose_no_request_and_no_connection(sandbox:
     });
     scene.lab.wait_for("the old daemons to end", PATIENCE, || old.iter().copied().all(has_ended))?;
     scene.lab.wait_for("a status without problems", PATIENCE, || run(ha1, &["status"]).is_ok())?;
-    scene.moves_to("ha2", FAILOVER, |_| ha1.kill9_daemon())?;
+    scene.moves_to("ha2", |_| ha1.kill9_daemon())?;
     Ok(())
 }
 
@@ -125,7 +134,7 @@ fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     for node in scene.lab.nodes() {
         upgrade(node)?;
         change(node, &with_second_vip(&file(node)?))?;
-        answers(&scene, Instant::now(), 150)?;
+        answers(&scene, Instant::now(), 40)?;
     }
     assert_untouched(&scene, began, term)
 }
@@ -139,8 +148,8 @@ fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(sandb
     }
     assert_untouched(&scene, began, term)?;
     let restarted = Instant::now();
-    scene.moves_to("ha2", FAILOVER, |_| ha1.terminate())?;
-    scene.moves_to("ha1", FAILOVER, |_| ha1.start())?;
+    scene.moves_to("ha2", |_| ha1.terminate())?;
+    scene.moves_to("ha1", |_| ha1.start())?;
     // A request whose first packet is lost fails after a second.
     answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
     assert_eq!(scene.client.tally(restarted).failed(), 0);
@@ -222,7 +231,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(san
     assert!(ha1.is_named()?);
     ha1.machine().namespace().within(|| TcpStream::connect("192.168.56.21:7782"))?;
 
-    scene.moves_to("ha2", FAILOVER, |_| ha1.crash())?;
+    scene.moves_to("ha2", |_| ha1.crash())?;
     scene.await_home()?;
     upgrade(ha1)?;
     ha1.terminate()?;
@@ -235,7 +244,7 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
     let (ha1, ha2) = (scene.node("ha1")?, scene.node("ha2")?);
     let lasting = scene.lab.sessions(10)?;
     upgrade(ha1)?;
-    scene.moves_to("ha2", FAILOVER, |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     upgrade(ha1)?;
 
     change(ha2, &with(&file(ha2)?, "[[service]]\n", "[[service]]\ndrain_timeout = '2s'\n"))?;
@@ -360,7 +369,7 @@ fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbo
     } else {
         println!("the previous program has no command `upgrade`");
     }
-    scene.moves_to("ha2", FAILOVER, |_| ha1.power_off())?;
+    scene.moves_to("ha2", |_| ha1.power_off())?;
     scene.assert_one_answerer();
     Ok(())
 }

@@ -23,8 +23,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again),
     test_fn!(clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenance),
     test_fn!(clients_wait_while_the_only_backend_restarts),
-    test_fn!(at_500_requests_per_second_a_killed_backend_costs_at_most_one_request).alone(),
-    test_fn!(at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable).alone(),
+    test_fn!(at_500_requests_per_second_a_killed_backend_costs_at_most_one_request).heavy(),
+    test_fn!(at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable).heavy(),
 ];
 
 fn is(scene: &Scene, node: &str, web: &str, health: &str) -> bool {
@@ -92,12 +92,11 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
     scene.lab.wait_for("web1 to be up", PATIENCE, || is(&scene, "ha1", "web1", "up"))?;
     let back = Instant::now();
     scene.lab.wait_for("web1 to answer clients", PATIENCE, || {
-        scene.client.tally(back).answers.contains_key("web1")
+        scene.client.tally(back).answers.contains_key("web1") && scene.client.tally(stopped).answered() > 100
     })?;
     scene.client.finish();
     let tally = scene.client.tally(stopped);
     assert_eq!(tally.failed(), 0, "{tally:?}");
-    assert!(tally.answered() > 100, "{tally:?}");
     let early = scene
         .client
         .exchanges(stopped)

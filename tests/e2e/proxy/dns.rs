@@ -8,19 +8,17 @@ use std::{env, fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
-use crate::support::harness::{Outcome, Test, is_installed, test_fn};
+use crate::support::harness::{Outcome, Test, endurance, is_installed, test_fn};
 use crate::support::problems::await_none;
 use crate::support::reload::tell;
 use crate::support::scene::{self, PATIENCE, POST, VIP, backend, holder};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(the_proxy_loses_queries_only_until_a_dead_backend_is_noticed)
-    .long()
-    .alone()
+    .heavy()
     .within(Duration::from_secs(3600))];
 
-/// Queries per second, and the seconds with an upgrade and a move. `CHINTHE_DNS_RATE` and `CHINTHE_DNS_SECONDS` can set others.
+/// Queries per second, unless `CHINTHE_DNS_RATE` sets another number.
 const RATE: u64 = 5000;
-const SECONDS: u64 = 60;
 /// The seconds with a killed backend. The default check notices it within 7 s.
 const SECONDS_WITH_FAULT: u64 = 14;
 /// A query without an answer for this time is lost.
@@ -34,10 +32,6 @@ impl Drop for Running {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-fn setting(name: &str, default: u64) -> Result<u64, Box<dyn Error>> {
-    Ok(env::var(name).map_or(Ok(default), |text| text.parse())?)
 }
 
 /// The lines of dnsperf, each with the time at which it was printed.
@@ -90,7 +84,8 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     if !is_installed("dnsmasq", "dnsmasq-base") || !is_installed("dnsperf", "dnsperf") {
         return Ok(());
     }
-    let (rate, seconds) = (setting("CHINTHE_DNS_RATE", RATE)?, setting("CHINTHE_DNS_SECONDS", SECONDS)?);
+    let (rate, seconds) =
+        (env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?, endurance()?.as_secs());
     let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
     let config = format!(
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\

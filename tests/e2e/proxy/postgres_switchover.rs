@@ -18,9 +18,7 @@ use crate::support::scene::{CHINTHE, PATIENCE};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =
-    &[test_fn!(every_acknowledged_write_reaches_the_primary_through_a_switchover)
-        .within(Duration::from_secs(120))
-        .long()];
+    &[test_fn!(every_acknowledged_write_reaches_the_primary_through_a_switchover).long()];
 
 const CONFIG: &str = r#"
 [cluster]

@@ -24,17 +24,20 @@ use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, holder};
 use crate::support::servers::run;
 
-const TESTS: &[Test] = &[
-    recipe(test_fn!(dns::answers_over_udp_and_tcp_through_each_fault)),
-    recipe(test_fn!(http::with_an_unchanged_haproxy_answers_through_each_fault)),
-    recipe(test_fn!(http::with_an_unchanged_nginx_answers_through_each_fault)),
-    recipe(test_fn!(cloud::routes_the_floating_address_to_each_new_holder)),
-    recipe(test_fn!(patroni::keeps_every_acknowledged_write_and_idle_sessions)),
-    recipe(test_fn!(galera::has_one_writer_and_keeps_every_acknowledged_write)),
-    recipe(test_fn!(patroni::has_one_writer_and_frees_sessions_as_early_as_haproxy)),
-    recipe(test_fn!(galera::has_one_writer_and_frees_sessions_as_early_as_haproxy)),
-    recipe(test_fn!(kubernetes::keeps_its_api_and_every_acknowledged_object)),
+pub(crate) const TESTS: &[Test] = &[
+    test_fn!(dns::answers_over_udp_and_tcp_through_each_fault).long().within(LIMIT),
+    test_fn!(http::with_an_unchanged_haproxy_answers_through_each_fault).long().within(LIMIT),
+    test_fn!(http::with_an_unchanged_nginx_answers_through_each_fault).long().within(LIMIT),
+    test_fn!(cloud::routes_the_floating_address_to_each_new_holder).long().within(LIMIT),
+    test_fn!(patroni::keeps_every_acknowledged_write_and_idle_sessions).long().within(LIMIT),
+    test_fn!(galera::has_one_writer_and_keeps_every_acknowledged_write).long().within(LIMIT),
+    test_fn!(patroni::has_one_writer_and_frees_sessions_as_early_as_haproxy).long().within(LIMIT),
+    test_fn!(galera::has_one_writer_and_frees_sessions_as_early_as_haproxy).long().within(LIMIT),
+    test_fn!(kubernetes::keeps_its_api_and_every_acknowledged_object).long().within(LIMIT),
 ];
+
+/// The time limit for a whole recipe.
+const LIMIT: Duration = Duration::from_secs(900);
 
 /// The time limit for conditions. Databases start and elect slowly on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(180);
@@ -51,15 +54,6 @@ const FOLDERS: [&str; 6] = [
     "/var/lib/postgresql",
     "/var/run/postgresql",
 ];
-
-const fn recipe(test: Test) -> Test {
-    test.alone().within(Duration::from_secs(900))
-}
-
-/// The tests, if `tests/run --recipes` has selected them.
-pub(crate) fn tests() -> &'static [Test] {
-    if env::var_os("CHINTHE_RECIPES").is_some() { TESTS } else { &[] }
-}
 
 /// The path of a file in `config/recipes`.
 fn shipped(file: &str) -> PathBuf {

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::time::Duration;
 
 use chinthe_lab::{Node, Sandbox};
 use rustix::process::{Signal, kill_process};
@@ -20,10 +19,10 @@ use crate::support::racks::{Speaker, on_hub};
 use crate::support::scene::{self, PATIENCE};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).alone().within(LONG),
-    test_fn!(nothing_passes_the_firewall_or_multiplies_while_a_node_drains).alone().within(LONG),
-    test_fn!(nothing_passes_the_firewall_or_multiplies_with_active_all).alone().within(LONG),
-    test_fn!(nothing_passes_the_firewall_or_multiplies_with_a_routed_vip).alone().within(LONG),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).heavy(),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_while_a_node_drains).heavy(),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_with_active_all).heavy(),
+    test_fn!(nothing_passes_the_firewall_or_multiplies_with_a_routed_vip).heavy(),
     test_fn!(the_ring_takes_no_forged_source_from_another_network),
     test_fn!(the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside),
 ];
@@ -35,8 +34,6 @@ fn nothing_passes_the_firewall_or_multiplies_with_active_all(sandbox: Sandbox) -
 fn nothing_passes_the_firewall_or_multiplies_with_a_routed_vip(sandbox: Sandbox) -> Outcome {
     on_all_nodes(sandbox, Some(Speaker::Bird))
 }
-
-const LONG: Duration = Duration::from_secs(300);
 
 const MARKER: &[u8; 8] = b"stranger";
 /// The transport header is padded to this length, so that the marker is at the same offset for all protocols.

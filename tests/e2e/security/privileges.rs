@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, POST, Scene, is_ready};
+use crate::support::scene::{self, PATIENCE, POST, Scene, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
@@ -188,7 +188,7 @@ fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
 fn a_node_stops_and_continues_with_its_launcher(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let launcher = scene.node("ha1")?.launcher()?;
-    scene.moves_to("ha2", scene::HANG, |_| {
+    scene.moves_within(scene::HANG, "ha2", |_| {
         kill_process(launcher, Signal::STOP).expect("it runs");
         Ok(())
     })?;
@@ -200,7 +200,7 @@ fn a_killed_daemon_is_replaced(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     let ha1 = scene.node("ha1")?;
     let (launcher, daemon) = (ha1.launcher()?, ha1.daemon()?);
-    scene.moves_to("ha2", FAILOVER, |lab| lab.node("ha1")?.crash())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
     scene.lab.wait_for("another daemon", PATIENCE, || ha1.daemon().is_ok_and(|other| other != daemon))?;
     scene.lab.wait_for("it to be ready", PATIENCE, || is_ready(ha1))?;
     assert_eq!(ha1.launcher()?, launcher);

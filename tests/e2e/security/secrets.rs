@@ -85,6 +85,6 @@ fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> 
     assert!((transitions(ha1)? + transitions(ha2)? - before).abs() < f64::EPSILON);
     assert_eq!(scene.client.tally(began).failed(), 0);
     // The guard's resignation is sealed with the new secret, too.
-    scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.kill9_daemon())?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     Ok(())
 }

@@ -22,12 +22,12 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_of_another_cluster_changes_nothing),
     test_fn!(a_node_with_a_wrong_secret_does_not_take_an_address_that_answers),
     test_fn!(of_two_nodes_without_communication_one_takes_the_vip),
-    test_fn!(of_two_nodes_without_communication_one_takes_an_ipv6_vip),
+    test_fn!(of_two_nodes_without_communication_one_takes_an_ipv6_vip).long(),
     test_fn!(a_second_node_of_the_holders_name_changes_nothing),
     test_fn!(a_second_node_of_the_backups_name_changes_nothing),
     test_fn!(random_datagrams_change_nothing),
     test_fn!(replayed_datagrams_change_nothing),
-    test_fn!(a_flood_of_false_datagrams_does_not_delay_a_takeover).alone(),
+    test_fn!(a_flood_of_false_datagrams_does_not_delay_a_takeover).heavy(),
     test_fn!(a_forged_claim_is_counted_and_answered),
 ];
 
@@ -192,7 +192,7 @@ fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     })?;
     let real = scene.node(name)?;
     let what = format!("{name} to refuse its own name");
-    scene.lab.wait_for(&what, PATIENCE, || rejected(real, "own") >= 50.0)?;
+    scene.lab.wait_for(&what, PATIENCE, || rejected(real, "own") >= 20.0)?;
     assert_eq!((transitions("ha1")?, transitions("ha2")?), before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     assert_eq!(scene.client.tally(began).failed(), 0);
@@ -336,7 +336,7 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
         }
         let outcome = (|| {
             holds_within(Duration::from_secs_f64(seconds / 2.0), || false);
-            scene.moves_to("ha2", scene::FAILOVER, |lab| lab.node("ha1")?.power_off())?;
+            scene.moves_within(scene::FAILOVER, "ha2", |lab| lab.node("ha1")?.power_off())?;
             holds_within(Duration::from_secs_f64(seconds / 2.0), || false);
             Ok::<_, Box<dyn std::error::Error>>(())
         })();

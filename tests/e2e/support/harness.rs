@@ -5,7 +5,7 @@ use std::error::Error;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Child, Command, ExitCode, Stdio};
-use std::sync::{LazyLock, RwLock};
+use std::sync::LazyLock;
 use std::thread;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use chinthe_lab::{Sandbox, enter, holds_within, show_logs};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::support::host;
+use crate::support::{admission, host};
 
 /// The result of a test. An error fails it, like a panic.
 pub(crate) type Outcome = Result<(), Box<dyn Error>>;
@@ -67,22 +67,20 @@ impl Test {
         Self { timeout, ..self }
     }
 
-    /// Runs the test after all others and alone, because it keeps every core busy.
-    pub(crate) const fn alone(self) -> Self {
-        Self { alone: true, ..self }
-    }
-
-    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a browser, or it tests endurance.
+    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a browser, or it takes long.
     pub(crate) const fn long(self) -> Self {
         Self { is_long: true, ..self }
     }
+
+    /// A long test that needs the machine alone: it has a flood, thousands of connections or many nodes, or it measures time.
+    pub(crate) const fn heavy(self) -> Self {
+        Self { alone: true, ..self.long() }
+    }
 }
 
-/// The default time limit. A test that takes longer is killed with all its processes.
-const USUAL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The tests mostly wait, so two cores are enough for this number.
-const TESTS_AT_ONCE: usize = 4;
+/// The default time limit, after which a test is killed with all its processes. It only ends a test that hangs: each wait has a
+/// limit of its own.
+const USUAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The first argument of a test's process. The second one is the test's name.
 const RUN_ONE: &str = "--run-one";
@@ -102,6 +100,11 @@ const SKIPPED: &str = "skipped: ";
 /// Whether tests with missing programs fail instead of being skipped.
 pub(crate) fn peers_are_required() -> bool {
     env::var(REQUIRE).is_ok_and(|value| value == "1")
+}
+
+/// The duration of an endurance test: `CHINTHE_ENDURANCE_SECONDS`, or 20 s.
+pub(crate) fn endurance() -> Result<Duration, Box<dyn Error>> {
+    Ok(Duration::from_secs(env::var("CHINTHE_ENDURANCE_SECONDS").map_or(Ok(20), |text| text.parse())?))
 }
 
 /// Whether a program is installed. Without it the test has to be skipped, or fails if such programs are required.
@@ -124,8 +127,11 @@ pub(crate) fn main(tests: &[Test]) -> ExitCode {
         return run_one(tests, name);
     }
     let mut arguments = Arguments::from_args();
-    arguments.test_threads =
-        if arguments.nocapture { Some(1) } else { arguments.test_threads.or(Some(TESTS_AT_ONCE)) };
+    arguments.test_threads = if arguments.nocapture {
+        Some(1)
+    } else {
+        arguments.test_threads.or(Some(admission::most_at_once()))
+    };
     let shows_output = arguments.nocapture;
     let mut tests = tests.to_vec();
     tests.sort_by_key(|test| test.alone);
@@ -138,15 +144,14 @@ pub(crate) fn main(tests: &[Test]) -> ExitCode {
 
 /// Runs a test when the machine is free for it.
 fn run_trial(test: &Test, shows_output: bool) -> Result<Completion, Failed> {
-    static MACHINE: RwLock<()> = RwLock::new(());
     static SANDBOXES: LazyLock<Result<(), String>> = LazyLock::new(check_sandboxes);
     match &*SANDBOXES {
         Err(reason) if peers_are_required() => return Err(reason.into()),
         Err(reason) => return Ok(Completion::ignored_with(format!("{SKIPPED}{}", reason.trim()))),
         Ok(()) => {}
     }
-    let _turn = if test.alone { (Some(MACHINE.write()), None) } else { (None, Some(MACHINE.read())) };
-    let output = run_process(test, shows_output)?;
+    let run = || run_process(test, shows_output);
+    let output = if test.alone { admission::alone(run) } else { admission::beside_others(run) }?;
     Ok(output
         .lines()
         .find(|line| line.starts_with(SKIPPED))
@@ -171,6 +176,8 @@ fn run_one(tests: &[Test], name: &str) -> ExitCode {
         Body::Outside(body) => verdict(body),
         Body::Inside(body) => {
             let inside = |mut sandbox: Sandbox| {
+                // Clients and web servers are threads of this process.
+                chinthe_proxy::grow_descriptor_table();
                 sandbox.prepare_hosts_with(host::prepare);
                 let status = verdict(|| body(sandbox));
                 if status == ExitCode::SUCCESS {

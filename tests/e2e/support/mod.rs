@@ -1,6 +1,7 @@
 //! Code that several topics share: the harness, the usual cluster, its hosts, and tools that observe it.
 
 pub(crate) mod active_cluster;
+mod admission;
 pub(crate) mod browser;
 pub(crate) mod cluster;
 pub(crate) mod firewall;

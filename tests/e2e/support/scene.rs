@@ -1,6 +1,5 @@
 //! The usual start of a test: the default cluster with running daemons, a client and an ARP monitor.
 
-use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,10 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The longest gap for a client during an ordinary failover.
 pub(crate) const FAILOVER: Duration = Duration::from_secs(1);
+
+/// A `hang_timeout` with room to spare, and a gap that shows that no node has waited for it.
+pub(crate) const LONG_HANG_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const WITHOUT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest gap if the holder hangs: the default `hang_timeout`, and a failover.
 pub(crate) const HANG: Duration = Duration::from_secs(3);
@@ -49,6 +52,11 @@ pub(crate) fn impatient(sandbox: Sandbox) -> Builder {
     post(sandbox).hang_timeout(Duration::from_millis(250))
 }
 
+/// The usual client: 40 requests per second. Tests that need load choose their own interval.
+pub(crate) fn requests_to(target: impl Into<SocketAddr>) -> ClientPlan {
+    ClientPlan { interval: Duration::from_millis(25), ..ClientPlan::of(target) }
+}
+
 /// Starts the default cluster. Returns when ha1 holds the VIP and the client is served.
 pub(crate) fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
     Scene::of(post(sandbox))
@@ -68,7 +76,7 @@ impl Scene {
     /// The same for another VIP.
     pub(crate) fn watch_at(lab: Lab, target: SocketAddr) -> Result<Self, LabError> {
         let arp_monitor = lab.arp_monitor(target.ip())?;
-        let client = lab.client(ClientPlan::of(target))?;
+        let client = lab.client(requests_to(target))?;
         let scene = Self { client, arp_monitor, lab };
         scene.await_home()?;
         // Another node may have been ready first.
@@ -109,15 +117,14 @@ impl Scene {
         self.lab.wait_for("the client to be served", timeout, || self.client.answered_since(since))
     }
 
-    /// Runs `deed` and waits until `to` holds the VIP and serves the client. The client's gap must be shorter than `limit`.
+    /// Runs `deed` and waits until `to` holds the VIP and serves the client.
     ///
     /// Returns the start time and the client's gap.
     pub(crate) fn moves_to(
         &self,
         to: &str,
-        limit: Duration,
         deed: impl FnOnce(&Lab) -> Result<(), LabError>,
-    ) -> Result<(Instant, Duration), Box<dyn Error>> {
+    ) -> Result<(Instant, Duration), LabError> {
         let began = Instant::now();
         deed(&self.lab)?;
         let answers = || self.arp_monitor.holder().as_deref() == Some(to);
@@ -127,6 +134,18 @@ impl Scene {
         self.lab.wait_for("the client to be served", PATIENCE, || self.client.answered_since(since))?;
         let gap = self.client.gap(began);
         eprintln!("{to} holds the VIP; the client was without an answer for {gap:?}");
+        Ok((began, gap))
+    }
+
+    /// The same for a test about the mechanism that moves the VIP. The client's gap must be shorter than `limit`, which is below the
+    /// time that the next slower mechanism would take.
+    pub(crate) fn moves_within(
+        &self,
+        limit: Duration,
+        to: &str,
+        deed: impl FnOnce(&Lab) -> Result<(), LabError>,
+    ) -> Result<(Instant, Duration), LabError> {
+        let (began, gap) = self.moves_to(to, deed)?;
         assert!(gap < limit, "the client was without an answer for {gap:?}");
         Ok((began, gap))
     }
