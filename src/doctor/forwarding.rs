@@ -2,7 +2,7 @@
 
 use super::{Case, Finding};
 use chinthe_config::Forward;
-use chinthe_privileged::forwarding::{dropping_chains, has_flowtables, missing_for};
+use chinthe_privileged::forwarding::{dropping_chains, missing_for};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     if case.config.services.iter().all(|service| service.forward != Forward::Kernel) {
@@ -15,14 +15,6 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             missing.hint,
         ),
     }];
-    // Without root, the next finding names what is left out.
-    findings.extend(has_flowtables().ok().map(|has_flowtables| {
-        Finding::ok(if has_flowtables {
-            "the kernel has flowtables: busy connections use them"
-        } else {
-            "the kernel has no flowtables: all packets are routed one by one"
-        })
-    }));
     match dropping_chains() {
         Ok(chains) => findings.extend(chains.into_iter().map(|chain| {
             Finding::warning(

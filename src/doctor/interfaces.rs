@@ -9,6 +9,7 @@ use nix::sys::socket::SockaddrStorage;
 
 use super::{Case, Finding};
 use chinthe_config::{IpNet, Vip, VipAddress};
+use chinthe_node::check_outside_vrf;
 
 /// A network interface of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +61,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         let interface = case.interfaces.iter().find(|interface| interface.name == *name);
         if seen.insert(name) {
             findings.push(check_interface(name, interface, &case.interfaces));
+            findings.extend(check_outside_vrf(name).err().map(Finding::from));
         }
         if let Some(interface) = interface {
             findings.extend(vip.addresses.iter().map(|address| check_subnet(vip, address, interface)));

@@ -1,7 +1,8 @@
-//! What the kernel offers and allows: the fence, sysctls, limits, permissions and a clock that is right.
+//! What the kernel offers and allows: its features, the fence, sysctls, limits, permissions and the clock.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
@@ -10,11 +11,10 @@ use rustix::thread::{CapabilitySet, capabilities};
 use super::{Case, Finding};
 use chinthe_config::Forward;
 use chinthe_config::interface_setting;
+use chinthe_node::KernelFeature;
 use chinthe_privileged::guard::clock::DRIVER_PRIORITY;
 use chinthe_report::status::Fence;
 
-/// The first version with the egress hook of `nf_tables`.
-const EGRESS_HOOK: (u32, u32) = (5, 16);
 /// With fewer file descriptors, fewer than 2000 clients can be connected.
 const FEW_FILES: u64 = 4096;
 /// The hard limit that systemd sets without `LimitNOFILE`. The daemon raises its soft limit to the hard one.
@@ -27,7 +27,8 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     findings.extend(check_limits(case));
     findings.extend(check_capabilities(case));
     if !case.config.vips.is_empty() {
-        findings.push(check_fence(case));
+        findings.extend(check_features(case));
+        findings.extend(check_fence(case));
         findings.extend(check_interfaces(case));
     }
     findings
@@ -172,36 +173,29 @@ fn check_capabilities(case: &Case) -> Option<Finding> {
     })
 }
 
-fn check_fence(case: &Case) -> Finding {
-    let hint = "without it a VIP can answer for some seconds after daemon and guard were killed together";
-    if let Some(vip) = case.status.as_ref().and_then(|status| status.vips.first()) {
-        return match (vip.fence, &vip.fence_missing) {
-            (Fence::On, _) => Finding::ok("the fence is on"),
-            (Fence::Off, reason) => {
-                let reason = reason.as_deref().unwrap_or("unknown reason");
-                Finding::warning(format!("the fence is off: {reason}"), hint)
-            }
-        };
-    }
-    let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let options = fs::read_to_string(format!("/boot/config-{release}")).ok();
-    let has_hook = match &options {
-        Some(options) => options.lines().any(|line| line == "CONFIG_NETFILTER_EGRESS=y"),
-        None => version(&release).is_some_and(|version| version >= EGRESS_HOOK),
+fn check_features(case: &Case) -> Vec<Finding> {
+    let check = |feature: &KernelFeature| {
+        Ok(match (feature.probe)()? {
+            true => Finding::ok(format!("the kernel has {}", feature.name)),
+            false if feature.only_saves_cpu => Finding::ok(feature.lack()),
+            false => Finding::warning(feature.lack(), feature.hint()),
+        })
     };
-    if has_hook {
-        Finding::ok(format!("Linux {release} has the egress hook of nf_tables, for the fence"))
-    } else {
-        Finding::warning(
-            format!("Linux {release} has no egress hook of nf_tables, so there is no fence"),
-            hint,
-        )
-    }
+    KernelFeature::used_by(&case.config).map(check).collect::<io::Result<_>>().unwrap_or_else(|error| {
+        vec![Finding::skipped(format!("the kernel's features: {error}"), "run `chinthe doctor` as root")]
+    })
 }
 
-fn version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+/// The fence of the running daemon. It can be off although the kernel has all that it needs.
+fn check_fence(case: &Case) -> Option<Finding> {
+    let vip = case.status.as_ref()?.vips.first()?;
+    Some(match vip.fence {
+        Fence::On => Finding::ok("the fence is on"),
+        Fence::Off => Finding::warning(
+            format!("the fence is off: {}", vip.fence_missing.as_deref().unwrap_or("unknown reason")),
+            "without it a VIP can answer for some seconds after daemon and guard were killed together",
+        ),
+    })
 }
 
 /// Settings of the VIPs' interfaces with which clients would get no answer.
@@ -303,13 +297,6 @@ Max locked memory         unlimited            unlimited            bytes
         assert_eq!(realtime_priority(&state(10)), Some(10));
         assert_eq!(realtime_priority(&state(0)), Some(0));
         assert_eq!(realtime_priority("7 (x) S 1"), None);
-    }
-
-    #[test]
-    fn a_release_begins_with_its_version() {
-        assert_eq!(version("6.1.0-18-amd64"), Some((6, 1)));
-        assert_eq!(version("5.16"), Some((5, 16)));
-        assert_eq!(version("linux"), None);
     }
 
     #[test]

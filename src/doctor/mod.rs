@@ -12,7 +12,7 @@
 //! | `vips` | whether each VIP is free, or held by the right machine |
 //! | `vrrp` | VRRP routers such as keepalived that use the same addresses |
 //! | `backends` | whether the backends accept connections |
-//! | `kernel` | the fence, sysctls, limits, permissions and the clock |
+//! | `kernel` | the kernel's features, the fence, sysctls, limits, permissions and the clock |
 //! | `forwarding` | whether the kernel forwards connections |
 //! | `daemon` | what a running daemon reports |
 //!

@@ -34,5 +34,7 @@ mod start;
 
 pub use self::cluster::gossip_keys::fuzz_gossip_values;
 pub use self::setup::errors::RunError;
+pub use self::setup::kernel::KernelFeature;
 pub use self::setup::settings::core_settings;
+pub use self::setup::vrf::check_outside_vrf;
 pub use self::start::{RunOptions, run};

@@ -6,3 +6,4 @@ pub mod forwarding;
 pub mod guard;
 pub mod launcher;
 mod netlink;
+pub mod probes;

@@ -3,9 +3,11 @@
 pub(crate) mod errors;
 #[cfg(test)]
 pub(crate) mod example;
+pub(crate) mod kernel;
 pub(crate) mod listeners;
 pub(crate) mod settings;
 pub(crate) mod validation;
+pub(crate) mod vrf;
 
 use std::net::IpAddr;
 

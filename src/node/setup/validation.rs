@@ -11,6 +11,7 @@ use socket2::{Domain, Socket, Type};
 use super::Node;
 use super::errors::RunError;
 use super::listeners::{self, Listener, Ports};
+use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
 use chinthe_privileged::forwarding::{Missing, missing_for};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
@@ -143,6 +144,9 @@ fn vip_interfaces(config: &Config, node: &str, before: Before<'_>) -> Result<Vec
             let hint =
                 "`ip link` lists the interfaces; `interface = { NODE = \"…\" }` sets one for each node";
             return Err(Failure::new(format!("this machine has no interface `{interface}`"), hint));
+        }
+        if !is_in_use && !interfaces.contains(interface) {
+            check_outside_vrf(interface)?;
         }
         interfaces.push(interface.clone());
     }

@@ -25,6 +25,7 @@ use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
 use crate::setup::Node;
 use crate::setup::errors::{RunError, thread_error};
+use crate::setup::kernel::log_missing_features;
 use crate::setup::listeners::count_workers;
 use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
 use chinthe_config::identity::{Host as _, ThisHost};
@@ -90,6 +91,10 @@ fn run_daemon(
         tracing::warn!(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
         );
+    }
+    // Only at the first start: the probes can load modules, and an upgrade or a crash has no time for that.
+    if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
+        log_missing_features(config);
     }
     let mut prepared = prepare(valid, &launcher, &user, &mut inherited, has_crashed)?;
     if let Err(error) = clock::lock_memory() {

@@ -44,7 +44,8 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
-pub use self::settings::{conntrack_setting, has_flowtables, missing_for};
+pub(crate) use self::settings::has_safe_flowtables;
+pub use self::settings::{conntrack_setting, missing_for};
 pub use crate::netlink::drops::dropping_forwarded as dropping_chains;
 
 pub use self::protocol::{Count, DesiredState, ForwarderReport, ForwarderState, Frontend, Missing, Order};

@@ -10,7 +10,7 @@ use crate::netlink::nf_tables::{Batch, TableName, read_changes, watch_changes};
 use crate::netlink::{adopt_socket, open_socket, port, request};
 
 use super::protocol::{DesiredState, Missing};
-use super::settings::missing_setting;
+use super::settings::{has_safe_flowtables, missing_setting};
 use super::table::{self, FAMILY};
 
 /// The time between two checks whether the kernel still forwards, and between two attempts to install missing rules.
@@ -107,7 +107,7 @@ impl Rules {
     }
 
     fn install_flowtable(&mut self, desired: &DesiredState) {
-        if std::mem::take(&mut self.is_flowtable_due) {
+        if std::mem::take(&mut self.is_flowtable_due) && has_safe_flowtables() {
             // If the kernel refuses this, it forwards all packets in the ordinary way.
             let flowtable = table::add_flowtable(&table_name(desired), &desired.interfaces);
             let _ = request(&self.requests, &flowtable.encode());

@@ -2,18 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use nix::ifaddrs::getifaddrs;
-use rustix::net::netlink::NETFILTER;
 
-use crate::netlink::nf_tables::TableName;
-use crate::netlink::{open_socket, request};
 use chinthe_config::{Config, Forward, interface_setting};
 
 use super::protocol::Missing;
-use super::table;
 
 /// What keeps the kernel of `node` from forwarding the services with `forward = "kernel"`.
 pub fn missing_for(config: &Config, node: &str) -> Option<Missing> {
@@ -53,13 +48,10 @@ pub fn conntrack_setting(name: &str) -> Option<u64> {
     fs::read_to_string(format!("/proc/sys/net/netfilter/{name}")).ok()?.trim().parse().ok()
 }
 
-/// Whether the kernel has flowtables. Needs `CAP_NET_ADMIN`.
-pub fn has_flowtables() -> io::Result<bool> {
-    let socket = open_socket(Some(NETFILTER), 0)?;
-    match request(&socket, &table::try_flowtable(&TableName::new("chinthe_trial")).encode())?.accepted() {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
-        result => Ok(result.is_ok()),
-    }
+/// Whether a connection that leaves a flowtable gets its usual timeout back. Before Linux 5.14, which added
+/// this setting, it got two minutes.
+pub(crate) fn has_safe_flowtables() -> bool {
+    conntrack_setting("nf_flowtable_tcp_timeout").is_some()
 }
 
 /// The addresses of this host's interfaces; none if they can't be read.

@@ -27,8 +27,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
-    PREROUTING, TYPE_PORT, TableName, element, pair,
+    Batch, FORWARD, Family, INPUT, Key, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, POSTROUTING, PREROUTING,
+    TYPE_PORT, TableName, element, pair,
 };
 use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule};
 use crate::netlink::{Attributes, Version, octets};
@@ -140,14 +140,6 @@ pub(super) fn add_flowtable(table: &TableName, interfaces: &BTreeSet<String>) ->
             &sample.offload(FLOWTABLE).because("a sample: too costly for short connections"),
         );
     }
-    batch
-}
-
-/// Adds the table with a flowtable, and removes it again. The kernel accepts that if it has flowtables.
-pub(super) fn try_flowtable(table: &TableName) -> Batch {
-    let mut batch = Batch::replacement(FAMILY, table, "a test for flowtables");
-    batch.add_flowtable(FLOWTABLE, &BTreeSet::new());
-    batch.add(Operation::RemoveTable, &Attributes::new());
     batch
 }
 

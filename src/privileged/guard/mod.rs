@@ -30,7 +30,7 @@ mod neighbours;
 mod process;
 mod protocol;
 mod requests;
-mod ring;
+pub(crate) mod ring;
 mod shared_ports;
 mod source_routing;
 mod spreading;

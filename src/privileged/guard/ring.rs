@@ -196,6 +196,11 @@ impl Moves {
     }
 }
 
+/// A table with all kinds of rules, which matches no packet.
+pub(crate) fn example_table(name: &TableName) -> Batch {
+    Moves::example().table(name, Family::Ipv4, None, CHECK_LIFETIME)
+}
+
 /// The rules in the kernel.
 pub(super) struct MoveRules {
     table: TableName,

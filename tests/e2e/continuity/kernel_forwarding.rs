@@ -228,7 +228,7 @@ fn busy_connections_use_a_flowtable_and_continue_on_another_node(sandbox: Sandbo
     let doctor = ha1.command().args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config()).succeed()?;
     let trial = "table inet trial { flowtable trial { hook ingress priority 0; }; }";
     if !ha1.machine().command("nft").args(["--check", trial]).exit_with(&[0, 1])?.is_empty() {
-        assert!(doctor.contains("the kernel has no flowtables"), "{doctor}");
+        assert!(doctor.contains("the kernel lacks flowtables"), "{doctor}");
         println!("skipped: this kernel has no flowtables");
         return Ok(());
     }

@@ -1,0 +1,54 @@
+//! Probes for features of `nf_tables`. They fail only without `CAP_NET_ADMIN`, and change no rule.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use rustix::net::netlink::NETFILTER;
+
+use crate::forwarding::has_safe_flowtables;
+use crate::guard::ring;
+use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
+use crate::netlink::uapi::NFTA_HOOK_DEVS;
+use crate::netlink::{Attributes, Reply, open_socket, request};
+
+/// Whether the kernel has the hook that the fence needs.
+pub fn has_egress_hook() -> io::Result<bool> {
+    accepts(|name| {
+        let mut table = Batch::rewrite(Family::Netdev, name, "");
+        let hook = table.hook(EGRESS, 0).nested(NFTA_HOOK_DEVS, &devices([&"lo".to_owned()]));
+        table.add_base_chain("egress", "filter", &hook, "");
+        table
+    })
+}
+
+/// Whether the kernel has all expressions that the rules of the ring use.
+pub fn has_ring_expressions() -> io::Result<bool> {
+    accepts(ring::example_table)
+}
+
+/// Whether a table can have an owner, as the spare tables do.
+pub fn has_table_owners() -> io::Result<bool> {
+    accepts(|name| Batch::rewrite(Family::Inet, &name.spare(), ""))
+}
+
+/// Whether the kernel has flowtables that the forwarder uses.
+pub fn has_flowtables() -> io::Result<bool> {
+    // This also loads conntrack, whose settings the second condition reads.
+    let is_accepted = accepts(|name| {
+        let mut table = Batch::rewrite(Family::Inet, name, "");
+        table.add_flowtable("trial", &BTreeSet::new());
+        table
+    })?;
+    Ok(is_accepted && has_safe_flowtables())
+}
+
+/// Adds a table, and removes it in the same transaction.
+fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
+    let mut batch = table(&TableName::new("chinthe_trial"));
+    batch.add(Operation::RemoveTable, &Attributes::new());
+    let reply = open_socket(Some(NETFILTER), 0).and_then(|socket| request(&socket, &batch.encode()));
+    match reply.and_then(Reply::accepted) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error),
+        result => Ok(result.is_ok()),
+    }
+}
