@@ -17,6 +17,8 @@ use super::wait::{found_within, holds_within, pause};
 const FIRST_ANSWER: Duration = Duration::from_secs(1);
 /// The time limit for a takeover: longer than the slowest one, after an expired lease.
 const TAKEOVER: Duration = Duration::from_secs(5);
+/// The time limit for the replication of new connections. It only matters on a slow machine.
+const REPLICATION: Duration = Duration::from_secs(20);
 
 /// A lab with its measuring tools and the effect of the last action.
 pub(super) struct Runner {
@@ -134,6 +136,9 @@ impl Runner {
             Action::Wait(time) => pause(*time),
             Action::Do(act, name) => {
                 let machine = self.resolve(name)?;
+                if matches!(act, Act::KillAll | Act::Freeze) {
+                    self.report_missing_fence(&machine)?;
+                }
                 self.record_action_on(&machine);
                 apply(&self.lab, *act, &machine)?;
                 self.print(&format!("{} {machine}", act.describe()));
@@ -153,6 +158,7 @@ impl Runner {
             Action::Command(verb, arguments) => self.run_command(verb, arguments)?,
             Action::Connect(count) => {
                 self.sessions = Some(self.lab.sessions(*count)?);
+                self.await_replicas(*count)?;
                 self.print(&format!("{count} connections are open"));
             }
             Action::Expect(Expectation::Progress, timeout) => {
@@ -193,6 +199,29 @@ impl Runner {
                 })?;
                 self.print(&format!("the client has {what} by way of {}", self.vip));
             }
+        }
+        Ok(())
+    }
+
+    /// Waits until each backup has `count` replicas, if the kernel forwards the connections. A fault before
+    /// that would end some.
+    fn await_replicas(&self, count: usize) -> Result<(), LabError> {
+        let is_behind = |node: &Node| {
+            node.status().is_ok_and(|status| {
+                let replicas = status["forwarding"]["copies"].as_u64();
+                status["vips"][0]["state"] != "active" && replicas.is_some_and(|all| all < count as u64)
+            })
+        };
+        let nodes = self.lab.nodes();
+        self.lab.wait_for("the replicas of the connections", REPLICATION, || !nodes.iter().any(is_behind))
+    }
+
+    fn report_missing_fence(&self, name: &str) -> Result<(), LabError> {
+        // A node that doesn't answer has no status.
+        if let Ok(Some(reason)) = self.vip_status(self.lab.node(name)?, "fence_missing") {
+            self.print(&format!(
+                "{name} has no fence, so a takeover waits for the end of its lease: {reason}"
+            ));
         }
         Ok(())
     }
@@ -250,7 +279,7 @@ impl Runner {
         match name {
             "holder" => {
                 // During a takeover no node holds the VIP for a moment.
-                let holder = found_within(Duration::from_secs(1), || self.monitor.holder());
+                let holder = found_within(TAKEOVER, || self.monitor.holder());
                 holder.ok_or(LabError::Other("no node holds the VIP".into()))
             }
             "victim" => self.victim.clone().ok_or(LabError::Other("there is no victim yet".into())),
