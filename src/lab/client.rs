@@ -14,6 +14,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::LabError;
 use super::background::{self, JoinOnDrop};
+use super::emulation::paced;
 use super::namespace::Namespace;
 
 /// The number of recorded exchanges: four minutes with the default plan.
@@ -218,7 +219,7 @@ impl Record {
 }
 
 async fn send_requests(plan: ClientPlan, mut stopped: oneshot::Receiver<()>, record: Arc<Mutex<Record>>) {
-    let mut ticks = interval(plan.interval);
+    let mut ticks = interval(paced(plan.interval));
     // On a busy machine, requests are left out instead of sent in a burst.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut running = JoinSet::new();

@@ -11,6 +11,7 @@ use super::LabError;
 use super::arp_monitor::ArpMonitor;
 use super::client::{Client, ClientPlan};
 use super::cluster::Lab;
+use super::emulation::{is_emulated, paced};
 use super::node::Node;
 use super::settings::{DEMO_CHECK_FILE, DEMO_WEIGHT, TARGET};
 use super::wait::pause;
@@ -45,7 +46,10 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
     demo.find_nodes()?;
 
     let plan = ClientPlan { timeout: REQUEST_TIMEOUT, ..ClientPlan::of(TARGET) };
-    begin_step(2, &format!("A client sends a request to the VIP every {} ms.", plan.interval.as_millis()));
+    begin_step(
+        2,
+        &format!("A client sends a request to the VIP every {} ms.", paced(plan.interval).as_millis()),
+    );
     let (began, mut client) = (Instant::now(), lab.client(plan)?);
     print_result(&format!("The web servers answer in turn: {}", demo.await_turns(&client, backends)?));
 
@@ -54,7 +58,7 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
     demo.power_off(&client)?;
     demo.print_metrics()?;
 
-    pause(READ_RESULT);
+    let_read(READ_RESULT);
     let gap = client.gap(began).as_millis();
     client.finish();
     demo.monitor.check_double_answers()?;
@@ -78,7 +82,7 @@ struct Demo<'a> {
 impl Demo<'_> {
     fn find_nodes(&self) -> Result<(), LabError> {
         println!("\n1. The nodes start. Their configuration has only the address of ha1.");
-        pause(READ_TITLE);
+        let_read(READ_TITLE);
         let nodes = self.lab.nodes().len();
         self.await_all("find each other", |status| {
             let members = status["members"].as_array().into_iter().flatten();
@@ -224,9 +228,16 @@ impl Demo<'_> {
 }
 
 fn begin_step(number: u8, title: &str) {
-    pause(READ_RESULT);
+    let_read(READ_RESULT);
     println!("\n{number}. {title}");
-    pause(READ_TITLE);
+    let_read(READ_TITLE);
+}
+
+/// Gives a person the time to read. Only tests watch an emulated machine.
+fn let_read(time: Duration) {
+    if !is_emulated() {
+        pause(time);
+    }
 }
 
 fn print_result(text: &str) {

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::background;
+use super::emulation::is_emulated;
 use super::settings::{TARGET, TARGET_IPV6};
 
 /// The port of the servers, on each web server's machine.
@@ -83,7 +84,8 @@ impl Sessions {
     /// Opens connections from this thread's network namespace to the lab's VIP, over IPv4 and IPv6 in turn.
     pub fn open(count: usize) -> io::Result<Self> {
         let targets = [(*TARGET.ip(), SESSIONS_PORT).into(), (TARGET_IPV6, SESSIONS_PORT).into()];
-        Self::open_to(&targets, count, PAUSE * (count as u32).div_ceil(FEW))
+        let slowdown = if is_emulated() { 20 } else { (count as u32).div_ceil(FEW) };
+        Self::open_to(&targets, count, PAUSE * slowdown)
     }
 
     /// Opens connections from this thread's network namespace to these addresses in turn. `pause` is the time between two numbers.

@@ -25,7 +25,7 @@ pub(super) fn found_within<T>(timeout: Duration, mut find: impl FnMut() -> Optio
 /// Waits for a fixed time. For scripts and the demo only; everything else waits for a condition.
 #[expect(clippy::disallowed_methods, reason = "a script asks for this time, and polling needs a pause")]
 pub(super) fn pause(time: Duration) {
-    std::thread::sleep(time);
+    std::thread::sleep(super::emulation::paced(time));
 }
 
 #[cfg(test)]

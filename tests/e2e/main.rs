@@ -7,6 +7,7 @@
 
 mod continuity;
 mod election;
+mod kernels;
 mod lab;
 mod migration;
 mod monitoring;
@@ -37,6 +38,7 @@ fn main() -> ExitCode {
         network::TESTS,
         proxy::TESTS,
         security::TESTS,
+        kernels::TESTS,
         lab::TESTS,
         &[recipes::tests()],
     ];

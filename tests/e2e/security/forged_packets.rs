@@ -251,6 +251,12 @@ fn kinds() -> impl Iterator<Item = Kind> {
     PORTS.into_iter().flat_map(with_ports).chain([Kind::EchoRequest, Kind::PacketTooBig])
 }
 
+/// All TTLs. An emulated machine has time for one of each kind: a client's, the ring's last and highest, a
+/// path check's.
+fn ttls() -> impl Iterator<Item = u8> {
+    (0..=u8::MAX).filter(|ttl| !chinthe_lab::is_emulated() || [64, 136, 200, 224].contains(ttl))
+}
+
 /// Sends all packets to the first two nodes. `ring` is the number of nodes that pass packets on.
 fn attack(cluster: &Cluster, ring: usize) -> Outcome {
     let nodes = cluster.lab.nodes();
@@ -286,7 +292,7 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
         let loopback = if node.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
         let sources = [client(node)?, vip, node, other, loopback];
         let ends = sources.map(|source| (source, vip)).into_iter().chain([(vip, node)]);
-        for ((source, destination), ttl) in ends.flat_map(|ends| (0..=u8::MAX).map(move |ttl| (ends, ttl))) {
+        for ((source, destination), ttl) in ends.flat_map(|ends| ttls().map(move |ttl| (ends, ttl))) {
             for packet in kinds().map(|kind| Packet { source, destination, ttl, kind }) {
                 stranger.send(&packet.encode(sent.len() as u32), node)?;
                 sent.push(packet);

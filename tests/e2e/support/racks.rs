@@ -87,16 +87,8 @@ fn connect(machine: &Machine, number: usize) -> Outcome {
 
 /// Puts the client behind the router. Its network has this MTU, which the client itself doesn't know.
 pub(crate) fn connect_client(lab: &Lab, mtu: u32) -> Outcome {
-    for (name, value) in [
-        ("ipv4/ip_forward", "1"),
-        ("ipv6/conf/all/forwarding", "1"),
-        // Addresses and ports. The policy 1 would use the sender's own hash on a virtual cable.
-        ("ipv4/fib_multipath_hash_policy", "3"),
-        ("ipv6/fib_multipath_hash_policy", "3"),
-        ("ipv4/fib_multipath_hash_fields", "55"),
-        ("ipv6/fib_multipath_hash_fields", "55"),
-    ] {
-        fs::write(format!("/proc/sys/net/{name}"), value)?;
+    for name in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
+        fs::write(format!("/proc/sys/net/{name}"), "1")?;
     }
     let client = lab.machine("client")?;
     client.remove_interface()?;
@@ -119,6 +111,11 @@ pub(crate) fn connect_segment(lab: &Lab) -> Outcome {
 
 /// Gives each node a subnet and a routing daemon with the file of `config/bgp`. Returns when all sessions are up.
 pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
+    for version in ["ipv4", "ipv6"] {
+        // Addresses and ports (Linux 5.14). The policy 1 would use the sender's own hash on a virtual cable.
+        fs::write(format!("/proc/sys/net/{version}/fib_multipath_hash_policy"), "3")?;
+        fs::write(format!("/proc/sys/net/{version}/fib_multipath_hash_fields"), "55")?;
+    }
     let mut router = ROUTER.to_owned();
     for (number, node) in (1..).zip(lab.nodes()) {
         connect(node.machine(), number)?;

@@ -1,0 +1,148 @@
+//! The features that old kernels lack. Each test has an expectation for a kernel with the feature, and one
+//! for a kernel without it.
+
+use std::error::Error;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
+
+use chinthe_lab::{ConfigSource, SESSIONS_PORT, Sandbox};
+use rustix::process::{Signal, kill_process};
+
+use crate::support::firewall::{await_table, nft};
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
+use crate::support::host;
+use crate::support::program::Program;
+use crate::support::scene::{self, CHINTHE, PATIENCE, Scene, VIP};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks),
+    test_fn!(a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours),
+    test_fn!(a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners),
+    test_fn!(outside the_script_survive_keeps_all_connections_and_names_a_missing_fence),
+];
+
+const EGRESS_HOOK: &str = "table netdev t { chain c { type filter hook egress device lo priority 0; }; }";
+const TABLE_OWNER: &str = "table inet t { flags owner; }";
+const RING: &str = "table ip t { chain c { tcp dport 1 socket transparent 1 tproxy to :1; fib daddr type local dup to 192.0.2.1; }; }";
+const FLOWTABLE: &str = "table inet t { flowtable f { hook ingress priority 0; }; }";
+
+/// Whether the kernel accepts these rules from nft(8), in a network namespace of their own.
+fn accepts(rules: &str) -> Result<bool, Box<dyn Error>> {
+    let mut nft = Command::new("unshare");
+    nft.args(["--map-root-user", "--net", "nft", "--check", rules]);
+    Ok(nft.exit_with(&[0, 1])?.is_empty())
+}
+
+/// Whether the kernel has flowtables, and is new enough to keep a connection that leaves one.
+fn has_safe_flowtables() -> Result<bool, Box<dyn Error>> {
+    let release = Command::new("uname").arg("-r").succeed()?;
+    let version: Vec<u32> = release.split('.').map_while(|number| number.parse().ok()).collect();
+    Ok(accepts(FLOWTABLE)? && version >= vec![5, 14])
+}
+
+fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: Sandbox) -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let lab = scene::post(sandbox).nodes(1).config(ConfigSource::Kernel).start()?;
+    let ha1 = lab.node("ha1")?;
+    lab.wait_for("the start", PATIENCE, || ha1.log_text().contains("node.started"))?;
+    let mut doctor = ha1.command();
+    doctor.args(["doctor", "--node", "ha1", "--config"]).arg(ha1.config());
+    let (doctor, log) = (doctor.exit_with(&[0, 1])?, ha1.log_text());
+    for (feature, is_present, cost) in [
+        ("the egress hook", accepts(EGRESS_HOOK)?, "no fence"),
+        ("nftables tables with an owner", accepts(TABLE_OWNER)?, "`nft flush ruleset`"),
+        ("the nftables expressions", accepts(RING)?, "a planned move ends"),
+        ("flowtables", has_safe_flowtables()?, "more CPU time"),
+    ] {
+        assert_eq!(doctor.contains(&format!("the kernel has {feature}")), is_present, "{feature}:\n{doctor}");
+        for text in [&doctor, &log] {
+            let lack = text.lines().find(|line| line.contains(&format!("the kernel lacks {feature}")));
+            assert_eq!(
+                lack.map(|line| line.contains(cost)),
+                (!is_present).then_some(true),
+                "{feature}:\n{text}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// One node, and a connection that its kernel forwards to a server that echoes.
+fn connect(sandbox: Sandbox) -> Result<(Scene, TcpStream), Box<dyn Error>> {
+    let mut scene = Scene::of(scene::post(sandbox).nodes(1).config(ConfigSource::Kernel))?;
+    scene.client.finish();
+    let client = scene.lab.machine("client")?.namespace();
+    let mut stream = client.within(|| TcpStream::connect((VIP, SESSIONS_PORT)))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    // These bytes ask the server for an echo.
+    stream.write_all(&[0; 5])?;
+    Ok((scene, stream))
+}
+
+fn echo(mut stream: &TcpStream) -> io::Result<()> {
+    stream.write_all(&[0; 4])?;
+    stream.read_exact(&mut [0; 4])
+}
+
+fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(sandbox: Sandbox) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let (scene, stream) = connect(sandbox)?;
+    let (lab, ha1) = (&scene.lab, scene.lab.machine("ha1")?);
+    let port = stream.local_addr()?.port().to_string();
+    let entry = || {
+        let filter = ["--dump", "--proto", "tcp", "--sport", &port, "--dport", &SESSIONS_PORT.to_string()];
+        ha1.command("conntrack").args(filter).succeed().expect("conntrack works")
+    };
+    // Every 101st packet adds its connection to the flowtable.
+    let keep_busy = || (0..110).try_for_each(|_| echo(&stream));
+    if has_safe_flowtables()? {
+        host::set(ha1, "netfilter/nf_flowtable_tcp_timeout", "1")?;
+        lab.wait_for("the flowtable", PATIENCE, || keep_busy().is_ok() && entry().contains("OFFLOAD"))?;
+    }
+    keep_busy()?;
+    // Without that setting, a flowtable keeps an idle connection for 30 s.
+    lab.wait_for("the connection to rest", PATIENCE + Duration::from_secs(30), || {
+        !entry().contains("OFFLOAD")
+    })?;
+    let entry = entry();
+    let seconds_left: u32 = entry.split_whitespace().nth(2).ok_or("no entry")?.parse()?;
+    // The kernel keeps the timeout of an entry in a flowtable between half a day and a day, unless it was
+    // longer.
+    assert!(seconds_left > 11 * 3600, "{entry}");
+    Ok(())
+}
+
+fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let (scene, stream) = connect(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    echo(&stream)?;
+    // A stopped forwarder can't install its rules again.
+    kill_process(ha1.forwarder()?, Signal::STOP)?;
+    nft(ha1.machine(), &["flush", "ruleset"])?;
+    host::load_firewall(ha1)?;
+    let result = echo(&stream);
+    assert_eq!(result.is_ok(), accepts(TABLE_OWNER)?, "{result:?}");
+    kill_process(ha1.forwarder()?, Signal::CONT)?;
+    await_table(&scene, ha1, "inet chinthe\n")
+}
+
+fn the_script_survive_keeps_all_connections_and_names_a_missing_fence() -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let printed = Command::new(CHINTHE).args(["lab", "--script", "survive"]).succeed()?;
+    assert!(printed.contains("survive: 50 of 50 open connections continued"), "{printed}");
+    assert_eq!(printed.contains("has no fence"), !accepts(EGRESS_HOOK)?, "{printed}");
+    Ok(())
+}
