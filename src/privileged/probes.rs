@@ -1,4 +1,5 @@
-//! Probes for features of `nf_tables`. They fail only without `CAP_NET_ADMIN`, and change no rule.
+//! Probes for features of `nf_tables`. They change no rule, and fail without `CAP_NET_ADMIN`. Any other error
+//! counts as a missing feature.
 
 use std::collections::BTreeSet;
 use std::io;

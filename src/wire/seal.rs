@@ -175,7 +175,8 @@ pub struct Envelope {
 /// Identifies a sender. One incarnation is accepted for each key, so two nodes with the same key displace each other.
 ///
 /// On the gossip channel the key includes the source address. Two nodes with the same name are then both heard, and each one
-/// finds the other's heartbeat in the gossip. The younger one stops because of that.
+/// finds the other's heartbeat in the gossip. The younger one stops because of that. [`Envelope::save`] and
+/// [`Envelope::accept_incarnation`] know no addresses, so they are for the other channels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct SenderKey {
     id: MemberId,

@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
 
+use rustix::process::getpriority_process;
 use rustix::thread::sched_getaffinity;
 
 /// The upper limit, for tests that only wait.
@@ -59,6 +60,8 @@ fn has_spare_time() -> bool {
 /// The free and the total time of the cores that this process may use, from `/proc/stat`; see `proc_stat(5)`.
 fn cpu_ticks() -> (f64, f64) {
     let usable = sched_getaffinity(None).expect("a process can read its own affinity");
+    // A process with a lower priority makes room for the tests, unless they have a low one themselves.
+    let outranks_nice = getpriority_process(None).is_ok_and(|niceness| niceness <= 0);
     let (mut free, mut all) = (0.0, 0.0);
     for line in fs::read_to_string("/proc/stat").unwrap_or_default().lines() {
         let mut words = line.split_whitespace();
@@ -67,8 +70,7 @@ fn cpu_ticks() -> (f64, f64) {
         if let [user, nice, system, idle, iowait, irq, softirq, steal, ..] = ticks[..]
             && core.is_some_and(|core| usable.is_set(core))
         {
-            // A process with a lower priority makes room for the tests.
-            free += idle + iowait + nice;
+            free += idle + iowait + if outranks_nice { nice } else { 0.0 };
             all += user + nice + system + idle + iowait + irq + softirq + steal;
         }
     }

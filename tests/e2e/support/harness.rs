@@ -147,7 +147,10 @@ fn run_trial(test: &Test, shows_output: bool) -> Result<Completion, Failed> {
     static SANDBOXES: LazyLock<Result<(), String>> = LazyLock::new(check_sandboxes);
     match &*SANDBOXES {
         Err(reason) if peers_are_required() => return Err(reason.into()),
-        Err(reason) => return Ok(Completion::ignored_with(format!("{SKIPPED}{}", reason.trim()))),
+        // The summary of `tests/run` collects reasons of one line.
+        Err(reason) => {
+            return Ok(Completion::ignored_with(SKIPPED.to_owned() + &reason.trim().replace('\n', "; ")));
+        }
         Ok(()) => {}
     }
     let run = || run_process(test, shows_output);
