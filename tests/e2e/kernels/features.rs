@@ -110,12 +110,11 @@ fn a_forwarded_connection_that_was_busy_keeps_its_conntrack_entry_for_hours(sand
     lab.wait_for("the connection to rest", PATIENCE + Duration::from_secs(30), || {
         !entry().contains("OFFLOAD")
     })?;
-    let entry = entry();
-    let seconds_left: u32 = entry.split_whitespace().nth(2).ok_or("no entry")?.parse()?;
     // The kernel keeps the timeout of an entry in a flowtable between half a day and a day, unless it was
-    // longer.
-    assert!(seconds_left > 11 * 3600, "{entry}");
-    Ok(())
+    // longer. Until the client's delayed ACK of the last reply arrives, the timeout is five minutes.
+    let seconds_left = || entry().split_whitespace().nth(2)?.parse::<u32>().ok();
+    let result = lab.wait_for("a timeout of hours", PATIENCE, || seconds_left() > Some(11 * 3600));
+    Ok(result.inspect_err(|_| eprintln!("{}", entry()))?)
 }
 
 fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners(
