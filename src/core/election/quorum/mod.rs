@@ -17,6 +17,7 @@
 
 mod votes;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ use self::votes::{Vote, Votes};
 use crate::ids::{MemberId, VipId};
 use crate::message::{Grant, Incarnation, RequestedVip, VoteRequest};
 use crate::time::Time;
-use crate::timing::{Timing, grant_for_holder};
+use crate::timing::{SLOWEST, Timing, grant_for_holder};
 
 /// The time until a request without a majority's answer is repeated. It doubles up to the second value.
 const FIRST_RETRY: Duration = Duration::from_millis(2);
@@ -41,7 +42,9 @@ pub struct Quorum {
     request_interval: Duration,
     /// This node grants nothing before: promises that it made before a restart may still be valid (R14).
     grants_from: Time,
-    vips: Vec<(VipId, Votes)>,
+    vips: BTreeMap<VipId, Votes>,
+    /// Until then a vote can name a larger cluster than this node's configuration.
+    larger_until: Time,
     /// When the last request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
     /// The time in the last request; see [`next_stamp`](Self::next_stamp).
@@ -82,6 +85,7 @@ impl Quorum {
             request_interval: timing.interval.min(grant_time / 5),
             grants_from: now + grant_time,
             vips: vips.into_iter().map(|vip| (vip, Votes::default())).collect(),
+            larger_until: Time::ZERO,
             requested_at: None,
             last_stamp: Time::ZERO,
             urgent_until: now,
@@ -104,29 +108,36 @@ impl Quorum {
     }
 
     pub(crate) fn save(&self) -> SavedVotes {
-        SavedVotes { grants_from: self.grants_from, vips: self.vips.clone() }
+        SavedVotes { grants_from: self.grants_from, vips: self.vips.clone().into_iter().collect() }
     }
 
     pub(crate) fn restore(&mut self, old: SavedVotes, now: Time) {
         self.grants_from = old.grants_from;
+        if old.vips.iter().any(|(_, votes)| votes.expected_nodes(now) > Some(self.expected_nodes)) {
+            self.larger_until = now + SLOWEST.grant();
+        }
         self.keep_votes(old.vips, now);
     }
 
     /// A promise for a removed VIP stays, because the VIP can come back.
-    fn keep_votes(&mut self, before: Vec<(VipId, Votes)>, now: Time) {
+    fn keep_votes(&mut self, before: impl IntoIterator<Item = (VipId, Votes)>, now: Time) {
         for (vip, mut votes) in before {
-            if let Some(kept) = self.votes_mut(vip) {
+            if let Some(kept) = self.vips.get_mut(&vip) {
                 *kept = votes;
             } else if votes.promised_to(now).is_some() {
                 votes.clear();
-                self.vips.push((vip, votes));
+                self.vips.insert(vip, votes);
             }
         }
     }
 
     /// The number of nodes of the cluster: as configured here or on a member that grants something, whichever is larger.
     pub fn expected_nodes(&self, now: Time) -> u16 {
-        let elsewhere = self.vips.iter().filter_map(|(_, votes)| votes.expected_nodes(now)).max();
+        if now >= self.larger_until {
+            // Each decision about a VIP asks for this number, so the usual case must not search all VIPs.
+            return self.expected_nodes;
+        }
+        let elsewhere = self.vips.values().filter_map(|votes| votes.expected_nodes(now)).max();
         elsewhere.unwrap_or_default().max(self.expected_nodes)
     }
 
@@ -137,17 +148,17 @@ impl Quorum {
 
     /// The nodes that grant a VIP to this node, including this node.
     pub fn granted_by(&self, vip: VipId, now: Time) -> impl Iterator<Item = MemberId> {
-        self.votes(vip).into_iter().flat_map(move |votes| votes.granted_by(now))
+        self.vips.get(&vip).into_iter().flat_map(move |votes| votes.granted_by(now))
     }
 
     /// The node to which this node has promised a VIP.
     pub fn promised_to(&self, vip: VipId, now: Time) -> Option<MemberId> {
-        self.votes(vip)?.promised_to(now)
+        self.vips.get(&vip)?.promised_to(now)
     }
 
     /// Until when a majority grants a VIP to this node, by this node's clock (R13). In the past if too few nodes do.
     pub(crate) fn granted_until(&self, vip: VipId, now: Time) -> Time {
-        self.votes(vip).and_then(|votes| votes.granted_until(self.needed(now))).unwrap_or(Time::ZERO)
+        self.vips.get(&vip).and_then(|votes| votes.granted_until(self.needed(now))).unwrap_or(Time::ZERO)
     }
 
     /// Handles a member's request. Returns what it is granted, if anything.
@@ -160,7 +171,7 @@ impl Quorum {
     ) -> Option<Grant> {
         let requested_at = request.requested_at;
         for vip in &request.unused {
-            if let Some(votes) = self.votes_mut(*vip) {
+            if let Some(votes) = self.vips.get_mut(vip) {
                 votes.end_unused_promise(from, incarnation, requested_at);
             }
         }
@@ -170,7 +181,7 @@ impl Quorum {
         let valid_for = request.valid_for.min(self.grant_time);
         let mut vips = Vec::new();
         for RequestedVip { vip, term } in &request.vips {
-            if let Some(votes) = self.votes_mut(*vip)
+            if let Some(votes) = self.vips.get_mut(vip)
                 && votes.promise(from, incarnation, *term, requested_at, now, now + valid_for)
             {
                 vips.push(*vip);
@@ -188,8 +199,13 @@ impl Quorum {
         }
         let until = self.grant_end(requested_at, grant.valid_for);
         let vote = Vote { until, expected_nodes: grant.expected_nodes };
-        for (_, votes) in self.vips.iter_mut().filter(|(id, _)| grant.vips.contains(id)) {
-            votes.record_vote(from, requested_at, vote);
+        if grant.expected_nodes > self.expected_nodes {
+            self.larger_until = self.larger_until.max(until);
+        }
+        for vip in &grant.vips {
+            if let Some(votes) = self.vips.get_mut(vip) {
+                votes.record_vote(from, requested_at, vote);
+            }
         }
         if self.is_answered(now) {
             self.urgent_until = now + self.grant_time * 2;
@@ -199,7 +215,7 @@ impl Quorum {
     /// Records that a node has released a VIP: promises and grants for that term end.
     pub(crate) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
         let is_mine = of == self.me;
-        if let Some(votes) = self.votes_mut(vip) {
+        if let Some(votes) = self.vips.get_mut(&vip) {
             votes.record_resignation(of, term);
             if is_mine {
                 votes.clear();
@@ -211,7 +227,7 @@ impl Quorum {
     pub(crate) fn set_intent(&mut self, vip: VipId, intent: Intent, term: u32, now: Time) {
         let since = self.next_stamp(now);
         let me = self.me;
-        let Some(votes) = self.votes_mut(vip) else { return };
+        let Some(votes) = self.vips.get_mut(&vip) else { return };
         match (votes.set_intent(intent, term, since), intent) {
             (Intent::None, Intent::Acquire | Intent::Hold) => {
                 self.requested_at = None;
@@ -288,15 +304,7 @@ impl Quorum {
     }
 
     fn requested_votes(&self) -> impl Iterator<Item = &Votes> {
-        self.vips.iter().map(|(_, votes)| votes).filter(|votes| votes.requested_term().is_some())
-    }
-
-    fn votes(&self, vip: VipId) -> Option<&Votes> {
-        self.vips.iter().find(|(id, _)| *id == vip).map(|(_, votes)| votes)
-    }
-
-    fn votes_mut(&mut self, vip: VipId) -> Option<&mut Votes> {
-        self.vips.iter_mut().find(|(id, _)| *id == vip).map(|(_, votes)| votes)
+        self.vips.values().filter(|votes| votes.requested_term().is_some())
     }
 
     /// When a grant expires for its holder.
