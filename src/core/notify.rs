@@ -129,9 +129,9 @@ impl Schedule {
 
     /// The runs that are due. They count as begun.
     pub fn take_due(&mut self, core: &Core, now: Time) -> Vec<Repetition> {
-        let vips = || core.vips().iter().filter(|vip| vip.has_notify() && !core.node.settings.witness);
-        self.0.retain(|id, runs| runs.running.is_some() || vips().any(|vip| vip.id() == *id));
-        let due = vips().filter_map(|vip| {
+        let notifies = |vip: &VipInstance| vip.has_notify() && !core.node.settings.witness;
+        self.0.retain(|id, runs| runs.running.is_some() || core.vip(*id).is_some_and(notifies));
+        let due = core.vips().iter().filter(|vip| notifies(vip)).filter_map(|vip| {
             let first = || Runs { fault_at: Some(now + LONGEST_START), term: vip.term(), ..Runs::default() };
             self.0.entry(vip.id()).or_insert_with(first).take_due(vip, core, now)
         });

@@ -48,19 +48,18 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
         return None;
     }
     let giver = Share { member: me, held: held.len(), preempts: true, keeps_all: false };
+    let share_of = |(id, member): (MemberId, &Member)| {
+        let theirs = || vips.iter().filter(|(vip, _)| has_or_claims(member, vip.settings.id));
+        let preempts = held.iter().all(|vip| vip.failback_delay(id, now).is_none());
+        let keeps_all = theirs().all(|(vip, _)| vip.moved_to == Some(id));
+        Share { member: id, held: theirs().count(), preempts, keeps_all }
+    };
+    let all: Vec<Share> = members.alive(now).map(share_of).collect();
     held.iter().find_map(|vip| {
-        let candidates = members.candidates(vip.settings.id, now);
-        let equals = candidates
-            .filter(|(_, member, other)| member.is_alive(now) && other.effective_priority == vip.priority());
-        let shares = equals.map(|(id, member, other)| {
-            let theirs = || vips.iter().filter(|(vip, _)| has_or_claims(member, vip.settings.id));
-            Share {
-                member: id,
-                held: theirs().count(),
-                preempts: other.preempts_steady_holder()
-                    && held.iter().all(|vip| vip.failback_delay(id, now).is_none()),
-                keeps_all: theirs().all(|(vip, _)| vip.moved_to == Some(id)),
-            }
+        let shares = all.iter().filter_map(|share| {
+            let other = members.advertised(share.member, vip.settings.id)?;
+            let is_equal = other.state == VipState::Backup && other.effective_priority == vip.priority();
+            is_equal.then_some(Share { preempts: share.preempts && other.preempts_steady_holder(), ..*share })
         });
         let target = receiver(giver, &shares.collect::<Vec<_>>())?;
         // Of all VIPs that can move there, the one goes that has the target highest in its order.
